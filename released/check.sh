@@ -3,7 +3,8 @@
 #
 #     released/check.sh COMMIT [FIXTURE...]
 #
-# Checks all fixtures of the release by default. Prints one line per fixture, and exits with status 1 if any check fails.
+# Checks all fixtures of the release by default. Prints one line per fixture, and exits with status 1 if any check
+# fails.
 here=$(cd "$(dirname "$0")" && pwd) && . "$here/stores.sh" || exit 1
 
 commit=${1-}

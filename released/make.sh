@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
 # Uses each store with the programs in TENURE, SECKILL and FENCE_PROBE, and saves the result in released/COMMIT.
 #
-#     scripts/servers-cloud.sh released/make.sh COMMIT
+#     cargo xtask download cloud released/make.sh COMMIT
 #
-# The programs must be those of COMMIT, with all engines. Only missing fixtures are created: an existing one is never rewritten.
+# The programs must be those of COMMIT, with all engines. Only missing fixtures are created: an existing one is never
+# rewritten.
 here=$(cd "$(dirname "$0")" && pwd) && . "$here/stores.sh" || exit 1
 
 if [ $# != 1 ] || [[ ! $1 =~ ^[0-9a-f]{7,40}$ ]]; then

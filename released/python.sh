@@ -3,7 +3,8 @@
 #
 #     TENURE_URL=URL released/python.sh COMMIT [PATTERN]
 #
-# The tests use the store at TENURE_URL, and all of them pass on Redis. PATTERN selects test modules by their file names.
+# The tests use the store at TENURE_URL, and all of them pass on Redis. PATTERN selects test modules by their file
+# names.
 set -euo pipefail
 root=$(cd "$(dirname "$0")/.." && pwd)
 archive=$root/released/${1-}/python-tests.tar.gz

@@ -14,7 +14,7 @@ settings, so a database commit waits for the disk. Redis keeps its data only in 
 
 Kinds:
   memory sqlite redis cluster cluster-6 redlock postgres postgres-session mysql etcd etcd-3 zookeeper
-  kubernetes s3 (these two need scripts/servers-cloud.sh)
+  kubernetes s3 (these two need `cargo xtask download cloud`)
 
 Environment:
   PORT                  The first of up to six consecutive client ports, or 0 for any [default: 7399]

@@ -1,6 +1,5 @@
-//! R12: no password appears in what is traced, at any level, whatever goes wrong.
-//!
-//! A test binary of its own: clients work on threads of their own, so the collector is the process's.
+//! No password appears in a log at any level, whatever fails (R12). This is a separate test program, because clients
+//! have their own threads and therefore need the global subscriber.
 
 #[path = "support/secret_urls.rs"]
 mod secret_urls;
@@ -47,7 +46,7 @@ async fn through_each_entry_point(url: &str, background: &Background) -> Vec<Str
     }
     let mut output = vec![
         printed(tenure::connect(url).await),
-        format!("{:?}", tenure::connect_lazy(url).await),
+        format!("{:?}", tenure::Tenure::builder().url(url).lazy().connect().await),
         printed(tenure::init(url).await),
         printed(tenure::init_script(url)),
     ];
@@ -124,7 +123,7 @@ async fn r12_no_password_is_traced() {
     let proxy = Proxy::start(server.address(), Opaque).unwrap();
     let url = |password: &str| format!("redis://:{password}@{}", proxy.address());
 
-    // Connects, works, is refused.
+    // One client connects and works, and another is denied.
     let tenure = tenure::connect(url(PASSWORD)).await.unwrap();
     let lock = tenure.mutex("secret").ttl(Duration::from_secs(30));
     let _ = lock.acquire().await.unwrap().release().await.unwrap();
@@ -134,7 +133,7 @@ async fn r12_no_password_is_traced() {
     let error = tenure::connect(format!("{PASSWORD}@h:1")).await.unwrap_err();
     assert!(!format!("{error:?}").contains(PASSWORD), "{error:?}");
 
-    // Connects again, after a cut, and to a server that has another password by then.
+    // The client reconnects after a cut, to a server whose password has changed.
     let lease = lock.acquire().await.unwrap();
     proxy.cut();
     tokio::time::sleep(Duration::from_millis(200)).await;
@@ -145,7 +144,7 @@ async fn r12_no_password_is_traced() {
     let is_denied = async || lock.acquire().await.is_err_and(|error| error.kind() == ErrorKind::Denied);
     until("it is refused", HANG, is_denied).await;
 
-    // The server is gone, and back.
+    // The server stops and restarts.
     server.kill();
     assert!(lock.acquire().await.is_err());
     server.restart(Data::Dropped).unwrap();

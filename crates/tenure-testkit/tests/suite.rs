@@ -1,4 +1,4 @@
-//! Every engine against every case of the suite that is quick.
+//! Runs the quick cases of the conformance suite on every engine.
 
 mod contenders;
 

@@ -240,7 +240,7 @@ fn each_test_runs_in_exactly_one_part() {
         ("nightly", "wire::cluster", "cluster-faults"),
         ("nightly", "wire::redlock", "redlock-faults"),
         ("nightly", "wire::postgres", "postgres-faults"),
-        ("nightly", "judged::what_clients_see_of_an_etcd_cluster_that_breaks_is_sound", "etcd-faults"),
+        ("nightly", "judged::an_etcd_cluster_is_sound_under_faults", "etcd-faults"),
         ("nightly", "torture::holds_on::mysql_mariadb", "mysql-faults"),
         ("nightly", "torture::mistakes_are_found_on_redis", "broken-engines"),
         ("nightly", "mixed_fleet::commit_ec28f570::redis", "mixed-fleet"),

@@ -54,7 +54,7 @@ pub(crate) async fn connect(url: &str) -> tenure::Result<Tenure> {
 
 /// Connects with the default timeout, for a test that loses messages.
 pub(crate) async fn connect_impatiently(url: &str) -> Tenure {
-    tenure::connect_retrying(url, &tenure::Retry::default()).await.unwrap()
+    Tenure::builder().url(url).retry(tenure::Retry::default()).connect().await.unwrap()
 }
 
 pub(crate) async fn acquire(tenure: &Tenure, key: &str, ttl: Duration) -> Lease {

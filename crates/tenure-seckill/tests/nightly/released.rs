@@ -24,7 +24,7 @@ fn until_a_reconciler_leads(redis: &RedisServer) {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let tenure = runtime.block_on(tenure::connect(redis_url(redis))).unwrap();
     wait_until("a node leads", || {
-        !runtime.block_on(tenure.look("seckill/reconciler")).unwrap().holders.is_empty()
+        !runtime.block_on(tenure.inspect("seckill/reconciler")).unwrap().holders.is_empty()
     });
 }
 

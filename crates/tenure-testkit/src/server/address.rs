@@ -1,4 +1,5 @@
-//! An address that behaves like a DNS name: new connections go to its current target, and open ones stay where they are.
+//! An address that behaves like a DNS name: new connections go to its current target, and open ones stay where they
+//! are.
 
 use std::io;
 use std::net::SocketAddr;

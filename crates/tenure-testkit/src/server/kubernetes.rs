@@ -129,7 +129,7 @@ impl KubernetesServer {
         if !IS_INSTALLED
             .get_or_init(|| is_installed(KubernetesServer::program("kube-apiserver"), "--version"))
         {
-            let advice = "run scripts/servers-cloud.sh, and set TENURE_KUBERNETES_BIN";
+            let advice = "run `cargo xtask download cloud`, and set TENURE_KUBERNETES_BIN";
             return Some(format!("kube-apiserver is not installed ({advice})"));
         }
         EtcdServer::missing()

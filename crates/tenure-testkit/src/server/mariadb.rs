@@ -88,7 +88,8 @@ impl Dialect for Mariadb {
         let temporary = server.folder().join("tmp");
         std::fs::create_dir_all(&temporary)?;
         server.chown(&temporary)?;
-        // MySQL keeps its UUID there. All copies of the template would share one, and could not replicate from each other.
+        // MySQL keeps its UUID there. All copies of the template would share one, and could not replicate from each
+        // other.
         let _ = std::fs::remove_file(server.data().join("auto.cnf"));
         let mut command = Command::new(Mariadb::program("mariadbd"));
         command.arg("--no-defaults");
@@ -146,8 +147,8 @@ impl Dialect for Mariadb {
     fn create_user(server: &Server<Sql<Mariadb>>) -> io::Result<()> {
         let password = server.store.options.password.as_deref().unwrap_or_default();
         let password = password.replace('\\', "\\\\").replace('\'', "''");
-        // MySQL's default authentication needs TLS, and old servers support only obsolete TLS versions. Without a password
-        // MySQL accepts no other method.
+        // MySQL's default authentication needs TLS, and old servers support only obsolete TLS versions. Without a
+        // password MySQL accepts no other method.
         let create = |method: &str| {
             server
                 .administer(&format!("create user {USER}@'127.0.0.1' identified {method} '{password}'"))

@@ -118,7 +118,7 @@ impl MinioServer {
     /// Returns why no server can be started here, or `None` if one can.
     #[must_use]
     pub fn missing() -> Option<String> {
-        let advice = "install it with scripts/servers-cloud.sh, and set TENURE_MINIO_BIN to its folder";
+        let advice = "run `cargo xtask download cloud`, and set TENURE_MINIO_BIN to its folder";
         (!is_installed(MinioServer::program(), "--version"))
             .then(|| format!("minio cannot be started; {advice}"))
     }
@@ -162,8 +162,8 @@ impl MinioServer {
         tenure::Credentials::new(ACCESS_KEY_ID, SECRET_ACCESS_KEY)
     }
 
-    /// Gives a command the root keys and a home in the server's folder. It removes all other AWS and proxy settings, and
-    /// turns the metadata lookup off.
+    /// Gives a command the root keys and a home in the server's folder. It removes all other AWS and proxy settings,
+    /// and turns the metadata lookup off.
     pub fn isolate(&self, command: &mut Command) {
         isolate(command, &self.folder().join("home"));
     }

@@ -1,8 +1,8 @@
 //! Server processes that tests start, pause, resume, kill and restart.
 //!
-//! A server belongs to one test at a time. It listens on a reserved loopback port, and keeps its data and log in a temporary
-//! folder. It is killed by its process ID when it is dropped, and also when the test process is killed. Servers that start slowly,
-//! such as [`PostgresServer`], are pooled and reused.
+//! A server belongs to one test at a time. It listens on a reserved loopback port, and keeps its data and log in a
+//! temporary folder. It is killed by its process ID when it is dropped, and also when the test process is killed.
+//! Servers that start slowly, such as [`PostgresServer`], are pooled and reused.
 
 mod account;
 mod address;

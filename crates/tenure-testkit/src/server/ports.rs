@@ -45,7 +45,8 @@ pub(super) fn loopback(port: u16) -> SocketAddr {
     SocketAddr::from((Ipv4Addr::LOCALHOST, port))
 }
 
-/// A child that another thread has just forked has a copy of the socket, which would keep listening until the child's exec.
+/// A child that another thread has just forked has a copy of the socket, which would keep listening until the child's
+/// exec.
 fn close(listener: TcpListener) {
     let _ = TcpStream::from(OwnedFd::from(listener)).shutdown(Shutdown::Both);
 }

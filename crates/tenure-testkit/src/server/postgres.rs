@@ -185,7 +185,8 @@ fn create_from(server: &Server<Sql<Postgres>>, name: &str, template: &str) -> io
         .map(drop)
 }
 
-/// Creates a database on which its owner has run `script`, by copying a cached template: running the script takes longer.
+/// Creates a database on which its owner has run `script`, by copying a cached template: running the script takes
+/// longer.
 fn create_with(server: &Server<Sql<Postgres>>, name: &str, script: &str) -> io::Result<()> {
     let name_query = format!("select 'made_by_' || md5('{}')", script.replace('\'', "''"));
     let template = server.administer(&name_query)?.into_iter().flatten().flatten().next().unwrap_or_default();

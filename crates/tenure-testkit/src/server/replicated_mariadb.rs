@@ -61,8 +61,8 @@ impl ReplicatedMariadb {
         self.primary().url_at(self.address())
     }
 
-    /// Swaps the roles without losing a write: makes the primary read-only, lets the replica catch up, promotes it, and moves
-    /// the address. The old primary keeps its connections. It becomes a replica after `meanwhile` has returned.
+    /// Swaps the roles without losing a write: makes the primary read-only, lets the replica catch up, promotes it, and
+    /// moves the address. The old primary keeps its connections. It becomes a replica after `meanwhile` has returned.
     ///
     /// # Errors
     /// If a step fails, or if replication does not run before or afterwards.

@@ -36,8 +36,8 @@ impl ReplicatedPostgres {
         self.primary().url_at(self.address())
     }
 
-    /// Swaps the roles without losing a write: shuts the primary down, promotes the replica, moves the address, and restarts the
-    /// old primary as a replica.
+    /// Swaps the roles without losing a write: shuts the primary down, promotes the replica, moves the address, and
+    /// restarts the old primary as a replica.
     ///
     /// # Errors
     /// If a step fails, or if replication does not run before or afterwards.

@@ -1,5 +1,5 @@
-//! A SeaweedFS server with its S3 gateway. It has the same bucket and keys as a [`MinioServer`], and its clients need the
-//! same [isolation](MinioServer::isolate).
+//! A SeaweedFS server with its S3 gateway. It has the same bucket and keys as a [`MinioServer`], and its clients need
+//! the same [isolation](MinioServer::isolate).
 
 use std::io;
 use std::path::PathBuf;

@@ -1,7 +1,7 @@
 //! The parts that the SQL servers share.
 //!
-//! Starting a server takes a second or more, so an unmodified server returns to the pool, and the next test gets a new database
-//! in it. A server whose clock or settings were changed is not reused.
+//! Starting a server takes a second or more, so an unmodified server returns to the pool, and the next test gets a new
+//! database in it. A server whose clock or settings were changed is not reused.
 
 mod database;
 mod dialect;

@@ -75,7 +75,7 @@ async fn the_example_service_locks_fences_schedules_elects_and_shuts_down() {
     let observer = locks(&database).connect().await.unwrap();
     until("the report is written", HANG, async || {
         let view = observer.inspect("shop/report").await.unwrap();
-        LastRun::of(&view).is_some_and(|run| run.state == RunState::Done)
+        view.last_run().is_some_and(|run| run.state == RunState::Done)
     })
     .await;
     assert_eq!(server.value("select products from reports").as_deref(), Some("0"));

@@ -10,8 +10,8 @@ use crate::support::in_time;
 
 async fn the_lock_outlasts_a_cancelled_caller_and_close(harness: &dyn Harness, url: &str) {
     let retry = Retry::default();
-    let ours = tenure::connect_retrying(url, &retry).await.unwrap();
-    let theirs = tenure::connect_retrying(url, &retry).await.unwrap();
+    let ours = tenure::Tenure::builder().url(url).retry(retry).connect().await.unwrap();
+    let theirs = tenure::Tenure::builder().url(url).retry(retry).connect().await.unwrap();
     let key = Key::new("report").unwrap();
     let (start, started) = oneshot::channel();
     let (finish, finished) = mpsc::channel::<()>();

@@ -84,7 +84,8 @@ async fn a_release_reports_a_lock_that_another_mariadb_server_lacks() {
     release_reports_the_loss(server.address(), url_at, replace).await;
 }
 
-/// Redis requests wait for a new connection, so only the failed attempts to connect show the outage within a short wait.
+/// Redis requests wait for a new connection, so only the failed attempts to connect show the outage within a short
+/// wait.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_short_wait_degrades_if_redis_is_down_but_not_if_it_is_slow() {
     let server = RedisServer::start(RedisOptions::default()).unwrap();

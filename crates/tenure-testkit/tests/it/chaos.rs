@@ -1,4 +1,4 @@
-//! What Chaos does, on a paused clock.
+//! The faults that `Chaos` injects, on a paused clock.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,11 +12,11 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::busy_of;
 
-const TERM: Duration = Duration::from_secs(30);
+const TTL: Duration = Duration::from_secs(30);
 const ALWAYS: u32 = 1000;
 
-/// A store, and a client of it that meets these faults.
-fn behind(faults: Faults) -> (Memory, Chaos) {
+/// Returns a store, and a client whose requests meet these faults.
+fn client_with_faults(faults: Faults) -> (Memory, Chaos) {
     let background = Background::on_this_runtime(1);
     let store = Memory::new(&background);
     let chaos = Chaos::new(Arc::new(store.client(&background)), faults, 7);
@@ -24,8 +24,9 @@ fn behind(faults: Faults) -> (Memory, Chaos) {
 }
 
 fn claim_of(owner: u128) -> Claim {
-    let (key, owner) = (Key::new("orders/42").expect("a key"), Owner::from_id(owner));
-    Claim { key, owner, mode: Mode::Exclusive, term: TERM, value: Vec::new(), join: true }
+    let key = Key::new("orders/42").expect("a key");
+    let owner = Owner::from_id(owner);
+    Claim { key, owner, mode: Mode::Exclusive, term: TTL, value: Vec::new(), join: true }
 }
 
 /// Owner 1 takes the key at the store; owner 2 waits for it behind the faults, in the returned task.
@@ -35,12 +36,12 @@ async fn held_and_awaited(store: &Memory, chaos: &Chaos) -> JoinHandle<Woken> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_request_does_nothing_and_a_lost_reply_says_nothing() {
+async fn a_lost_request_has_no_effect_and_a_lost_reply_leaves_the_outcome_unknown() {
     for (faults, held) in [
         (Faults { lost_request: ALWAYS, ..Faults::none() }, 0),
         (Faults { lost_reply: ALWAYS, ..Faults::none() }, 1),
     ] {
-        let (store, chaos) = behind(faults);
+        let (store, chaos) = client_with_faults(faults);
         let began = Instant::now();
         let error = chaos.claim(&claim_of(1)).await.expect_err("no answer");
         assert_eq!((error.kind(), error.may_have_taken_effect()), (ErrorKind::Unavailable, true));
@@ -50,8 +51,8 @@ async fn a_lost_request_does_nothing_and_a_lost_reply_says_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cut_line_errs_early_and_the_request_may_come_after_its_undo() {
-    let (store, chaos) = behind(Faults { cut: ALWAYS, slow: ALWAYS, ..Faults::none() });
+async fn a_cut_connection_fails_early_and_its_request_may_arrive_after_the_undo() {
+    let (store, chaos) = client_with_faults(Faults { cut: ALWAYS, slow: ALWAYS, ..Faults::none() });
     let began = Instant::now();
     chaos.claim(&claim_of(1)).await.expect_err("cut");
     assert!(began.elapsed() <= Duration::from_millis(101), "{:?}", began.elapsed());
@@ -61,16 +62,16 @@ async fn a_cut_line_errs_early_and_the_request_may_come_after_its_undo() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dropped_future_takes_nothing_back() {
-    let (store, chaos) = behind(Faults { delay: Duration::from_millis(100), ..Faults::none() });
+async fn dropping_a_future_does_not_cancel_its_request() {
+    let (store, chaos) = client_with_faults(Faults { delay: Duration::from_millis(100), ..Faults::none() });
     timeout(Duration::from_millis(1), chaos.claim(&claim_of(1))).await.expect_err("still under way");
     sleep(Duration::from_millis(200)).await;
     assert_eq!(store.census().holders, 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_copy_of_a_renewal_comes_late_and_a_copy_of_a_claim_does_not() {
-    let (store, chaos) = behind(Faults { duplicate: ALWAYS, ..Faults::none() });
+async fn renewals_are_duplicated_but_acquire_requests_are_not() {
+    let (store, chaos) = client_with_faults(Faults { duplicate: ALWAYS, ..Faults::none() });
     chaos.claim(&claim_of(1)).await.expect("granted");
     assert_eq!(store.census().holders, 1);
     let _ = store.release(&claim_of(1).stake()).await.expect("released");
@@ -82,15 +83,15 @@ async fn a_copy_of_a_renewal_comes_late_and_a_copy_of_a_claim_does_not() {
     assert!(matches!(renewed.as_slice(), [Renewed::Kept(_)]));
     sleep(Duration::from_secs(3)).await;
     let view = store.look(&claim_of(2).key).await.expect("a view");
-    assert!(view.holders[0].remaining > TERM - Duration::from_secs(3), "the copy renewed it once more");
+    assert!(view.holders[0].remaining > TTL - Duration::from_secs(3), "the copy renewed it once more");
 }
 
 #[tokio::test(start_paused = true)]
-async fn pushes_are_lost_after_being_counted_or_find_nobody() {
+async fn a_notification_can_be_lost_or_find_no_subscriber() {
     for (faults, holders) in
         [(Faults { lost_push: ALWAYS, ..Faults::none() }, 1), (Faults { deaf: ALWAYS, ..Faults::none() }, 0)]
     {
-        let (store, chaos) = behind(faults);
+        let (store, chaos) = client_with_faults(faults);
         let waiting = held_and_awaited(&store, &chaos).await;
         sleep(Duration::from_secs(1)).await;
         let _ = store.release(&claim_of(1).stake()).await.expect("released");
@@ -102,8 +103,8 @@ async fn pushes_are_lost_after_being_counted_or_find_nobody() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_late_push_is_taken_back_by_the_store_if_nobody_listens_any_more() {
-    let (store, chaos) = behind(Faults { late_push: ALWAYS, ..Faults::none() });
+async fn a_late_handoff_is_released_if_its_waiter_has_left() {
+    let (store, chaos) = client_with_faults(Faults { late_push: ALWAYS, ..Faults::none() });
     let waiting = held_and_awaited(&store, &chaos).await;
     let mut next = busy_of(store.claim(&claim_of(3)).await);
     sleep(Duration::from_millis(1)).await;
@@ -115,8 +116,8 @@ async fn a_late_push_is_taken_back_by_the_store_if_nobody_listens_any_more() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_is_cut_off_neither_speaks_nor_hears_until_it_is_calm() {
-    let (store, chaos) = behind(Faults::none());
+async fn a_partitioned_client_exchanges_no_messages_until_the_faults_end() {
+    let (store, chaos) = client_with_faults(Faults::none());
     let waiting = held_and_awaited(&store, &chaos).await;
     sleep(Duration::from_millis(1)).await;
     chaos.cut_off(Duration::from_secs(60));

@@ -1,4 +1,4 @@
-//! A hold changes its mode without a gap, or stays what it is: on each engine that converts.
+//! A conversion changes a lock's mode atomically, or leaves it unchanged. The tests run on each engine that converts.
 
 use tenure::engine::{Answer, Claim, Engine, Mode, Record};
 use tenure::{ErrorKind, Owner};
@@ -6,7 +6,7 @@ use tenure_testkit::harness::{
     Harness, MemoryHarness, MysqlHarness, PostgresHarness, RedisHarness, SqliteHarness,
 };
 
-use crate::requests::{Requests as _, TERM, attempt, claim, key};
+use crate::requests::{Requests as _, TTL, attempt, claim, key};
 
 async fn held(engine: &dyn Engine, name: &str) -> Vec<(Owner, Mode)> {
     let view = engine.look(&key(name)).await.unwrap();
@@ -15,19 +15,24 @@ async fn held(engine: &dyn Engine, name: &str) -> Vec<(Owner, Mode)> {
     held
 }
 
-async fn converts(harness: &dyn Harness) {
-    let (one, other) = (harness.engine().await, harness.engine().await);
-    let (me, you, third) = (Owner::from_id(1), Owner::from_id(2), Owner::from_id(3));
-    let (alone, shared) = (Mode::Exclusive, Mode::Shared);
+async fn assert_conversions_are_atomic(harness: &dyn Harness) {
+    let one = harness.engine().await;
+    let other = harness.engine().await;
+    let me = Owner::from_id(1);
+    let you = Owner::from_id(2);
+    let third = Owner::from_id(3);
+    let alone = Mode::Exclusive;
+    let shared = Mode::Shared;
 
-    // Downgrade: at once, with a new number and the old term; waiting readers enter, and no other waiter before them.
+    // A downgrade succeeds immediately, with a new token and the old TTL. It admits the waiting readers in order.
     let mine = attempt("down", 1, alone);
     let written = one.granted(&mine).await;
-    let (reader, writer) = (claim("down", 2, shared), claim("down", 3, alone));
+    let reader = claim("down", 2, shared);
+    let writer = claim("down", 3, alone);
     let queued = (other.busy(&reader).await, other.busy(&writer).await);
     assert_eq!((queued.0.ahead, queued.1.ahead), (Some(0), Some(1)));
-    let read = one.granted(&Claim { term: TERM * 2, mode: shared, ..mine.clone() }).await;
-    assert!(read.raw > written.raw && !read.made && read.term <= TERM, "{read:?} after {written:?}");
+    let read = one.granted(&Claim { term: TTL * 2, mode: shared, ..mine.clone() }).await;
+    assert!(read.raw > written.raw && !read.made && read.term <= TTL, "{read:?} after {written:?}");
     assert_eq!(held(&*one, "down").await, [(me, shared), (you, shared)]);
     other.kept(&reader).await;
     let _waits = other.waiting(&writer).await;
@@ -35,7 +40,7 @@ async fn converts(harness: &dyn Harness) {
     one.kept(&mine).await;
     one.note(&mine.stake(), &Record(b"x".to_vec())).await.unwrap();
 
-    // Upgrade: refused while another reader holds. The hold is unchanged, and no queue entry is left.
+    // An upgrade is rejected while there is another reader. The lock is unchanged, and no queue entry is left.
     assert_eq!(one.busy(&claim("down", 1, alone)).await.ahead, None);
     assert_eq!(held(&*one, "down").await, [(me, shared), (you, shared)]);
     assert_eq!(one.look(&reader.key).await.unwrap().waiters, [third]);
@@ -47,7 +52,7 @@ async fn converts(harness: &dyn Harness) {
     one.released(&mine).await;
     other.kept(&writer).await;
 
-    // The same on a key that never had a queue.
+    // The same holds for a key that never had a queue.
     for (from, to) in [(alone, shared), (shared, alone)] {
         let key = format!("quiet {from:?}");
         one.granted(&attempt(&key, 1, from)).await;
@@ -59,9 +64,10 @@ async fn converts(harness: &dyn Harness) {
     }
 }
 
-/// The largest value, in every mode, held and waiting.
+/// Holders and waiters in every mode keep a value of the maximum size.
 async fn keeps_large_values(harness: &dyn Harness) {
-    let (one, other) = (harness.engine().await, harness.engine().await);
+    let one = harness.engine().await;
+    let other = harness.engine().await;
     let value: Vec<u8> =
         (0..65_536u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 11).to_le_bytes()[0]).collect();
     for mode in [Mode::Exclusive, Mode::Shared, Mode::Permits { take: 2, of: 2 }] {
@@ -91,7 +97,7 @@ macro_rules! on_each {
         #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
         async fn $engine() {
             let harness = $harness;
-            converts(&harness).await;
+            assert_conversions_are_atomic(&harness).await;
             keeps_large_values(&harness).await;
         }
     )*};

@@ -3,6 +3,7 @@
 //! `scripts/check-semver.sh` allows an item to become hidden, and no longer compares it afterwards.
 
 #![deny(warnings)]
+#![allow(clippy::disallowed_methods, reason = "these are the tests of the earlier names")]
 
 use std::sync::Arc;
 use std::time::Duration;

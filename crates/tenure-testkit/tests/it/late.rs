@@ -1,4 +1,5 @@
-//! The late-request sweep in the simulator, and a few pairs of messages on real stores. The nightly tests run more of both.
+//! The late-request sweep in the simulator, and a few pairs of messages on real stores. The nightly tests run more of
+//! both.
 
 use tenure_testkit::broken::Broken;
 use tenure_testkit::late::{Extent, Sweep};

@@ -1,4 +1,4 @@
-//! The tests of the kit itself.
+//! The quick tests of the test kit, and of the behavior that is specific to one engine.
 
 mod axum_service;
 mod blocking_work;

@@ -1,4 +1,4 @@
-//! MariaDB: its server, and what only it can do to the engine.
+//! The MariaDB test server, the stored procedures, and the failure modes that are specific to this engine.
 
 mod demotion;
 mod installation;
@@ -32,7 +32,7 @@ async fn tenure(server: &MariadbServer) -> Tenure {
 }
 
 #[tokio::test]
-async fn a_server_is_paused_killed_and_keeps_its_data() {
+async fn a_server_keeps_its_data_across_a_pause_and_a_kill() {
     let server = MariadbServer::start(MariadbOptions::default()).unwrap();
     server.sql("create table t (n int primary key) engine = innodb");
     server.sql("insert into t values (7)");
@@ -53,15 +53,15 @@ async fn a_server_is_paused_killed_and_keeps_its_data() {
     client(&server).await.unwrap();
 }
 
-/// Connections that were closed while idle fail no request: neither the first nor the next. Nor do those that a firewall has
-/// dropped silently.
+/// No request fails because an idle connection was closed, or was silently dropped by a firewall.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn connections_that_ended_meanwhile_are_not_used() {
+async fn connections_that_closed_while_idle_are_not_used() {
     let server = with_schema(MariadbOptions::default()).await;
     let proxy = Proxy::start(server.address(), Opaque).unwrap();
-    // A silent connection is waited for during a quarter of the time limit.
+    // The client waits a quarter of the timeout for an unresponsive connection.
     let tenure = connect(server.url_at(proxy.address()) + "?timeout=12s").await;
-    let (engine, key) = (tenure.engine(), tenure::Key::new("k").unwrap());
+    let engine = tenure.engine();
+    let key = tenure::Key::new("k").unwrap();
     for silently in [false, true] {
         let looks = tokio::join!(engine.look(&key), engine.look(&key), engine.look(&key));
         assert!(looks.0.is_ok() && looks.1.is_ok() && looks.2.is_ok());
@@ -70,15 +70,15 @@ async fn connections_that_ended_meanwhile_are_not_used() {
         } else {
             server.kill_connections()
         }
-        // Long enough for them to be in doubt.
+        // After this long, the client checks an idle connection before it uses it.
         tokio::time::sleep(Duration::from_millis(300)).await;
         engine.look(&key).await.unwrap();
     }
 }
 
-/// A read-only server, such as a replica, is refused with that reason, also for a client that is already connected.
+/// A read-only server, such as a replica, is rejected with that reason, even if the client is already connected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_read_only_server_is_refused() {
+async fn a_read_only_server_is_rejected() {
     let server = with_schema(MariadbOptions::default()).await;
     let tenure = tenure(&server).await;
     server.spoil();
@@ -91,7 +91,7 @@ async fn a_read_only_server_is_refused() {
     let _ = tenure.mutex("a").try_acquire().await.unwrap().expect("it is free").release().await.unwrap();
 }
 
-// The procedures by themselves.
+// The next tests call the procedures without the engine.
 
 const SECOND: i64 = 1_000_000;
 
@@ -111,7 +111,8 @@ fn release(name: &str, owner: u128) -> Vec<u8> {
 
 /// One request, as the procedure documents it. The value has bytes that are not valid text.
 fn request(kind: u8, name: &str, owner: u128, mode: (i64, i64, i64), join: bool) -> Vec<u8> {
-    let ((mode, take, total), join) = (mode, u8::from(join));
+    let (mode, take, total) = mode;
+    let join = u8::from(join);
     let mut text = format!("{kind}{mode}{join}{take:010}{total:010}{:019}", 3600 * SECOND).into_bytes();
     text.extend(owner.to_be_bytes());
     text.extend(format!("{:04}{:08}{name}", name.len(), 2).bytes());
@@ -134,7 +135,7 @@ async fn verdicts(connection: &mut MySqlConnection, requests: &[Vec<u8>]) -> Vec
 const ALONE: (i64, i64, i64) = (1, 0, 0);
 
 #[tokio::test]
-async fn a_waiter_is_told_the_holder_and_is_handed_a_short_term() {
+async fn a_waiter_learns_the_holder_and_gets_a_short_ttl_with_the_handoff() {
     let (server, mut one) = prepared().await;
     let replies = send(&mut one, &[claim("a", 1, ALONE, true), claim("b", 2, ALONE, true)]).await;
     let replies = replies.unwrap_or_else(|error| panic!("{error}: {}", server.log()));
@@ -150,7 +151,7 @@ async fn a_waiter_is_told_the_holder_and_is_handed_a_short_term() {
 }
 
 #[tokio::test]
-async fn a_refusal_names_the_mode_in_use() {
+async fn a_mode_conflict_names_the_mode_in_use() {
     let (_server, mut one) = prepared().await;
     for (name, used @ (mode, _, total)) in [("s", (2, 0, 0)), ("p", (3, 2, 3))] {
         assert_eq!(verdicts(&mut one, &[claim(name, 1, used, true)]).await, ["1"]);
@@ -160,7 +161,7 @@ async fn a_refusal_names_the_mode_in_use() {
     }
 }
 
-/// What the session of a caller has set changes nothing: not the time, not what is stored.
+/// The settings of the caller's session affect neither the clock nor the stored data.
 #[tokio::test]
 async fn neither_time_zone_nor_sql_mode_matters() {
     let (server, mut one) = prepared().await;
@@ -194,7 +195,7 @@ async fn neither_time_zone_nor_sql_mode_matters() {
 
 /// A row that another session has locked delays no other key.
 #[tokio::test]
-async fn a_flight_waits_for_no_row() {
+async fn a_batch_waits_for_no_row() {
     let (server, mut one) = prepared().await;
     send(&mut one, &[claim("a", 1, ALONE, true), claim("b", 2, ALONE, true)]).await.unwrap();
     let mut foreign = client(&server).await.unwrap();
@@ -206,9 +207,9 @@ async fn a_flight_waits_for_no_row() {
     assert_eq!(verdicts(&mut one, &[release("a", 1)]).await, ["4"]);
 }
 
-/// Concurrent batches over the same names: never two holders, growing numbers, and no deadlock that is not reported as such.
+/// Concurrent batches on the same keys never give two holders, issue increasing tokens, and report any deadlock.
 #[tokio::test(flavor = "multi_thread")]
-async fn flights_with_names_in_common_exclude() {
+async fn batches_with_common_keys_exclude_each_other() {
     let (server, _one) = prepared().await;
     let mut clients = tokio::task::JoinSet::new();
     for number in 0..6u128 {
@@ -216,7 +217,7 @@ async fn flights_with_names_in_common_exclude() {
         clients.spawn(async move {
             let mut grants = Vec::new();
             for round in 0u128.. {
-                // How many claims win is luck.
+                // The number of grants depends on the scheduling.
                 if round >= 60 && grants.len() >= 40 {
                     break;
                 }
@@ -270,7 +271,7 @@ async fn prune_raises_the_floor_first() {
 }
 
 #[tokio::test]
-async fn what_is_somebody_elses_is_left_alone() {
+async fn init_leaves_the_objects_of_other_applications_alone() {
     let server = MariadbServer::start(MariadbOptions::default()).unwrap();
     server.sql("create table tenure_notes (id int)");
     let error = tenure::init(server.url()).await.unwrap_err();
@@ -282,7 +283,7 @@ async fn what_is_somebody_elses_is_left_alone() {
 }
 
 #[tokio::test]
-async fn init_can_be_repeated_and_run_twice_at_once() {
+async fn init_can_be_repeated_and_run_concurrently() {
     let server = MariadbServer::start(MariadbOptions::default()).unwrap();
     let url = server.url();
     let (one, other) = tokio::join!(tenure::engine::mysql::init(&url), tenure::engine::mysql::init(&url));

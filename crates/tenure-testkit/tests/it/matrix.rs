@@ -1,4 +1,4 @@
-//! The matrix of engines and cases has no holes.
+//! Every case of the conformance suite runs on every engine that supports it.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -16,7 +16,7 @@ fn names_in(folder: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn every_engine_meets_every_case() {
+fn every_case_runs_on_every_engine() {
     let trials = suite::trials(CONTENDERS, true);
     let names: BTreeSet<&str> = trials.iter().map(Trial::name).collect();
     assert_eq!(names.len(), trials.len(), "two tests have one name");
@@ -32,7 +32,7 @@ fn every_engine_meets_every_case() {
 
 /// A case that is nightly on one engine is quick on another, unless it is too large for the quick tests.
 #[test]
-fn every_quick_case_runs_each_time_on_an_engine_that_can() {
+fn every_quick_case_runs_on_an_engine_that_supports_it() {
     let trials = suite::schedule(CONTENDERS, contenders::quick, true);
     let quick = trials.iter().filter(|(when, _)| *when == When::Quick).map(|(_, trial)| trial.name());
     let quick: BTreeSet<String> =
@@ -50,7 +50,7 @@ fn every_engine_of_the_library_is_a_contender() {
     for engine in engines {
         let mut forms =
             CONTENDERS.iter().filter(|contender| contender.name.split('-').next() == Some(&engine));
-        // A writer and a leader are a mutex to every engine; permits are something else.
+        // Every engine treats a writer and a leader like a mutex, but permits take another path.
         let all = forms.any(|contender| contender.skips.is_empty() && meets(contender, PERMITS));
         assert!(all, "nowhere does {engine} meet all cases, with permits, too");
     }
@@ -74,7 +74,7 @@ fn every_file_of_the_suite_is_registered() {
 #[test]
 fn every_rule_has_a_case() {
     let names: Vec<&str> = suite::all().iter().map(|case| case.name).collect();
-    // Not here: R11, which is the cases `*_or_refused`; R13 and R17, which no engine decides.
+    // The cases for unsupported features cover R11. No engine decides R13 and R17.
     for rule in [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 12, 14, 15, 16, 22, 23, 24, 25, 26] {
         let prefix = format!("r{rule}_");
         assert!(names.iter().any(|name| name.starts_with(&prefix)), "R{rule} has no case");
@@ -83,7 +83,7 @@ fn every_rule_has_a_case() {
 }
 
 #[test]
-fn what_a_contender_lacks_is_stated_once_and_for_a_reason() {
+fn each_skip_of_a_contender_is_listed_once_with_a_reason() {
     for contender in CONTENDERS {
         for (index, (need, why)) in contender.lacks.iter().enumerate() {
             assert!(!why.is_empty());
@@ -93,7 +93,7 @@ fn what_a_contender_lacks_is_stated_once_and_for_a_reason() {
 }
 
 #[test]
-fn what_cannot_run_is_ignored_with_its_reason_or_required() {
+fn a_case_that_cannot_run_is_ignored_with_a_reason_unless_it_is_required() {
     let absent = Contender { missing: || Some("no server is installed".to_owned()), ..CONTENDERS[0] };
     for require_all in [false, true] {
         for trial in suite::trials(&[absent], require_all) {
@@ -104,7 +104,7 @@ fn what_cannot_run_is_ignored_with_its_reason_or_required() {
 }
 
 #[test]
-fn the_documented_rights_are_those_that_are_tried() {
+fn the_documented_permissions_are_the_tested_ones() {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/engines/redis.md");
     let page = std::fs::read_to_string(page).unwrap();
     let (_, rights) = page.split_once(" on >password ").unwrap();

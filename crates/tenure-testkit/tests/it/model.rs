@@ -1,5 +1,5 @@
-//! Tens of thousands of random operations on the memory engine against the model of the suite, on a paused clock;
-//! and broken engines, which the model must notice.
+//! Compares the memory engine with the suite's reference model, over tens of thousands of random operations on a paused
+//! clock. The model must also detect broken engines.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use tenure_testkit::suite::model::{Played, play};
 const SEEDS: u64 = 100;
 const STEPS: u32 = 200;
 
-fn game(seed: u64, broken: Option<Broken>) -> Played {
+fn run_model(seed: u64, broken: Option<Broken>) -> Played {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     runtime.block_on(async {
@@ -34,7 +34,7 @@ fn game(seed: u64, broken: Option<Broken>) -> Played {
 fn tens_of_thousands_of_operations_follow_the_model() {
     let mut all = Played::default();
     for seed in 0..SEEDS {
-        let played = game(seed, None);
+        let played = run_model(seed, None);
         all.steps += played.steps;
         all.entered += played.entered;
         all.handed += played.handed;
@@ -61,14 +61,14 @@ fn a_store_that_differs_from_the_model_is_noticed() {
     ];
     for broken in broken {
         let noticed =
-            (0..20).any(|seed| catch_unwind(AssertUnwindSafe(|| game(seed, Some(broken)))).is_err());
+            (0..20).any(|seed| catch_unwind(AssertUnwindSafe(|| run_model(seed, Some(broken)))).is_err());
         assert!(noticed, "{} looks like the model", broken.name());
     }
 }
 
-/// Plays the game again that was lost: `TENURE_MODEL_SEED`.
+/// Replays the run that `TENURE_MODEL_SEED` names.
 #[test]
 fn replay() {
     let seed = std::env::var("TENURE_MODEL_SEED").map_or(0, |seed| seed.parse().expect("a number"));
-    println!("{:?}", game(seed, None));
+    println!("{:?}", run_model(seed, None));
 }

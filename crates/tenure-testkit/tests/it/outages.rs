@@ -14,7 +14,7 @@ use crate::support::{acquiring, assert_refused, in_time};
 const PAUSE: Duration = Duration::from_secs(1);
 const BREAKER: Policy = Policy::new().breaker(3, PAUSE);
 
-/// Each task acquires its own key. Counts the grants, the requests that failed, and the refusals without a request.
+/// Each task acquires its own key. Counts the grants, the failed requests, and the rejections without a request.
 async fn attempts(tenure: &Tenure, policy: Policy, tasks: usize) -> (usize, usize, usize) {
     let attempt = async |task| match tenure.mutex(format!("k/{task}")).policy(policy).acquire().await {
         Ok(lease) => {
@@ -41,8 +41,9 @@ async fn nothing_is_left(h: &RedisHarness) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r13_the_breaker_opens_in_an_outage_and_closes_after_it() {
     let h = RedisHarness::plain();
-    let (tenure, other) = (h.tenure().await, h.tenure().await);
-    // Busy is an answer.
+    let tenure = h.tenure().await;
+    let other = h.tenure().await;
+    // A busy reply shows that the store is available.
     let held = other.mutex("held").acquire().await.unwrap();
     let busy = tenure.mutex("held").policy(BREAKER);
     for _ in 0..10 {
@@ -68,12 +69,12 @@ async fn r13_the_breaker_opens_in_an_outage_and_closes_after_it() {
 
 /// A service starts while its store is down, fails fast until the store is up, and then needs no restart.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_may_begin_before_its_store() {
+async fn a_client_may_start_before_its_store() {
     let server = RedisServer::start(RedisOptions::default()).unwrap();
     let url = format!("redis://{}", server.address());
     server.kill();
     assert_eq!(tenure::connect(&url).await.unwrap_err().kind(), ErrorKind::Unavailable);
-    let tenure = tenure::connect_lazy(&url).await.unwrap();
+    let tenure = Tenure::builder().url(&url).lazy().connect().await.unwrap();
     let lock = tenure.mutex("k").ttl(Duration::from_secs(6));
     assert_refused(&lock.acquire().await.unwrap_err(), ErrorKind::Unavailable, "not connected yet");
     let waiting = acquiring(lock.policy(Policy::new().outage(Outage::Wait(Duration::from_secs(600)))));
@@ -89,11 +90,17 @@ async fn a_client_may_begin_before_its_store() {
     tenure.close().await.unwrap();
 
     let wrong = url.replace("redis://", "redis://nobody:wrong@");
-    assert_eq!(tenure::connect_lazy(wrong + "?timeout=60s").await.unwrap_err().kind(), ErrorKind::Denied);
-    assert_eq!(tenure::connect_lazy("redis:").await.unwrap_err().kind(), ErrorKind::Invalid);
+    assert_eq!(
+        Tenure::builder().url(wrong + "?timeout=60s").lazy().connect().await.unwrap_err().kind(),
+        ErrorKind::Denied
+    );
+    assert_eq!(
+        Tenure::builder().url("redis:").lazy().connect().await.unwrap_err().kind(),
+        ErrorKind::Invalid
+    );
 }
 
-/// A server that closes its connections is up: the next connection works, so no claim is refused.
+/// A server that closes its connections is available. The next connection works, so no acquire is rejected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connections_that_are_cut_do_not_open_the_breaker() {
     let h = RedisHarness::plain();
@@ -108,11 +115,12 @@ async fn connections_that_are_cut_do_not_open_the_breaker() {
 
 /// The server is down for 3 s: a caller that waits a minute gets the lock, one that waits 0.5 s gives up then.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r13_waiting_ends_with_the_outage_or_at_its_limit() {
+async fn r13_waiting_ends_with_the_outage_or_at_its_timeout() {
     let h = RedisHarness::plain();
     let tenure = h.tenure().await;
     let lock = |key, limit| tenure.mutex(key).policy(Policy::new().outage(Outage::Wait(limit)));
-    let (patient, hasty) = (lock("a", HANG), lock("b", Duration::from_millis(500)));
+    let patient = lock("a", HANG);
+    let hasty = lock("b", Duration::from_millis(500));
     h.line().refuse(true);
     h.line().cut();
     let begun = Instant::now();
@@ -131,11 +139,11 @@ async fn r13_waiting_ends_with_the_outage_or_at_its_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn servers_that_vote_have_the_time_that_the_url_gives_them() {
+async fn voting_servers_get_the_timeout_from_the_url() {
     let h = RedlockHarness::of(3);
     let tenure = tenure::connect(format!("{}&timeout=60s", h.url())).await.unwrap();
     h.line().delay(Direction::Reply, Duration::from_millis(2100));
     let lease = tenure.mutex("k").ttl(HANG * 2).acquire().await.unwrap();
     lease.extend(HANG * 3).await.unwrap();
-    assert_eq!(tenure.look("k").await.unwrap().holders.len(), 1);
+    assert_eq!(tenure.inspect("k").await.unwrap().holders.len(), 1);
 }

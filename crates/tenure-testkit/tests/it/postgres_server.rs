@@ -1,4 +1,4 @@
-//! PostgreSQL servers do what their methods say.
+//! The PostgreSQL test servers, and the engine's behavior with particular deployments.
 
 mod commits;
 mod demotion;
@@ -38,9 +38,10 @@ fn count(server: &PostgresServer) -> Option<String> {
 }
 
 #[test]
-fn a_server_is_used_again_with_nothing_left_in_it() {
+fn a_reused_server_is_empty() {
     let one = filled();
-    let (address, database) = (one.address(), one.database().to_owned());
+    let address = one.address();
+    let database = one.database().to_owned();
     let other = server();
     assert_ne!(other.address(), address, "a server belongs to one test at a time");
     drop((one, other));
@@ -66,7 +67,7 @@ fn restart_keeps_or_drops_the_data() {
 }
 
 #[tokio::test]
-async fn a_paused_server_and_its_backends_are_silent() {
+async fn a_paused_server_and_its_backends_do_not_reply() {
     let server = filled();
     let mut connection = PgConnection::connect(&server.url()).await.unwrap();
     server.pause().unwrap();
@@ -79,7 +80,7 @@ async fn a_paused_server_and_its_backends_are_silent() {
 }
 
 #[tokio::test]
-async fn passwords_and_tls_are_demanded() {
+async fn passwords_and_tls_are_required() {
     let password = Some("open:sesame/%'".to_owned());
     let options = PostgresOptions { tls: true, password, ..PostgresOptions::default() };
     let server = PostgresServer::start(options).unwrap();
@@ -96,7 +97,7 @@ async fn passwords_and_tls_are_demanded() {
 }
 
 #[test]
-fn a_server_has_a_clock_of_its_own() {
+fn a_server_can_have_its_own_clock() {
     assert_eq!(PostgresServer::clock_missing(), None);
     let options = PostgresOptions { own_clock: true, ..PostgresOptions::default() };
     let server = PostgresServer::start(options).unwrap();
@@ -129,7 +130,7 @@ fn a_standby_follows_is_detached_and_promoted() {
 }
 
 #[tokio::test]
-async fn a_pooler_shares_connections_and_ages_them() {
+async fn a_pooler_shares_connections_and_closes_old_ones() {
     let server = server();
     let pooler = PgBouncer::start(&server, Duration::from_secs(1)).unwrap();
     let mut connections = Vec::new();
@@ -142,7 +143,7 @@ async fn a_pooler_shares_connections_and_ages_them() {
     let begun = Instant::now();
     while begun.elapsed() < promised(Duration::from_secs(10)) && backends.len() < 2 {
         for connection in &mut connections {
-            // Not prepared: the next statement may meet another backend.
+            // The statement is not prepared, because the next one may reach another backend.
             let row = sqlx::raw_sql("select pg_backend_pid()").fetch_one(&mut *connection).await.unwrap();
             backends.insert(sqlx::Row::get::<i32, _>(&row, 0));
         }
@@ -159,7 +160,7 @@ fn a_failed_start_shows_the_log() {
     assert!(message.contains("no_such_setting"), "{message}");
 }
 
-/// A run of tests that is killed takes its servers and their folders with it.
+/// If a test program is killed, its servers stop and their folders are removed.
 #[test]
 fn nothing_outlives_a_run_that_is_killed() {
     const ROLE: &str = "TENURE_TEST_STARTS_SERVERS";
@@ -190,9 +191,10 @@ fn nothing_outlives_a_run_that_is_killed() {
     wait_for(&format!("{folders:?} are gone"), limit, || folders.iter().all(is_gone).then_some(()));
 }
 
-/// Of several hosts the writable one is found, behind one that accepts connections but never replies, and behind a replica.
+/// Of several hosts the writable one is found, behind one that accepts connections but never replies, and behind a
+/// replica.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_several_hosts_the_one_that_serves_is_found() {
+async fn the_writable_one_of_several_hosts_is_found() {
     let (server, silent) = (server(), server());
     tenure::engine::postgres::init(&server.url()).await.unwrap();
     let replica = server.standby().unwrap();
@@ -203,9 +205,9 @@ async fn of_several_hosts_the_one_that_serves_is_found() {
     }
 }
 
-/// As on Aurora, where the position in the log cannot be queried.
+/// Aurora does not allow querying the position in the write-ahead log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sessions_hold_where_the_server_tells_nothing_of_its_log() {
+async fn session_locks_work_without_the_log_position() {
     let options = PostgresOptions { password: Some("x".to_owned()), ..PostgresOptions::default() };
     let server = PostgresServer::start(options).unwrap();
     server.sql("revoke execute on function pg_current_wal_lsn() from public");
@@ -217,24 +219,28 @@ async fn sessions_hold_where_the_server_tells_nothing_of_its_log() {
 }
 
 /// A client with session locks. Its workers run on this runtime: on one thread, only while the test waits.
-async fn sessions_beside(server: &PostgresServer) -> Tenure {
+async fn session_client_on_this_runtime(server: &PostgresServer) -> Tenure {
     let url = format!("{}?hold=session&timeout=60s&application_name=beside", server.url());
     tenure::engine::postgres::init(&server.url()).await.unwrap();
-    tenure::connect_beside(url).await.unwrap()
+    Tenure::builder().url(url).current_runtime().connect().await.unwrap()
 }
 
 fn attempt(owner: u128) -> Claim {
-    let (key, owner, term) = (Key::new("k").unwrap(), Owner::from_id(owner), Duration::from_secs(600));
-    Claim { key, owner, mode: Mode::Exclusive, term, value: Vec::new(), join: false }
+    let key = Key::new("k").unwrap();
+    let owner = Owner::from_id(owner);
+    let ttl = Duration::from_secs(600);
+    Claim { key, owner, mode: Mode::Exclusive, term: ttl, value: Vec::new(), join: false }
 }
 
 #[tokio::test]
-async fn a_dropped_claim_does_not_undo_the_next_one_of_its_owner() {
+async fn a_cancelled_acquire_does_not_undo_the_next_one_of_its_owner() {
     let server = server();
-    let tenure = sessions_beside(&server).await;
-    let (engine, first, second) = (tenure.engine(), attempt(1), attempt(2));
+    let tenure = session_client_on_this_runtime(&server).await;
+    let engine = tenure.engine();
+    let first = attempt(1);
+    let second = attempt(2);
     assert!(matches!(engine.claim(&first).await.unwrap(), Answer::Granted(_)));
-    // The worker gets these three together: the claim that is dropped finds the key busy, and its repetition finds it free.
+    // The worker gets these three together. The cancelled request finds the key busy, and its repetition finds it free.
     assert!(engine.claim(&second).now_or_never().is_none());
     assert!(engine.release(&first.stake()).now_or_never().is_none());
     assert!(matches!(engine.claim(&second).await.unwrap(), Answer::Granted(_)));
@@ -249,22 +255,23 @@ fn sessions_left(server: &PostgresServer) -> usize {
 #[tokio::test]
 async fn a_dropped_client_releases_and_closes_its_sessions() {
     let server = server();
-    let tenure = sessions_beside(&server).await;
+    let tenure = session_client_on_this_runtime(&server).await;
     let lease = tenure.mutex("k").ttl(Duration::from_secs(600)).acquire().await.unwrap();
     assert_eq!(sessions_left(&server), 5);
-    // The session would stay for the term of a hold that was not released.
+    // The session would stay open for the TTL of a lock that was not released.
     drop((lease, tenure));
     until("all sessions are closed", HANG, async || sessions_left(&server) == 0).await;
 }
 
 #[tokio::test]
-async fn a_hold_keeps_its_session_when_the_engine_is_dropped() {
+async fn a_lock_keeps_its_session_when_the_engine_is_dropped() {
     let server = server();
-    let (tenure, held) = (sessions_beside(&server).await, attempt(1));
+    let tenure = session_client_on_this_runtime(&server).await;
+    let held = attempt(1);
     assert!(matches!(tenure.engine().claim(&held).await.unwrap(), Answer::Granted(_)));
     drop(tenure);
     until("the hold's and the control session are left", HANG, async || sessions_left(&server) == 2).await;
-    let operator = sessions_beside(&server).await;
+    let operator = session_client_on_this_runtime(&server).await;
     assert!(matches!(operator.engine().claim(&attempt(2)).await.unwrap(), Answer::Busy(_)));
     let _ = operator.engine().release(&held.stake()).await.unwrap();
     drop(operator);

@@ -1,4 +1,4 @@
-//! The rule of a server that votes is written twice: in Lua, and in Rust for the simulator. They are the same.
+//! A Redlock server's voting rule exists in Lua, and in Rust for the simulator. Both must give the same replies.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +12,8 @@ use tenure_testkit::harness::RedlockHarness;
 use tenure_testkit::patience::HANG;
 use tenure_testkit::sim::votes;
 
-/// Nothing ends while they are compared.
-const TERM: Duration = Duration::from_secs(50);
+/// No lock expires during the comparison.
+const TTL: Duration = Duration::from_secs(50);
 const STEPS: usize = 1_000;
 
 /// A request, with ballots in microseconds from a moment that both servers know by their own clocks.
@@ -27,8 +27,8 @@ struct Step {
 }
 
 impl Step {
-    fn by_chance(random: &mut StdRng) -> Step {
-        // Long forgotten, old, around now, ahead but allowed, and too far ahead.
+    fn random_request(random: &mut StdRng) -> Step {
+        // The ballots are forgotten, old, current, ahead within the limit, or too far ahead.
         let ballot = |random: &mut StdRng| {
             let seconds = [-4_000, -3_000, -1, -1, 0, 0, 0, 8, 40][random.random_range(0..9)];
             seconds * 1_000_000 + random.random_range(0..6)
@@ -46,7 +46,7 @@ impl Step {
     /// The voter's reply, without what depends on the time.
     async fn send(&self, voter: &Arc<dyn Voter>, start: u64) -> String {
         let at = |ballot: i64| start.checked_add_signed(ballot).unwrap();
-        let held = |ballot| Held { key: self.key.clone(), owner: self.owner, ballot, term: TERM };
+        let held = |ballot| Held { key: self.key.clone(), owner: self.owner, ballot, term: TTL };
         let some = (!self.again).then(|| at(self.ballot));
         match self.what {
             0..5 => {
@@ -76,7 +76,7 @@ impl Step {
 }
 
 fn bid(key: Key, owner: Owner, ballot: u64) -> Bid {
-    Bid { key, owner, ballot, term: TERM, value: Vec::new(), since_unix_ms: 0, again: false }
+    Bid { key, owner, ballot, term: TTL, value: Vec::new(), since_unix_ms: 0, again: false }
 }
 
 async fn clock(voter: &Arc<dyn Voter>) -> u64 {
@@ -89,13 +89,15 @@ async fn the_simulated_rule_is_that_of_the_server() {
     let background = Background::threads().unwrap();
     let options = Redlock::options(&harness.url()).unwrap().request_limit(HANG);
     let real = options.voters(&background).await.unwrap().remove(0);
-    let simulated = votes::voter(TERM);
-    let (here, there) = (clock(&simulated).await, clock(&real).await);
+    let simulated = votes::voter(TTL);
+    let here = clock(&simulated).await;
+    let there = clock(&real).await;
     let mut random = StdRng::seed_from_u64(7);
     let mut answers = std::collections::BTreeSet::new();
     for number in 0..STEPS {
-        let step = Step::by_chance(&mut random);
-        let (simulated, real) = (step.send(&simulated, here).await, step.send(&real, there).await);
+        let step = Step::random_request(&mut random);
+        let simulated = step.send(&simulated, here).await;
+        let real = step.send(&real, there).await;
         let Step { what, key, owner, ballot, last, again } = step;
         assert_eq!(simulated, real, "step {number}: {what} {key} {owner} {ballot} {last} {again}");
         answers.insert(simulated.split([':', '(']).next().unwrap_or_default().to_owned());

@@ -8,19 +8,19 @@ use tenure::{Error, Key, Owner};
 
 use crate::support::{busy_of, grant_of, in_time};
 
-/// A term that does not end during a test.
-pub(crate) const TERM: Duration = Duration::from_secs(3600);
+/// A TTL that does not end during a test.
+pub(crate) const TTL: Duration = Duration::from_secs(3600);
 
 pub(crate) fn key(name: &str) -> Key {
     Key::new(name).unwrap()
 }
 
-/// A claim that joins the queue.
+/// Returns an acquire request that joins the queue.
 pub(crate) fn claim(name: &str, owner: u128, mode: Mode) -> Claim {
-    Claim { key: key(name), owner: Owner::from_id(owner), mode, term: TERM, value: b"v".to_vec(), join: true }
+    Claim { key: key(name), owner: Owner::from_id(owner), mode, term: TTL, value: b"v".to_vec(), join: true }
 }
 
-/// A claim that does not wait.
+/// Returns an acquire request that does not wait.
 pub(crate) fn attempt(name: &str, owner: u128, mode: Mode) -> Claim {
     Claim { join: false, ..claim(name, owner, mode) }
 }
@@ -40,10 +40,10 @@ pub(crate) trait Requests: Engine {
         self.claim(claim).await.unwrap_err()
     }
 
-    /// Returns the remaining term.
+    /// Returns the remaining TTL.
     async fn kept(&self, claim: &Claim) -> Duration {
         match self.renew(&[claim.stake()]).await.remove(0) {
-            Renewed::Kept(term) => term,
+            Renewed::Kept(ttl) => ttl,
             other => panic!("{} should hold: {other:?}", claim.owner),
         }
     }
@@ -55,7 +55,7 @@ pub(crate) trait Requests: Engine {
         }
     }
 
-    /// Neither a renewal nor a release finds it.
+    /// Asserts that neither a renewal nor a release finds the lock entry.
     async fn gone(&self, claim: &Claim) {
         let renewed = self.renew(&[claim.stake()]).await;
         assert!(matches!(renewed[..], [Renewed::Lost]), "{} should be gone: {renewed:?}", claim.owner);
@@ -69,7 +69,7 @@ pub(crate) trait Requests: Engine {
 
 impl<E: Engine + ?Sized> Requests for E {}
 
-/// Waits for the notification of a hand-over.
+/// Waits for the notification of a handoff.
 pub(crate) async fn pushed(busy: Busy) -> Grant {
     match in_time(busy.wake).await {
         Woken::Granted(grant) => grant,

@@ -1,4 +1,4 @@
-//! Server processes do what their methods say.
+//! Starting, pausing, restarting and stopping the Redis test server.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ pub(crate) fn text(text: &str) -> Value {
 }
 
 #[test]
-fn a_server_answers_and_dies_with_its_handle() {
+fn a_server_replies_and_stops_when_its_handle_is_dropped() {
     let server = RedisServer::start(RedisOptions::default()).unwrap();
     let address = server.address();
     let mut raw = server.raw(0).unwrap();

@@ -1,5 +1,4 @@
-//! The real core over the memory engine, through many seeds; and the broken engines, each of
-//! which must be caught.
+//! Simulates the real core over the memory engine with many seeds. Each broken engine must be detected.
 
 use tenure_testkit::broken::Broken;
 use tenure_testkit::sim::Simulation;
@@ -57,7 +56,7 @@ fn a_failure_names_its_seed_and_the_command_that_replays_it() {
 }
 
 #[test]
-fn one_seed_is_one_run_event_by_event() {
+fn a_seed_determines_every_event() {
     (0..2).for_each(|seed| SIMULATOR.repeats_itself(seed));
 }
 

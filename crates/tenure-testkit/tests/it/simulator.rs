@@ -1,11 +1,11 @@
-//! What is tested of each simulator: that many seeds are sound, and that each deliberate mistake is caught.
+//! The tests that all simulators share: many seeds must be sound, and each deliberate mistake must be detected.
 
 use std::fmt::Debug;
 use std::ops::Range;
 
 use tenure_testkit::judge::{History, Verdict};
 
-/// What a run of either simulator leaves.
+/// The result of a run of either simulator.
 pub(crate) struct Run {
     pub(crate) history: History,
     pub(crate) verdict: Verdict,
@@ -19,10 +19,10 @@ pub(crate) struct Simulator<Mistake> {
     pub(crate) by_name: fn(&str) -> Option<Mistake>,
     /// How many seeds each test of soundness runs, unless `TENURE_SIM_SEEDS` is set.
     pub(crate) seeds_each: u64,
-    /// What `TENURE_SIM_SEEDS` is divided by.
+    /// The divisor for `TENURE_SIM_SEEDS`.
     pub(crate) cost: u64,
-    /// How far to look for a seed that catches a mistake, should the fixed one not do so any more because
-    /// the core makes its requests in another order.
+    /// How many seeds are searched if the fixed one no longer detects a mistake, because the order of requests has
+    /// changed.
     pub(crate) search: Range<u64>,
 }
 
@@ -33,7 +33,7 @@ impl Run {
 }
 
 impl<Mistake: Copy + Debug> Simulator<Mistake> {
-    /// The seeds are run in parts, so that these run beside each other.
+    /// The seeds are divided into parts, which run concurrently.
     pub(crate) fn part_is_sound(&self, part: u64) {
         let each = std::env::var("TENURE_SIM_SEEDS").map_or(self.seeds_each, |number| {
             number.parse::<u64>().expect("TENURE_SIM_SEEDS is a number").div_ceil(self.cost)
@@ -54,15 +54,17 @@ impl<Mistake: Copy + Debug> Simulator<Mistake> {
         if seed != fixed {
             println!("seed {fixed} does not catch {mistake:?} any more, {seed} does: write that here");
         }
-        // Only in the nightly tests, which set the number of seeds.
+        // This runs only in the nightly tests, which set the number of seeds.
         if std::env::var_os("TENURE_SIM_SEEDS").is_some() {
             (self.run)(seed, None).assert_sound();
         }
     }
 
     pub(crate) fn repeats_itself(&self, seed: u64) {
-        let (once, again) = ((self.run)(seed, None), (self.run)(seed, None));
-        let (once, again) = (once.history.events(), again.history.events());
+        let once = (self.run)(seed, None);
+        let again = (self.run)(seed, None);
+        let once = once.history.events();
+        let again = again.history.events();
         for (number, (one, other)) in once.iter().zip(again).enumerate() {
             assert_eq!(one.to_string(), other.to_string(), "seed {seed}, event {number}");
         }
@@ -70,7 +72,7 @@ impl<Mistake: Copy + Debug> Simulator<Mistake> {
         assert!(once.len() > 100, "seed {seed} did next to nothing: {} events", once.len());
     }
 
-    /// Makes the run again that a failure named: `TENURE_SIM_SEED`, `TENURE_SIM_BROKEN`. Prints all of it.
+    /// Replays and prints the run that `TENURE_SIM_SEED` and `TENURE_SIM_BROKEN` name.
     pub(crate) fn replay(&self) {
         let Ok(seed) = std::env::var("TENURE_SIM_SEED") else { return (self.run)(0, None).assert_sound() };
         let name = std::env::var("TENURE_SIM_BROKEN").ok();
@@ -82,7 +84,8 @@ impl<Mistake: Copy + Debug> Simulator<Mistake> {
     }
 }
 
-/// A test for each part of the seeds; and a module with a test for each mistake: its seed, and the invariants that may catch it.
+/// Defines a test for each part of the seeds, and one for each mistake, with its seed and the invariants that may
+/// detect it.
 macro_rules! simulator_tests {
     ($($part:ident = $number:literal),*; mod $module:ident: $all:ident {
         $($name:ident = $mistake:ident, $seed:literal, $invariants:expr;)*
@@ -95,7 +98,7 @@ macro_rules! simulator_tests {
             $(#[test] fn $name() { SIMULATOR.catches($all::$mistake, $seed, &$invariants); })*
 
             #[test]
-            fn none_is_forgotten() {
+            fn every_variant_has_a_test() {
                 for mistake in $all::ALL {
                     assert!([$($all::$mistake),*].contains(&mistake), "{mistake:?} has no test here");
                 }

@@ -1,4 +1,4 @@
-//! The sqlite engine and the processes of a machine: a death, a copied descriptor, namespaces and a full disk.
+//! The SQLite engine with killed processes, copied file descriptors, namespaces and a full disk.
 
 use std::os::fd::AsFd;
 use std::path::Path;
@@ -47,17 +47,17 @@ async fn until_one_waits(tenure: &Tenure) {
 }
 
 /// Waits for the lock, and gets it once `free` has run. `tenure` sees that it waits.
-async fn follow(tenure: &Tenure, lock: Lock, free: impl AsyncFnOnce()) -> Lease {
+async fn acquire_after(tenure: &Tenure, lock: Lock, free: impl AsyncFnOnce()) -> Lease {
     let waiting = tokio::spawn(async move { lock.acquire().await.unwrap() });
     until_one_waits(tenure).await;
     let begun = Instant::now();
     free().await;
-    let next = tokio::time::timeout(HANG, waiting).await.expect("at once").unwrap();
+    let next = tokio::time::timeout(HANG, waiting).await.expect("the lock is granted").unwrap();
     println!("followed after {:?}", begun.elapsed());
     next
 }
 
-/// Whether this machine lets us make namespaces. None without, unless everything is required.
+/// Returns whether this machine allows namespaces. If not, the test is skipped, unless all tests are required.
 fn namespaces() -> bool {
     let tried =
         Command::new("unshare").args(["-rm", "--pid", "--fork", "true"]).stderr(Stdio::null()).status();
@@ -65,18 +65,19 @@ fn namespaces() -> bool {
     can_run((!works).then(|| "namespaces cannot be made here (unshare)".to_owned()))
 }
 
-/// After `kill -9` a waiter has the lock at once, and so has a later caller; the dead holder leaves no file.
+/// After SIGKILL, both a waiter and a later caller get the lock immediately. The dead holder leaves no file.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_killed_holder_is_followed_at_once() {
+async fn the_lock_of_a_killed_holder_is_free_immediately() {
     for waits in [true, false] {
-        let (file, marks) = (SqliteHarness::default(), folder());
+        let file = SqliteHarness::default();
+        let marks = folder();
         let holder = worker(&[], "hold", &file.url(), marks.path());
         held(marks.path()).await;
         let tenure = file.tenure().await;
         let lock = tenure.mutex(KEY).ttl(LONG);
         assert!(lock.try_acquire().await.unwrap().is_none(), "it is held");
         let next = match waits {
-            true => follow(&tenure, lock.clone(), async || drop(holder)).await,
+            true => acquire_after(&tenure, lock.clone(), async || drop(holder)).await,
             false => {
                 drop(holder);
                 lock.try_acquire().await.unwrap().expect("it is free")
@@ -91,13 +92,15 @@ async fn a_killed_holder_is_followed_at_once() {
     }
 }
 
-/// A copy of the liveness in another process keeps the holds of a client that has gone; its end frees them.
+/// A copy of the liveness descriptor in another process keeps the locks of a client that has exited, until it is
+/// closed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_copied_liveness_keeps_the_hold() {
+async fn a_copied_liveness_descriptor_keeps_the_lock() {
     let file = SqliteHarness::default();
     let background = Background::threads().unwrap();
     let engine = Sqlite::at(file.path(), &background).await.unwrap();
-    let (key, owner) = (Key::new(KEY).unwrap(), Owner::from_id(7));
+    let key = Key::new(KEY).unwrap();
+    let owner = Owner::from_id(7);
     let claim = Claim { key, owner, mode: Mode::Exclusive, term: LONG, value: Vec::new(), join: false };
     assert!(matches!(engine.claim(&claim).await, Ok(Answer::Granted(_))));
     let copy = engine.liveness().as_fd().try_clone_to_owned().unwrap();
@@ -113,7 +116,7 @@ async fn a_copied_liveness_keeps_the_hold() {
         child.kill().unwrap();
         child.wait().unwrap();
     };
-    let next = follow(&tenure, lock, end_the_copy).await;
+    let next = acquire_after(&tenure, lock, end_the_copy).await;
     let _ = next.release().await.unwrap();
     tenure.close().await.unwrap();
     until("nothing but the locks is left", HANG, async || file.files() == ["locks.sqlite"]).await;
@@ -126,11 +129,14 @@ async fn pid_namespaces_share_a_folder() {
         return;
     }
     let apart = ["unshare", "-r", "--pid", "--fork", "--kill-child"];
-    let (file, one, two) = (SqliteHarness::default(), folder(), folder());
+    let file = SqliteHarness::default();
+    let one = folder();
+    let two = folder();
     let first = worker(&apart, "hold", &file.url(), one.path());
     held(one.path()).await;
     let _second = worker(&apart, "hold", &file.url(), two.path());
-    let (tenure, key) = (file.tenure().await, Key::new(KEY).unwrap());
+    let tenure = file.tenure().await;
+    let key = Key::new(KEY).unwrap();
     until_one_waits(&tenure).await;
     assert!(!two.path().join("held").exists(), "both are in");
     let host = tenure.engine().look(&key).await.unwrap().holders[0].host.clone().unwrap();
@@ -149,14 +155,15 @@ async fn ended(process: &mut Process) -> bool {
     status.unwrap().success()
 }
 
-/// On a full disk requests fail and say why; a holder is not confused; with room again all goes on.
+/// On a full disk, requests fail with the reason, and a holder keeps its lock. They succeed again once there is space.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_disk_is_told() {
+async fn a_full_disk_is_reported() {
     if !namespaces() {
         return;
     }
     // The worker writes its filler into the folder it is given: that is the small disk.
-    let (disk, marks) = (folder(), folder());
+    let disk = folder();
+    let marks = folder();
     let url = url_of(&disk.path().join("locks.sqlite"));
     let script = format!("mount -t tmpfs -o size=1m tenure \"{}\" && exec \"$@\"", disk.path().display());
     let mut command = Command::new("unshare");
@@ -172,13 +179,14 @@ async fn a_full_disk_is_told() {
 
 /// A read-only disk is reported at connect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_read_only_disk_is_told() {
+async fn a_read_only_disk_is_reported() {
     if !namespaces() {
         return;
     }
-    let (disk, marks) = (folder(), folder());
+    let disk = folder();
+    let marks = folder();
     let url = url_of(&disk.path().join("locks.sqlite"));
-    // An empty disk, and one with a database that was made before.
+    // One disk is empty, and the other already has a database.
     let used = r#""$@" & until [ -e "$5/held" ]; do sleep 0.05; done; kill -9 $!; wait;"#;
     for before in ["", used] {
         let mount = "mount -t tmpfs -o size=1m tenure \"$0\"";
@@ -194,10 +202,10 @@ async fn a_read_only_disk_is_told() {
     }
 }
 
-/// A folder, a missing folder, a file of another kind, of another program, of a newer version: each is refused
-/// with its reason and left alone.
+/// The paths are a folder, a missing folder, a file of another kind, and databases of another program and a newer
+/// version.
 #[tokio::test]
-async fn what_is_no_database_of_ours_is_refused_and_left_alone() {
+async fn a_path_that_is_not_a_tenure_database_is_rejected_and_left_alone() {
     let folder = folder();
     let path_of = |name: &str| folder.path().join(name);
     let text = "important, and no database at all, for it is longer than a head ".repeat(20);
@@ -239,12 +247,15 @@ async fn connect(path: &Path) -> tenure::Result<Tenure> {
 #[tokio::test]
 async fn symbolic_links_lead_to_the_same_store() {
     let folder = folder();
-    let (real, link) = (folder.path().join("real"), folder.path().join("link"));
-    // Before there is a file, too.
+    let real = folder.path().join("real");
+    let link = folder.path().join("link");
+    // That holds even before the file exists.
     std::os::unix::fs::symlink("real", &link).unwrap();
-    let (one, two) = (connect(&link).await.unwrap(), connect(&real).await.unwrap());
+    let one = connect(&link).await.unwrap();
+    let two = connect(&real).await.unwrap();
     let lease = one.mutex(KEY).ttl(LONG).acquire().await.unwrap();
     assert!(two.mutex(KEY).ttl(LONG).try_acquire().await.unwrap().is_none());
-    let next = follow(&one, two.mutex(KEY).ttl(LONG), async || _ = lease.release().await.unwrap()).await;
+    let next =
+        acquire_after(&one, two.mutex(KEY).ttl(LONG), async || _ = lease.release().await.unwrap()).await;
     let _ = next.release().await.unwrap();
 }

@@ -1,5 +1,5 @@
-//! A handoff notification that arrives after two stale refreshes of its waiter, on the engines whose mailboxes are fed by a
-//! notification or a watch. Messages are only delayed.
+//! A handoff notification that arrives after two stale refreshes of its waiter, on the engines whose mailboxes are fed
+//! by a notification or a watch. Messages are only delayed.
 //!
 //! 1. The holder releases, and the notification of the handoff is held.
 //! 2. A refresh of the waiter finds the lock. Its reply, *kept*, is held.
@@ -7,7 +7,8 @@
 //! 4. *Kept* arrives, so the waiter requests its token. *Lost* arrives, which closes its mailbox.
 //! 5. The notification arrives, followed by the reply to the request for the token.
 //!
-//! If that request has created a new lock, and the notification releases it as unwanted, the waiter gets a lease without a lock.
+//! If that request has created a new lock, and the notification releases it as unwanted, the waiter gets a lease
+//! without a lock.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -41,7 +42,8 @@ async fn postgres_leaves_no_lease_without_a_lock() {
     harness.passed();
 }
 
-/// etcd sends the watch event on the connection of the acquire requests, so the event arrives before any new lock is created.
+/// etcd sends the watch event on the connection of the acquire requests, so the event arrives before any new lock is
+/// created.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn etcd_leaves_no_lease_without_a_lock() {
     if !can_run(EtcdServer::missing()) {

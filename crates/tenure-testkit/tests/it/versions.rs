@@ -21,7 +21,8 @@ macro_rules! additions {
         let conflicts = Arc::new(AtomicU32::new(0));
         let mut tasks = tokio::task::JoinSet::new();
         for _ in 0..6 {
-            let (pool, conflicts) = (pool.clone(), conflicts.clone());
+            let pool = pool.clone();
+            let conflicts = conflicts.clone();
             tasks.spawn(async move {
                 let patient = Retry::new(1000, Duration::from_millis(2)).factor(2).jitter(100);
                 let patient = patient.cap(Duration::from_millis(50));
@@ -48,7 +49,7 @@ macro_rules! additions {
         let account: (i64, i64) = read.fetch_one(&pool).await.unwrap();
         assert_eq!(account, (60, 60));
 
-        // The same value again is a write, too; an old version and a row that is gone are conflicts.
+        // Writing the same value counts as a write too. An old version and a deleted row are conflicts.
         let write =
             |version: i64, id: i64| sqlx::query($write).bind(60_i64).bind(id).bind(version).execute(&pool);
         write(60, 7).await.unwrap().written().unwrap();
@@ -92,9 +93,9 @@ async fn no_addition_is_lost_on_sqlite() {
     additions!(SqlitePool, &url, QUESTION_MARKS.0, QUESTION_MARKS.1);
 }
 
-/// A serialisation failure and a deadlock are conflicts, a wrong statement is none.
+/// A serialization failure and a deadlock are conflicts, but an invalid statement is not.
 #[tokio::test]
-async fn what_the_database_refuses_by_itself_is_a_conflict() {
+async fn serialization_failures_and_deadlocks_are_conflicts() {
     let server = PostgresServer::start(PostgresOptions::default()).unwrap();
     let url = format!("{}?sslmode=disable", server.url());
     let mut one = PgConnection::connect(&url).await.unwrap();
@@ -129,7 +130,7 @@ async fn what_the_database_refuses_by_itself_is_a_conflict() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn trying_again_is_bounded_and_pauses() {
+async fn retries_are_bounded_and_delayed() {
     let policy = Retry::new(4, Duration::from_millis(100)).factor(2).jitter(0);
     let background = Background::on_this_runtime(1);
     let begun = tokio::time::Instant::now();
@@ -152,7 +153,7 @@ async fn trying_again_is_bounded_and_pauses() {
     assert!(matches!(answer, Err(VersionError::TooMany(2))));
     assert_eq!(tries, 3);
 
-    // A policy out of bounds is brought within them, and errors of one's own may be boxed.
+    // A policy that is out of range is clamped, and the caller's errors may be boxed.
     let none = Retry::new(0, Duration::ZERO).factor(0).jitter(500);
     let mut tries = 0;
     let answer: Result<(), Box<dyn std::error::Error + Send + Sync>> = version::retry(&none, || {

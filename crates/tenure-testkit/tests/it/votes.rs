@@ -1,4 +1,4 @@
-//! Servers that vote, through many seeds; and mistakes in voting, each of which must be caught.
+//! Simulates Redlock with many seeds. Each deliberate mistake in voting must be detected.
 
 mod contention;
 mod disagreement;
@@ -12,7 +12,7 @@ const SIMULATOR: Simulator<Wrong> = Simulator {
     run,
     by_name: |name| Wrong::ALL.into_iter().find(|wrong| format!("{wrong:?}") == name),
     seeds_each: 2,
-    // A run takes longer than those of one store.
+    // A run takes longer than one with a single store.
     cost: 10,
     search: 0..500,
 };
@@ -48,7 +48,7 @@ simulator_tests! {
 }
 
 #[test]
-fn one_seed_is_one_run_event_by_event() {
+fn a_seed_determines_every_event() {
     SIMULATOR.repeats_itself(0);
 }
 

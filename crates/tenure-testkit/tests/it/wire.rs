@@ -22,7 +22,8 @@ fn redis_is_sound() {
 
 #[test]
 fn cluster_is_sound() {
-    // In seed 41, a failover interrupts an acquire request that has already queued its owner. In seed 47, another client releases that owner by force instead.
+    // In seed 41, a failover interrupts an acquire request that has already queued its owner. In seed 47, another
+    // client releases that owner by force instead.
     is_sound(Deployment::Cluster, (1..=12).chain([41, 47]));
 }
 

@@ -13,17 +13,17 @@ use tenure_testkit::server::{Member, NODE_TIMEOUT, RedisCluster, RedisOptions, R
 
 use crate::support::*;
 
-/// A primary that dies is replaced within this time, also on a busy machine.
+/// A failed primary is replaced within this time, even on a busy machine.
 const FAIL_OVER: Duration = Duration::from_secs(10);
-/// Less than a term, so that a key that comes in time has not merely expired.
+/// This is shorter than the TTL, so a lock that is granted in time was released and did not expire.
 pub(crate) const SOON: Duration = Duration::from_secs(20);
 
 pub(crate) async fn in_time<T>(work: impl Future<Output = T>) -> T {
     within(SOON, "the answer", work).await
 }
 
-pub(crate) async fn acquire(tenure: &Tenure, key: &str, term: Duration) -> Lease {
-    in_time(tenure.mutex(key).ttl(term).acquire()).await.unwrap_or_else(|error| panic!("{key}: {error}"))
+pub(crate) async fn acquire(tenure: &Tenure, key: &str, ttl: Duration) -> Lease {
+    in_time(tenure.mutex(key).ttl(ttl).acquire()).await.unwrap_or_else(|error| panic!("{key}: {error}"))
 }
 
 pub(crate) fn cluster() -> RedisCluster {
@@ -39,18 +39,19 @@ fn at_primary(cluster: &RedisCluster, key: &str, words: &[&str]) -> Value {
     command(&cluster.nodes()[cluster.pair(key).0], words)
 }
 
-/// A task that waits for a key, once it is seen in the queue with so many before it.
+/// Starts a task that waits for a key. Returns when it is queued behind the given number of waiters.
 async fn waiting(tenure: &Tenure, key: &str, before: usize) -> tokio::task::JoinHandle<Lease> {
-    let (clone, name) = (tenure.clone(), key.to_owned());
+    let clone = tenure.clone();
+    let name = key.to_owned();
     let task = tokio::spawn(async move { acquire(&clone, &name, LONG).await });
-    let waits = async || tenure.look(key).await.unwrap().waiters.len() > before;
+    let waits = async || tenure.inspect(key).await.unwrap().waiters.len() > before;
     until(&format!("{key}: it waits"), Duration::from_secs(5), waits).await;
     task
 }
 
 /// Each node is reached at its TLS port, also after a redirect from another node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn over_tls() {
+async fn every_node_is_reached_over_tls() {
     let cluster = RedisCluster::secured(3).unwrap_or_else(|error| panic!("{error}"));
     let (one, other) = two_clients(&cluster).await;
     for key in ["a", "b", "c"] {
@@ -66,7 +67,7 @@ async fn over_tls() {
 
 /// The caller's dialer opens all connections, also those to nodes that only the cluster names.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn by_the_callers_dialer() {
+async fn the_callers_dialer_opens_all_connections() {
     let cluster = cluster();
     let proxy = Proxy::to_anywhere(Opaque).unwrap();
     let gateway = proxy.address();
@@ -88,7 +89,7 @@ async fn by_the_callers_dialer() {
     let _ = in_time(tenure.mutex("a").acquire_retrying(&patient)).await.unwrap().release().await.unwrap();
 }
 
-/// Whatever braces and letters a key has, all that belongs to it lies at one node, beside the locks of others.
+/// Whatever braces a key has, all its data is on the node where other programs store a lock of that name.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_of_every_kind_are_held_at_their_nodes() {
     let cluster = cluster();
@@ -105,7 +106,7 @@ async fn keys_of_every_kind_are_held_at_their_nodes() {
         assert!(next.token() > token, "{key}");
         held.push(next);
     }
-    let mut listed = one.held("", 100).await.unwrap().keys;
+    let mut listed = one.list_held("", 100).await.unwrap().keys;
     listed.sort();
     let mut expected: Vec<_> = held.iter().map(|lease| lease.key().clone()).collect();
     expected.sort();
@@ -113,23 +114,23 @@ async fn keys_of_every_kind_are_held_at_their_nodes() {
     for lease in held {
         assert_eq!(in_time(lease.release()).await.unwrap(), Released::Released);
     }
-    // Two of three permits, then a reader, then a writer who waits for it.
+    // The key is used for two of three permits, then by a reader, and then by a writer that waits for the reader.
     for key in ["a", "{x}", "}{"] {
         let permits = in_time(one.semaphore(key, 3).permits(2).acquire()).await.unwrap();
         assert!(other.semaphore(key, 3).permits(2).try_acquire().await.unwrap().is_none());
         let _ = in_time(permits.release()).await.unwrap();
-        let reader = in_time(one.rw_lock(key).read().acquire()).await.unwrap();
+        let reader = in_time(one.rw_lock(key).read_lock().acquire()).await.unwrap();
         let writer = waiting(&other, key, 0).await;
         let writer = in_time(pass_on(reader, writer)).await;
         let _ = in_time(writer.release()).await.unwrap();
     }
-    // A program that locks by SET NX, at each node.
+    // Another program locks with SET NX on each node.
     for key in ["a", "b", "c"] {
         at_primary(&cluster, key, &["SET", key, "mine", "NX", "PX", "300"]);
         assert!(one.mutex(key).try_acquire().await.unwrap().is_none());
         let _ = acquire(&one, key, LONG).await.release().await.unwrap();
     }
-    // Where replicas must have a grant, it counts only then.
+    // If replicas must acknowledge a grant, it counts only after they have.
     let sure = tenure::connect(format!("{}?min_replicas=1", cluster.url())).await.unwrap();
     for key in ["a", "b", "c"] {
         let lease = acquire(&one, key, LONG).await;
@@ -143,7 +144,7 @@ async fn keys_of_every_kind_are_held_at_their_nodes() {
     assert_eq!(command(&cluster.nodes()[primary], &["GET", "a"]), Value::Nil);
     cluster.nodes()[replica].resume().unwrap();
     let _ = acquire(&sure, "a", LONG).await.release().await.unwrap();
-    // The URL of a single server is refused at a node of a cluster.
+    // The URL of a single server is rejected at a node of a cluster.
     let error =
         tenure::connect(cluster.url().replace("redis+cluster:", "redis:").split(',').next().unwrap()).await;
     let error = match error {
@@ -153,9 +154,9 @@ async fn keys_of_every_kind_are_held_at_their_nodes() {
     assert!(error.unwrap().to_string().contains("redis+cluster://"));
 }
 
-/// A user with the rights that the page names can do all there is.
+/// A user with the documented permissions can use every feature.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_rights_on_the_page_are_enough() {
+async fn the_documented_permissions_are_sufficient() {
     let page = include_str!("../../../../docs/engines/cluster.md");
     let (_, rights) = page.split_once(" on >password ").expect("the rights");
     let rights =
@@ -168,13 +169,14 @@ async fn the_rights_on_the_page_are_enough() {
         (server, url)
     };
     let (_server, url) = start(&rights);
-    let (one, other) = (tenure::connect(&url).await.unwrap(), tenure::connect(&url).await.unwrap());
+    let one = tenure::connect(&url).await.unwrap();
+    let other = tenure::connect(&url).await.unwrap();
     let lease = acquire(&one, "orders/1", Duration::from_secs(1)).await;
     let next = waiting(&other, "orders/1", 0).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(in_time(lease.release()).await.unwrap(), Released::Released);
     let next = in_time(next).await.unwrap();
-    assert_eq!(one.held("orders/", 10).await.unwrap().keys, [next.key().clone()]);
+    assert_eq!(one.list_held("orders/", 10).await.unwrap().keys, [next.key().clone()]);
     let error = one.mutex("other").acquire().await.expect_err("it is not theirs");
     assert_eq!(error.kind(), ErrorKind::Denied, "{error}");
     for missing in ["+spublish", "+ssubscribe", "+hincrby", "&tenure:*"] {
@@ -185,15 +187,17 @@ async fn the_rights_on_the_page_are_enough() {
     }
 }
 
-/// A node that has become a replica forwards its primary's messages to clients that were not counted there: they are no grants.
+/// A node that has become a replica forwards its primary's messages to clients that the primary did not count. Such a
+/// message must not count as a grant.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_another_node_says_is_no_grant() {
+async fn a_message_from_another_node_is_not_a_grant() {
     let harness = RedisHarness::cluster();
-    let (holder, other) = (harness.tenure().await, harness.tenure().await);
+    let holder = harness.tenure().await;
+    let other = harness.tenure().await;
     let lease = acquire(&holder, "k", LONG).await;
     let next = waiting(&other, "k", 0).await;
-    let owner = holder.look("k").await.unwrap().waiters[0];
-    let message = format!("{:016x}:g1:{owner}:{}:030000:k", 7, lease.raw_token() + 1);
+    let owner = holder.inspect("k").await.unwrap().waiters[0];
+    let message = format!("{:016x}:g1:{owner}:{}:030000:k", 7, lease.token().raw() + 1);
     let channels = harness.raw().demand(&["PUBSUB", "SHARDCHANNELS"]).unwrap().texts();
     let receivers =
         channels.iter().map(|channel| harness.raw().demand(&["SPUBLISH", channel, &message]).unwrap());
@@ -203,16 +207,18 @@ async fn what_another_node_says_is_no_grant() {
     release_all([in_time(pass_on(lease, next)).await]).await;
 }
 
-/// A slot moves under a holder and waiters, and stays half-way for a while before.
+/// The migration pauses halfway before it completes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slot_moves_under_a_holder_and_those_who_wait() {
+async fn a_slot_migrates_under_a_holder_and_its_waiters() {
     let cluster = cluster();
-    let ((holder, first), second) = (two_clients(&cluster).await, connect(cluster.url()).await);
-    let term = Duration::from_secs(6);
-    let lease = acquire(&holder, "{k}", term).await;
+    let (holder, first) = two_clients(&cluster).await;
+    let second = connect(cluster.url()).await;
+    let ttl = Duration::from_secs(6);
+    let lease = acquire(&holder, "{k}", ttl).await;
     let first = waiting(&first, "{k}", 0).await;
     let second = waiting(&second, "{k}", 1).await;
-    let (from, slot) = (cluster.pair("{k}").0, cluster.slot("{k}"));
+    let from = cluster.pair("{k}").0;
+    let slot = cluster.slot("{k}");
     let to = (from + 1) % 3;
     let errors = || -> u64 {
         let count_at = |node: usize| {
@@ -224,7 +230,8 @@ async fn a_slot_moves_under_a_holder_and_those_who_wait() {
     };
 
     cluster.open_slot(&slot, from, to).unwrap();
-    let (before, begun) = (errors(), Instant::now());
+    let before = errors();
+    let begun = Instant::now();
     let error = in_time(holder.mutex("{k}/new").ttl(LONG).acquire()).await.expect_err("the slot is half-way");
     assert_refused(&error, ErrorKind::Unavailable, "left unfinished");
     let took = begun.elapsed();
@@ -233,7 +240,7 @@ async fn a_slot_moves_under_a_holder_and_those_who_wait() {
     assert!(refused < 100, "{refused} requests were refused in {:?}", begun.elapsed());
 
     cluster.move_slot(&slot, from, to).unwrap();
-    tokio::time::sleep(term).await;
+    tokio::time::sleep(ttl).await;
     assert!(lease.is_held() && !first.is_finished() && !second.is_finished());
     let mut last = Some(lease.token());
     assert_eq!(in_time(lease.release()).await.unwrap(), Released::Released);
@@ -245,10 +252,11 @@ async fn a_slot_moves_under_a_holder_and_those_who_wait() {
     let _ = acquire(&holder, "{k}/new", LONG).await.release().await.unwrap();
 }
 
-/// A primary dies while its replica lacks the last writes: its holder is notified in time, the next token is larger, and leases
-/// at other nodes survive. Another dies whose replica is current: its holder keeps the lease, and the waiter follows.
+/// A primary dies while its replica lacks the last writes: its holder is notified in time, the next token is larger,
+/// and leases at other nodes survive. Another dies whose replica is current: its holder keeps the lease, and the waiter
+/// follows.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_takes_the_place_of_a_primary_that_died() {
+async fn a_replica_replaces_a_failed_primary() {
     let cluster = cluster();
     let (holder, other) = two_clients(&cluster).await;
     let short = Duration::from_secs(1);
@@ -276,7 +284,7 @@ async fn a_replica_takes_the_place_of_a_primary_that_died() {
     lost_in_time(&lease, SOON).await;
     assert_eq!(in_time(next.release()).await.unwrap(), Released::Released);
 
-    // Another primary, whose replica has all that it granted.
+    // The replica of this primary has all of its grants.
     let key = format!("{{{}}}/held", elsewhere[0].key());
     let (primary, _) = cluster.pair(&key);
     let lease = acquire(&holder, &key, short * 8).await;

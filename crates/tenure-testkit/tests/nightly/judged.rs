@@ -1,4 +1,4 @@
-//! Clients at work while servers are broken in every way that operators know, and the judge over what they saw.
+//! Runs workloads while multi-node deployments fail, and checks their histories.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,22 +22,22 @@ use tokio::task::JoinSet;
 
 use crate::support::command;
 
-/// Clients at work.
-struct AtWork {
+/// The clients of a workload.
+struct Clients {
     recorder: Recorder,
-    term: Duration,
+    ttl: Duration,
     over: Arc<AtomicBool>,
-    /// What the keys protect: a folder for each.
+    /// The protected resources, with a folder for each key.
     protected: TempDir,
     clients: Vec<Tenure>,
     tasks: JoinSet<()>,
 }
 
-impl AtWork {
-    fn new(term: Duration) -> AtWork {
-        AtWork {
+impl Clients {
+    fn new(ttl: Duration) -> Clients {
+        Clients {
             recorder: Recorder::new(Arc::new(MachineClock)),
-            term,
+            ttl,
             over: Arc::default(),
             protected: tempfile::tempdir().unwrap(),
             clients: Vec::new(),
@@ -45,9 +45,10 @@ impl AtWork {
         }
     }
 
-    /// The next client begins, with a task for each key.
+    /// Starts another client, with a task for each key.
     async fn begin(&mut self, url: &str, keys: &[&str]) {
-        let (number, background) = (self.count(), Background::threads().unwrap());
+        let number = self.count();
+        let background = Background::threads().unwrap();
         let engine = match url.split("://").next() {
             Some("etcd") => etcd::open(url, &background).await,
             Some("zk") => zookeeper::open(url, &background).await,
@@ -61,9 +62,10 @@ impl AtWork {
             let folder = self.protected.path().join(key.replace('/', "-"));
             std::fs::create_dir_all(&folder).unwrap();
             let protected = Protected::Fenced(Register::within(&folder));
-            let longest_term = longest_term(self.term);
+            let longest_term = longest_term(self.ttl);
             let worker = Worker { client: number, longest_term, recorder: self.recorder.clone() };
-            let (lock, over) = (tenure.mutex(key).ttl(self.term), self.over.clone());
+            let lock = tenure.mutex(key).ttl(self.ttl);
+            let over = self.over.clone();
             self.tasks.spawn(async move {
                 worker.work(|| lock.clone(), &protected, || over.load(Ordering::Relaxed)).await.unwrap();
             });
@@ -88,8 +90,8 @@ impl AtWork {
         }
     }
 
-    /// Nothing is broken any more: that shows for as long as `settles`. Then all work in peace for a while, and end when they
-    /// have taken more than `turns` turns in all.
+    /// Nothing is broken any more: that shows for as long as `settles`. Then all work in peace for a while, and end
+    /// when they have taken more than `turns` turns in all.
     async fn end(&mut self, settles: Duration, peace: Duration, turns: usize) {
         tokio::time::sleep(settles).await;
         self.recorder.record_plain(self.count(), What::Calm);
@@ -104,12 +106,12 @@ impl AtWork {
         }
     }
 
-    /// What clients that wait in a queue may expect.
+    /// Returns the guarantees for clients that wait in a queue.
     fn expectations(&self) -> Expectations {
         Expectations {
             fifo: true,
-            term: longest_term(self.term),
-            refresh: refresh_interval(longest_term(self.term)),
+            term: longest_term(self.ttl),
+            refresh: refresh_interval(longest_term(self.ttl)),
             request_limit: Duration::from_secs(2),
             slack: Duration::from_millis(500),
             // The longest wait when nothing is broken: all clients are queued, and each holds for some milliseconds.
@@ -145,12 +147,12 @@ async fn cut_off(proxies: &[Proxy], millis: u64) {
 /// Servers that elect a leader.
 struct Ensemble<S: Store> {
     servers: Vec<Server<S>>,
-    term: Duration,
+    ttl: Duration,
     leader: fn(&[Server<S>]) -> usize,
     start: fn(&Server<S>),
-    /// How an operator ends one.
+    /// Stops a server gracefully.
     stop: fn(&Server<S>),
-    /// How many hold or wait.
+    /// The number of holders and waiters.
     left: fn(&Server<S>) -> usize,
     proxy: fn(&Server<S>) -> Proxy,
     /// The URL of servers at these addresses.
@@ -159,30 +161,33 @@ struct Ensemble<S: Store> {
 }
 
 impl<S: Store> Ensemble<S> {
-    /// Each client has its own proxies, so that it can be cut off from all servers at once.
-    async fn is_sound_while_it_breaks(&self) {
-        let (mut at_work, mut cut) = (AtWork::new(self.term), Vec::new());
+    /// Each client has its own proxies, so that it can be partitioned from all servers.
+    async fn assert_sound_under_faults(&self) {
+        let mut at_work = Clients::new(self.ttl);
+        let mut cut = Vec::new();
         for number in 0..4 {
             let proxies: Vec<Proxy> = self.servers.iter().map(self.proxy).collect();
             let mut hosts: Vec<String> = proxies.iter().map(|proxy| proxy.address().to_string()).collect();
-            // Not all at the same server.
+            // The clients start at different servers.
             hosts.rotate_left(number % self.servers.len());
             at_work.begin(&(self.url)(&hosts.join(",")), &["one", "two"]).await;
             cut.push(proxies);
         }
-        self.breaks(&cut[0]).await;
-        // The terms of abandoned holds restart with each new leader.
-        at_work.end(self.term + Duration::from_secs(1), Duration::from_secs(3), 500).await;
-        let (begun, left) = (Instant::now(), || (self.left)(&self.servers[0]));
-        while left() > 0 && begun.elapsed() < self.term {
+        self.inject_faults(&cut[0]).await;
+        // The TTLs of abandoned locks restart with each new leader.
+        at_work.end(self.ttl + Duration::from_secs(1), Duration::from_secs(3), 500).await;
+        let begun = Instant::now();
+        let left = || (self.left)(&self.servers[0]);
+        while left() > 0 && begun.elapsed() < self.ttl {
             pause(50).await;
         }
         let expectations = Expectations { woken_in_vain: self.woken_in_vain, ..at_work.expectations() };
         at_work.is_sound(left(), &expectations);
     }
 
-    async fn breaks(&self, proxies: &[Proxy]) {
-        let (servers, leader) = (&self.servers, || (self.leader)(&self.servers));
+    async fn inject_faults(&self, proxies: &[Proxy]) {
+        let servers = &self.servers;
+        let leader = || (self.leader)(&self.servers);
         // The leader dies, and comes back.
         let leads = leader();
         servers[leads].kill();
@@ -193,9 +198,9 @@ impl<S: Store> Ensemble<S> {
         servers[follows].pause().unwrap();
         pause(1500).await;
         servers[follows].resume().unwrap();
-        // One client is cut off from all servers for longer than its term.
-        cut_off(proxies, u64::try_from(self.term.as_millis()).unwrap() + 500).await;
-        // All are updated, one after another.
+        // One client is partitioned from all servers for longer than its TTL.
+        cut_off(proxies, u64::try_from(self.ttl.as_millis()).unwrap() + 500).await;
+        // A rolling restart follows.
         for server in servers {
             (self.stop)(server);
             (self.start)(server);
@@ -213,7 +218,7 @@ impl<S: Store> Ensemble<S> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_clients_see_of_an_etcd_cluster_that_breaks_is_sound() {
+async fn an_etcd_cluster_is_sound_under_faults() {
     let Some(servers) = crate::etcd::cluster() else { return };
     let left = |member: &EtcdServer| {
         let found = member.ask("/v3/kv/range", &json!({"key": bytes("\0"), "range_end": bytes("\0")}));
@@ -221,7 +226,7 @@ async fn what_clients_see_of_an_etcd_cluster_that_breaks_is_sound() {
     };
     let ensemble = Ensemble {
         servers,
-        term: Duration::from_secs(6),
+        ttl: Duration::from_secs(6),
         leader: crate::etcd::leader,
         start: |member| member.restart(Data::Kept).unwrap(),
         stop: EtcdServer::stop,
@@ -230,37 +235,37 @@ async fn what_clients_see_of_an_etcd_cluster_that_breaks_is_sound() {
         url: |hosts| format!("etcd://{hosts}"),
         woken_in_vain: 0,
     };
-    ensemble.is_sound_while_it_breaks().await;
+    ensemble.assert_sound_under_faults().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_clients_see_of_a_zookeeper_ensemble_that_breaks_is_sound() {
+async fn a_zookeeper_ensemble_is_sound_under_faults() {
     let left = |server: &ZookeeperServer| {
         let mut raw = server.raw().unwrap();
         ["one", "two"].iter().map(|key| raw.children(&format!("/locks/{key}")).unwrap().len()).sum()
     };
     let ensemble = Ensemble {
         servers: ZookeeperServer::ensemble(&ZookeeperOptions::default(), 3).unwrap(),
-        term: Duration::from_secs(3),
+        ttl: Duration::from_secs(3),
         leader: crate::zookeeper::leader,
         start: |server| server.restart(Data::Kept).unwrap(),
         stop: ZookeeperServer::kill,
         left,
         proxy: |server| Proxy::start(server.address(), Jute).unwrap(),
         url: |hosts| format!("zk://{hosts}/locks"),
-        // A hold that gets a longer term is created anew, which wakes the next waiter.
+        // A lock that gets a longer TTL is recreated, which wakes the next waiter.
         woken_in_vain: 1,
     };
-    ensemble.is_sound_while_it_breaks().await;
+    ensemble.assert_sound_under_faults().await;
 }
 
-/// Slots move, and replicas take their primaries' places, in good order and after a death. Grants count only when replicas
-/// have them: so none is lost.
+/// Slots migrate, and replicas replace their primaries in switchovers and failovers. No grant is lost, because each
+/// waits for a replica's acknowledgment.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_clients_see_of_cluster_slots_that_move_is_sound() {
+async fn a_cluster_is_sound_while_its_slots_migrate() {
     const KEYS: [&str; 3] = ["a", "b", "c"];
     let cluster = crate::cluster::cluster();
-    let mut at_work = AtWork::new(Duration::from_secs(2));
+    let mut at_work = Clients::new(Duration::from_secs(2));
     for _ in 0..3 {
         at_work.begin(&format!("{}?min_replicas=1", cluster.url()), &KEYS).await;
     }
@@ -275,7 +280,7 @@ async fn what_clients_see_of_cluster_slots_that_move_is_sound() {
     for key in KEYS {
         let (from, replica) = cluster.pair(key);
         let slot = cluster.slot(key);
-        // There, and back to where it was.
+        // The slot migrates, and then returns.
         let to = cluster.pair(if key == "a" { "b" } else { "a" }).0;
         for (from, to) in [(from, to), (to, from)] {
             cluster.open_slot(&slot, from, to).unwrap();
@@ -293,30 +298,30 @@ async fn what_clients_see_of_cluster_slots_that_move_is_sound() {
     cluster.nodes()[primary].restart(Data::Kept).unwrap();
     cluster.agree().unwrap();
     at_work.end(Duration::from_secs(2), Duration::from_secs(2), 100).await;
-    // A slot that moves and a reconnect make all waiters claim again.
+    // A migration and a reconnect make all waiters repeat their requests.
     let expectations = Expectations { fifo: false, woken_in_vain: 100, ..at_work.expectations() };
     let is_held =
         |key: &&str| command(&cluster.nodes()[cluster.pair(key).0], &["EXISTS", key]).int() != Some(0);
     at_work.is_sound(KEYS.into_iter().filter(is_held).count(), &expectations);
 }
 
-async fn break_voters(servers: &[RedisServer], proxy: &Proxy) {
+async fn inject_redlock_faults(servers: &[RedisServer], proxy: &Proxy) {
     // Each loses its data, one after another.
     for server in servers {
         server.restart(Data::Dropped).unwrap();
         pause(400).await;
     }
-    // A majority is paused for longer than a term, and briefly.
+    // A majority is paused, once for longer than the TTL and once briefly.
     for span in [1300, 200, 600] {
         servers[1..4].iter().for_each(|server| server.pause().unwrap());
         pause(span).await;
         servers[1..4].iter().for_each(|server| server.resume().unwrap());
         pause(300).await;
     }
-    // One client is cut off from all servers for longer than its term.
+    // One client is partitioned from all servers for longer than its TTL.
     cut_off(std::slice::from_ref(proxy), 1300).await;
     pause(1300).await;
-    // Two die.
+    // Two servers are killed.
     servers[0].kill();
     servers[4].kill();
     pause(500).await;
@@ -326,46 +331,47 @@ async fn break_voters(servers: &[RedisServer], proxy: &Proxy) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_clients_see_of_redlock_servers_that_break_is_sound() {
-    const TERM: Duration = Duration::from_secs(1);
+async fn redlock_is_sound_under_faults() {
+    const TTL: Duration = Duration::from_secs(1);
     let harness = RedlockHarness::of(5);
     let addresses: Vec<_> = harness.servers().iter().map(RedisServer::address).collect();
-    let (mut at_work, mut proxies) = (AtWork::new(TERM), Vec::new());
+    let mut at_work = Clients::new(TTL);
+    let mut proxies = Vec::new();
     for _ in 0..3 {
         let proxy = Proxy::in_front_of(&addresses, Resp).unwrap();
         let hosts: Vec<String> = proxy.addresses().iter().map(ToString::to_string).collect();
         at_work.begin(&format!("redlock://{}?max_ttl=1s", hosts.join(",")), &["k"]).await;
         proxies.push(proxy);
     }
-    break_voters(harness.servers(), &proxies[0]).await;
-    // Silence, and what was undone late.
+    inject_redlock_faults(harness.servers(), &proxies[0]).await;
+    // This covers the quarantine and late undos.
     at_work.end(Duration::from_secs(6), Duration::from_secs(2), 100).await;
-    tokio::time::sleep(TERM).await;
+    tokio::time::sleep(TTL).await;
     let expectations =
         Expectations { fifo: false, patience: Duration::from_secs(5), ..at_work.expectations() };
     at_work.is_sound(harness.leftovers().await.len(), &expectations);
 }
 
-/// A grant counts when both replicas have it, so that the one that takes over knows of it: no two hold at once. The old
-/// primary comes back empty.
+/// A grant counts only when both replicas have it, so the promoted one knows of it, and no two leases overlap. The old
+/// primary returns empty.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_grant_that_replicas_have_is_lost_with_sentinels() {
-    const TERM: Duration = Duration::from_secs(2);
+async fn sentinels_lose_no_replicated_grant() {
+    const TTL: Duration = Duration::from_secs(2);
     let watched = WatchedRedis::start().unwrap();
     let url = format!("{}&min_replicas=2&ack_timeout=500ms", watched.url());
-    let mut at_work = AtWork::new(TERM);
+    let mut at_work = Clients::new(TTL);
     for _ in 0..3 {
         at_work.begin(&url, &["a", "b"]).await;
     }
     tokio::time::sleep(Duration::from_millis(500)).await;
     watched.servers()[0].kill();
     let successor = watched.successor_of(0).unwrap();
-    tokio::time::sleep(TERM).await;
+    tokio::time::sleep(TTL).await;
     watched.servers()[0].restart(Data::Dropped).unwrap();
     at_work.end(Duration::from_secs(5), Duration::from_secs(1), 100).await;
-    tokio::time::sleep(TERM).await;
+    tokio::time::sleep(TTL).await;
     let is_held = |key: &&str| command(&watched.servers()[successor], &["EXISTS", key]).int() == Some(1);
-    // After a reconnect all waiters claim again.
+    // After a reconnect all waiters repeat their requests.
     let expectations = Expectations { fifo: false, woken_in_vain: 2, ..at_work.expectations() };
     at_work.is_sound(["a", "b"].into_iter().filter(is_held).count(), &expectations);
 }

@@ -1,10 +1,11 @@
 //! The late-request sweep on every engine. Each test has the name that the suite gives to its engine.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use tenure::engine;
+use tenure::unpoisoned::Mutex;
 use tenure_testkit::broken::Broken;
 use tenure_testkit::cas::CellServer;
 use tenure_testkit::harness::{
@@ -19,7 +20,7 @@ use crate::pairs;
 /// Runs one sweep at a time: each has dozens of clients, and sweeps that starve each other mostly test timeouts.
 fn one_at_a_time() -> MutexGuard<'static, ()> {
     static RUNNING: Mutex<()> = Mutex::new(());
-    RUNNING.lock().unwrap_or_else(PoisonError::into_inner)
+    RUNNING.lock()
 }
 
 fn check_pairs(sweep: impl FnOnce(Extent) -> PairReport) {

@@ -1,5 +1,4 @@
-//! What `cargo xtask nightly` tries of the stores: deployments of several servers that break, servers and clients with
-//! wrong clocks, much at once.
+//! The nightly tests of the stores: failing multi-node deployments, wrong clocks, and high load.
 
 mod builder;
 mod clock;

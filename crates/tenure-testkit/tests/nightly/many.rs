@@ -10,28 +10,28 @@ use crate::support::{acquiring, lost_in_time};
 
 const LEASES: usize = 10_000;
 const TASKS: usize = 50;
-const TERM: Duration = Duration::from_secs(6);
+const TTL: Duration = Duration::from_secs(6);
 
-/// R2: ten thousand leases are renewed, term after term, while one of them is lost, and that one's holder is notified in time.
+/// Ten thousand leases are renewed for several TTLs. One of them is lost, and its holder is notified in time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r2_ten_thousand_leases_are_kept_while_one_is_lost() {
     let server = RedisServer::start(RedisOptions { append_only: false, ..RedisOptions::default() }).unwrap();
     let tenure = tenure::connect(format!("redis://{}", server.address())).await.unwrap();
-    let locks = (0..LEASES).map(|number| tenure.mutex(format!("many/{number}")).ttl(TERM));
+    let locks = (0..LEASES).map(|number| tenure.mutex(format!("many/{number}")).ttl(TTL));
     let tasks = stream::iter(locks).map(acquiring).buffer_unordered(TASKS);
     let mut leases: Vec<_> = tasks.map(Result::unwrap).collect().await;
     let lost = leases.swap_remove(LEASES / 2);
     let mut raw = server.raw(0).unwrap();
     assert_eq!(raw.demand(&["DEL", lost.key().as_str()]).unwrap().int(), Some(1));
-    assert_eq!(lost_in_time(&lost, TERM).await, LossCause::Taken);
-    // All others are held for two more terms, and each hold is at the server.
-    let until = Instant::now() + TERM * 2;
+    assert_eq!(lost_in_time(&lost, TTL).await, LossCause::Taken);
+    // All others stay held for two more TTLs, and the server has each lock.
+    let until = Instant::now() + TTL * 2;
     while Instant::now() < until {
         let gone: Vec<_> = leases.iter().filter(|lease| !lease.is_held()).map(|lease| lease.key()).collect();
         assert!(gone.is_empty(), "{} were lost, the first is {}", gone.len(), gone[0]);
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    // The counter and its run id are there, too.
+    // The server also has the counter and its run ID.
     let there = raw.demand(&["DBSIZE"]).unwrap().int().unwrap();
     assert_eq!(usize::try_from(there).unwrap(), LEASES - 1 + 2);
     tenure.close().await.unwrap();

@@ -1,4 +1,4 @@
-//! Programs that are built outside of this workspace, as others build theirs.
+//! Programs that depend on Tenure from outside this workspace, as users' programs do.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -6,8 +6,8 @@ use std::process::Command;
 use tempfile::TempDir;
 use tenure_testkit::server::RedisServer;
 
-/// A program with TLS of its own: rustls chooses a provider by itself only where there is exactly one. It makes its own connections before and after
-/// ours, or chooses a provider at last.
+/// A program that uses TLS itself. rustls selects a provider automatically only if there is exactly one. The program
+/// connects before and after Tenure does, or installs a provider afterwards.
 const MAIN: &str = r#"
 fn own_connections() {
     let roots = rustls::RootCertStore::empty();
@@ -30,14 +30,14 @@ async fn main() {
 }
 "#;
 
-/// A package with these dependencies, beside the library.
+/// A package that has these dependencies in addition to the library.
 struct Package(TempDir);
 
 impl Package {
     fn new(dependencies: &str) -> Package {
         let folder = TempDir::new().unwrap();
         std::fs::copy(root().join("Cargo.lock"), folder.path().join("Cargo.lock")).unwrap();
-        // All are built in one folder, so each needs a name of its own.
+        // All packages share a target folder, so each needs a unique name.
         let head = format!(
             "[package]\nname = \"outside{}\"\nedition = \"2024\"\n[workspace]\n[profile.dev]\ndebug = false\nincremental = false\n[dependencies]\n",
             rand::random::<u32>()
@@ -98,7 +98,8 @@ fn released_source(commit: &str) -> PathBuf {
     String::from_utf8(ended.stdout).unwrap().trim_end().into()
 }
 
-/// Builds the examples of a released version against this library, and runs that version's public tests except `skipped`.
+/// Builds the examples of a released version against this library, and runs that version's public tests except
+/// `skipped`.
 fn run_programs_of(commit: &str, skipped: &[&str]) {
     // The lints stand for programs that deny warnings. The features enable the released tests that depend on them.
     let package = Package::new(
@@ -147,7 +148,8 @@ fn run_programs_of(commit: &str, skipped: &[&str]) {
 
 #[test]
 fn programs_of_7c6409b_keep_working() {
-    // This test expects `TimedOut` from a store that does not reply. docs/operations/upgrading.md describes the correction.
+    // This test expects `TimedOut` from a store that does not reply. docs/operations/upgrading.md describes the
+    // correction.
     run_programs_of("7c6409b", &["policy::who_waits_gives_up_at_the_limit_and_not_before"]);
 }
 
@@ -161,8 +163,8 @@ fn programs_of_ec28f570_keep_working() {
     run_programs_of("ec28f570", &[]);
 }
 
-/// Cargo allows only one copy of SQLite in a program, so Tenure accepts a range of rusqlite versions. The workspace itself is
-/// built with the highest one.
+/// Cargo allows only one copy of SQLite in a program, so Tenure accepts a range of rusqlite versions. The workspace
+/// itself is built with the highest one.
 #[test]
 fn a_program_can_link_the_oldest_supported_binding() {
     const MAIN: &str = r#"fn main() {
@@ -180,7 +182,7 @@ fn a_program_can_link_the_oldest_supported_binding() {
     package.cargo(&["run", "--quiet"]);
 }
 
-/// By the README's own lines. The git URL leads to what is committed.
+/// The dependency lines come from the README. The git URL refers to the last commit.
 #[test]
 fn the_program_of_the_readme_runs_from_a_package_and_from_git() {
     let readme = std::fs::read_to_string(root().join("README.md")).unwrap();
@@ -190,7 +192,8 @@ fn the_program_of_the_readme_runs_from_a_package_and_from_git() {
         &root(),
         &["package", "--workspace", "--exclude=xtask", "--exclude=tenure-seckill", "--allow-dirty"],
     );
-    let (unpacked, name) = (TempDir::new().unwrap(), concat!("tenure-", env!("CARGO_PKG_VERSION")));
+    let unpacked = TempDir::new().unwrap();
+    let name = concat!("tenure-", env!("CARGO_PKG_VERSION"));
     let file = root().join(format!("target/outside/package/{name}.crate"));
     assert!(Command::new("tar").arg("-xf").arg(file).current_dir(&unpacked).status().unwrap().success());
     let server = RedisServer::start(Default::default()).unwrap();
@@ -208,7 +211,7 @@ fn the_program_of_the_readme_runs_from_a_package_and_from_git() {
     }
 }
 
-/// By the leanest build that there is for a server, and without tokio.
+/// The program uses the smallest feature set for a server, and does not depend on Tokio itself.
 #[test]
 fn metrics_reach_the_exporters_of_both_versions() {
     const MAIN: &str = r#"fn main() {

@@ -9,15 +9,16 @@ use tenure_testkit::server::{RedisOptions, RedisServer, Sentinel, WatchedRedis};
 
 use crate::support::*;
 
-/// Two thirds of it outlast a failover on a busy machine.
-const TERM: Duration = Duration::from_secs(20);
-/// A primary is silent for a second before it is replaced, which takes another two; on a busy machine more.
+/// Two thirds of this TTL outlast a failover on a busy machine.
+const TTL: Duration = Duration::from_secs(20);
+/// A failover starts after a second without replies, and takes two more. It takes longer on a busy machine.
 const SOON: Duration = Duration::from_secs(30);
 
 /// A primary with its replicas and sentinels, and two clients.
-async fn watched() -> (WatchedRedis, Tenure, Tenure) {
+async fn monitored_deployment() -> (WatchedRedis, Tenure, Tenure) {
     let watched = WatchedRedis::start().unwrap();
-    let (one, other) = (connect(watched.url()).await, connect(watched.url()).await);
+    let one = connect(watched.url()).await;
+    let other = connect(watched.url()).await;
     (watched, one, other)
 }
 
@@ -25,29 +26,29 @@ async fn soon<T>(work: impl Future<Output = T>) -> T {
     within(SOON, "the answer", work).await
 }
 
-/// Acquires, also while no primary is there.
+/// Acquires a lock, and retries while there is no primary.
 async fn acquire(tenure: &Tenure, key: &str) -> Lease {
-    let lock = tenure.mutex(key).ttl(TERM);
+    let lock = tenure.mutex(key).ttl(TTL);
     let patient = Retry::new(200, Duration::from_millis(50));
     soon(lock.acquire_retrying(&patient)).await.unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// The replicas miss the last writes of the primary. Replicated holds are kept; the others are lost, and their holders notified.
-/// Tokens grow, though the counter of a new primary is ahead of its clock.
+/// The replicas miss the primary's last writes. Replicated locks stay held, and the holders of the others are notified.
+/// Tokens keep increasing, although a new primary's counter is ahead of its clock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stale_replica_is_promoted() {
-    let (watched, holder, other) = watched().await;
+    let (watched, holder, other) = monitored_deployment().await;
     let servers = watched.servers();
     let kept = acquire(&holder, "kept").await;
     let first = kept.token();
-    let waiting = acquiring(other.mutex("kept").ttl(TERM));
-    until("it waits", SOON, async || !other.look("kept").await.unwrap().waiters.is_empty()).await;
+    let waiting = acquiring(other.mutex("kept").ttl(TTL));
+    until("it waits", SOON, async || !other.inspect("kept").await.unwrap().waiters.is_empty()).await;
     // `WAIT` covers the last write of its own connection, and all writes before it.
     let mut raw = servers[0].raw(0).unwrap();
     raw.demand(&["SET", "mark", "1"]).unwrap();
     assert_eq!(raw.demand(&["WAIT", "2", "5000"]).unwrap(), Value::Int(2));
     servers[1..].iter().for_each(|replica| replica.pause().unwrap());
-    // What is on its way to them would still arrive.
+    // The writes in transit to the replicas would otherwise still arrive.
     command(&servers[0], &["CLIENT", "KILL", "TYPE", "replica"]);
     let late = acquire(&holder, "late").await;
     servers[0].kill();
@@ -71,15 +72,16 @@ async fn a_stale_replica_is_promoted() {
 /// The new primary fails soon, too. Each time the replicas miss the last grant, and tokens grow all the same.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_primary_after_another_fails() {
-    let (watched, holder, other) = watched().await;
+    let (watched, holder, other) = monitored_deployment().await;
     let servers = watched.servers();
-    let (mut primary, mut replicas) = (0, vec![1, 2]);
+    let mut primary = 0;
+    let mut replicas = vec![1, 2];
     let mut last = acquire(&other, "k").await;
     while !replicas.is_empty() {
         let before = last.token();
         let _ = last.release().await.unwrap();
         replicas.iter().for_each(|replica| servers[*replica].pause().unwrap());
-        // What is on its way to them would still arrive.
+        // The writes in transit to the replicas would otherwise still arrive.
         command(&servers[primary], &["CLIENT", "KILL", "TYPE", "replica"]);
         let unreplicated = acquire(&holder, "k").await;
         assert!(unreplicated.token() > before, "{} after {before}", unreplicated.token());
@@ -97,7 +99,7 @@ async fn one_primary_after_another_fails() {
 
 /// A paused primary still acts as one when it resumes, and the client has sent it nothing meanwhile.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_primary_that_was_replaced_is_left_though_it_answers() {
+async fn the_client_leaves_a_replaced_primary_that_still_replies() {
     let watched = WatchedRedis::start().unwrap();
     let servers = watched.servers();
     let tenure = connect(watched.url()).await;
@@ -107,22 +109,22 @@ async fn a_primary_that_was_replaced_is_left_though_it_answers() {
     // The sentinels announce the change, or are polled, within a second.
     tokio::time::sleep(Duration::from_millis(1200)).await;
     servers[0].resume().unwrap();
-    let lease = tenure.mutex("after").ttl(TERM).acquire().await.unwrap();
+    let lease = tenure.mutex("after").ttl(TTL).acquire().await.unwrap();
     let held = command(&servers[successor], &["GET", "after"]);
     assert_ne!(held, Value::Nil, "it was asked of the old primary");
 
-    // The same newer configuration counts against a sentinel that knows nothing of it, and a dead one.
+    // The newer configuration also prevails over a sentinel that does not know it, and over one that is down.
     let elsewhere = RedisServer::start(RedisOptions::default()).unwrap();
     let behind = Sentinel::start(elsewhere.address()).unwrap();
     watched.sentinels()[0].kill();
     let dead = watched.sentinels()[0].address();
     let url = watched.url().replace(&dead.to_string(), &format!("{},{dead}", behind.address()));
     let other = connect(&url).await;
-    assert!(other.mutex("after").ttl(TERM).try_acquire().await.unwrap().is_none());
+    assert!(other.mutex("after").ttl(TTL).try_acquire().await.unwrap().is_none());
     assert_eq!(lease.release().await.unwrap(), Released::Released);
 
     let error = tenure::connect(url.replace("=main", "=mian")).await.expect_err("there is none");
-    // The dead one may know it.
+    // The sentinel that is down may know a newer configuration.
     assert_error(&error, ErrorKind::Unavailable, "\"main\"");
     assert!(error.to_string().contains(&dead.to_string()), "{error}");
     let url = format!("redis+sentinel://{}?master=mian", watched.sentinels()[1].address());
@@ -133,13 +135,14 @@ async fn a_primary_that_was_replaced_is_left_though_it_answers() {
     assert!(error.to_string().contains("is not a Sentinel"), "{error}");
 }
 
-/// Servers and sentinels over TLS, each with a password of its own.
+/// The servers and the sentinels use TLS, and have different passwords.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_has_its_own_password() {
     let options = RedisOptions { password: Some("s3cret".to_owned()), tls: true, ..RedisOptions::default() };
     let server = RedisServer::start(options).unwrap();
     let sentinel = Sentinel::secured(&server, "wh1sper").unwrap();
-    let (address, ca) = (sentinel.tls_address(), server.certificate());
+    let address = sentinel.tls_address();
+    let ca = server.certificate();
     let url = format!("rediss+sentinel://:s3cret@{address}?master=main&ca={}", ca.display());
     let error = tenure::connect(&url).await.expect_err("the sentinel wants a password");
     assert_error(&error, ErrorKind::Denied, "sentinel_password");
@@ -149,7 +152,7 @@ async fn each_has_its_own_password() {
     let _ = acquire(&tenure, "k").await.release().await.unwrap();
 }
 
-// Grants that count only when a replica has them, and a paused replica.
+// In the next test, a grant needs the acknowledgment of a replica that is paused.
 
 fn primary_and_replica() -> [RedisServer; 2] {
     let start = |extra: &[&str]| {
@@ -159,7 +162,7 @@ fn primary_and_replica() -> [RedisServer; 2] {
     let primary = start(&["--repl-diskless-sync-delay", "0"]);
     let begun = Instant::now();
     let replica = start(&["--replicaof", "127.0.0.1", &primary.address().port().to_string()]);
-    // It counts from its first acknowledgement on.
+    // The replica counts only after its first acknowledgment.
     let mut raw = primary.raw(0).unwrap();
     raw.demand(&["SET", "first", "1", "PX", "1"]).unwrap();
     while raw.demand(&["WAIT", "1", "1000"]).unwrap() != Value::Int(1) {
@@ -172,16 +175,20 @@ fn primary_and_replica() -> [RedisServer; 2] {
 async fn without_a_replica_nothing_is_granted_handed_over_or_renewed() {
     let [primary, replica] = primary_and_replica();
     let url = format!("redis://{}?min_replicas=1&ack_timeout=800ms&ttl=4s", primary.address());
-    let (tenure, other) = (connect(&url).await, connect(&url).await);
+    let tenure = connect(&url).await;
+    let other = connect(&url).await;
     let acquire = async |key| tenure.mutex(key).acquire().await.unwrap();
-    let (held, one, two) = (acquire("held").await, acquire("one").await, acquire("two").await);
+    let held = acquire("held").await;
+    let one = acquire("one").await;
+    let two = acquire("two").await;
     let wait = |key| {
         let lock = other.mutex(key);
         tokio::spawn(async move { lock.acquire().await })
     };
-    let (first, second) = (wait("one"), wait("two"));
+    let first = wait("one");
+    let second = wait("two");
     for key in ["one", "two"] {
-        until("it waits", SOON, async || !other.look(key).await.unwrap().waiters.is_empty()).await;
+        until("it waits", SOON, async || !other.inspect(key).await.unwrap().waiters.is_empty()).await;
     }
 
     replica.pause().unwrap();

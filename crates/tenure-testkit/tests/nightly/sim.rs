@@ -1,11 +1,11 @@
-//! What the simulator does, on a real server.
+//! The simulator's workload on a real server.
 
 use tenure_testkit::broken::Broken;
 use tenure_testkit::server::{RedisOptions, RedisServer};
 use tenure_testkit::sim::{Setup, on_redis};
 
-/// On a real server, in real time: what finds mistakes there finds none where none is made. Also under the conditions in which some
-/// mistakes show.
+/// The checks that detect broken engines must find nothing in a correct one, even under the conditions that expose
+/// those engines.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_real_server_is_sound() {
     let server = RedisServer::start(RedisOptions::default()).unwrap();

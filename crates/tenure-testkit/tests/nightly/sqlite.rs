@@ -6,7 +6,7 @@ use tenure_testkit::harness::{Harness as _, SqliteHarness};
 
 use crate::support::{LONG, take_a_turn};
 
-/// A thousand short lives leave nothing but the database.
+/// A thousand short-lived clients leave nothing but the database.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_thousand_clients_leave_no_file() {
     let file = SqliteHarness::default();

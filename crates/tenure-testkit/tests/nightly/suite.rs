@@ -1,4 +1,5 @@
-//! The cases that [`suite`](../suite.rs) leaves to the nightly tests: in guises, behind other transports, and the expensive ones.
+//! The cases that [`suite`](../suite.rs) leaves to the nightly run: lock variants, other transports, and expensive
+//! cases.
 
 #[path = "../contenders/mod.rs"]
 mod contenders;

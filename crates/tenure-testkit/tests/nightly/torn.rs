@@ -1,4 +1,4 @@
-//! One key, many clients, and connections, scripts and a server that fail all the time.
+//! Many clients compete for one key while connections, scripts and the server keep failing.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -11,12 +11,12 @@ use tenure_testkit::server::{RedisOptions, RedisServer};
 use crate::support::command;
 
 const CLIENTS: usize = 6;
-/// Tasks of a client, where they take turns.
+/// The number of tasks in a client that hands the lock off locally.
 const TASKS: usize = 3;
-const TERM: Duration = Duration::from_millis(300);
+const TTL: Duration = Duration::from_millis(300);
 const TIME: Duration = Duration::from_secs(5);
 
-/// What the lock protects: the holder inside, and the largest token so far.
+/// The protected resource: the current holder, and the greatest token so far.
 #[derive(Default)]
 struct Protected {
     inside: Option<Token>,
@@ -24,10 +24,10 @@ struct Protected {
     entries: usize,
 }
 
-/// Acquires repeatedly. `excludes`: whether a valid lease must exclude all others. A server that forgets holds cannot promise
-/// that; then only what was granted before the acquire began is compared.
+/// Acquires repeatedly. `excludes` says whether a valid lease must exclude all others. A server that loses locks cannot
+/// guarantee that, so a token is then compared only with those granted before its acquire began.
 async fn work(tenure: tenure::Tenure, protected: Arc<Mutex<Protected>>, until: Instant, excludes: bool) {
-    let lock = tenure.mutex("torn").ttl(TERM);
+    let lock = tenure.mutex("torn").ttl(TTL);
     while Instant::now() < until {
         let before = protected.lock().unwrap().largest;
         let lease = match excludes {
@@ -39,7 +39,7 @@ async fn work(tenure: tenure::Tenure, protected: Arc<Mutex<Protected>>, until: I
         assert!(Some(token) > before, "{token} was granted after {before:?}");
         let entered = {
             let mut protected = protected.lock().unwrap();
-            // As in a resource with a fence, a holder that comes too late stays out.
+            // Like a fence, this rejects a stale holder.
             let entered = lease.is_held();
             if entered {
                 let largest = protected.largest;
@@ -70,8 +70,8 @@ async fn work(tenure: tenure::Tenure, protected: Arc<Mutex<Protected>>, until: I
     }
 }
 
-/// Spoils something every few milliseconds.
-async fn spoil(server: &RedisServer, proxies: &[Proxy], until: Instant, flush: bool) {
+/// Injects a fault every few milliseconds.
+async fn inject_faults(server: &RedisServer, proxies: &[Proxy], until: Instant, flush: bool) {
     while Instant::now() < until {
         tokio::time::sleep(Duration::from_millis(rand::rng().random_range(5..80))).await;
         let proxy = &proxies[rand::rng().random_range(0..proxies.len())];
@@ -96,7 +96,8 @@ async fn run(flush: bool) {
     let server = RedisServer::start(RedisOptions::default()).unwrap();
     let protected = Arc::new(Mutex::new(Protected::default()));
     let until = Instant::now() + TIME;
-    let (mut proxies, mut tasks) = (Vec::new(), Vec::new());
+    let mut proxies = Vec::new();
+    let mut tasks = Vec::new();
     for _ in 0..CLIENTS {
         let proxy = Proxy::start(server.address(), Resp).unwrap();
         let tenure = tenure::connect(format!("redis://{}", proxy.address())).await.unwrap();
@@ -105,7 +106,7 @@ async fn run(flush: bool) {
             tasks.push(tokio::spawn(work(tenure.clone(), protected.clone(), until, !flush)));
         }
     }
-    spoil(&server, &proxies, until, flush).await;
+    inject_faults(&server, &proxies, until, flush).await;
     for task in tasks {
         tokio::time::timeout(Duration::from_secs(10), task).await.expect("no task hangs").unwrap();
     }
@@ -114,14 +115,14 @@ async fn run(flush: bool) {
     assert!(entries > 30, "only {entries} got in");
 }
 
-/// R1, R3, R6: no holder enters beside a valid lease, and tokens grow.
+/// No lease overlaps another valid one, and tokens increase.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r1_nobody_enters_beside_a_valid_lease_whatever_breaks() {
+async fn r1_valid_leases_never_overlap_under_constant_faults() {
     run(false).await;
 }
 
-/// R6: tokens grow even where the server forgets everything again and again.
+/// Tokens increase even if the server is flushed repeatedly.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r6_tokens_grow_whatever_is_flushed() {
+async fn r6_tokens_grow_across_repeated_flushes() {
     run(true).await;
 }

@@ -1,4 +1,4 @@
-//! Workers whose clock of the day is wrong, and what they have done.
+//! Workers whose wall clock is wrong, and their results.
 
 use std::path::Path;
 use std::process::Command;
@@ -9,7 +9,7 @@ use tenure_testkit::server::{Process, clock_library};
 
 use crate::support::wait_for;
 
-/// A worker whose clock is so many seconds ahead.
+/// Starts a worker whose clock is ahead by the given number of seconds.
 pub(crate) fn worker(task: &str, url: &str, folder: &Path, ahead: i64) -> Process {
     let mut command = Command::new(env!("CARGO_BIN_EXE_tenure-worker"));
     command.args([task, url, "clock/worker"]).arg(folder).arg("1000");
@@ -19,7 +19,7 @@ pub(crate) fn worker(task: &str, url: &str, folder: &Path, ahead: i64) -> Proces
     Process::start(command, &folder.join("log"), None).unwrap()
 }
 
-/// How many additions each worker that has begun has written into its journal.
+/// Returns the number of additions in the journal of each worker that has started.
 pub(crate) fn additions(folder: &Path) -> Vec<usize> {
     let paths = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
     let journals = paths.filter(|path| path.to_string_lossy().contains("/journal-"));
@@ -27,7 +27,7 @@ pub(crate) fn additions(folder: &Path) -> Vec<usize> {
     journals.map(|path| done(std::fs::read_to_string(path).unwrap())).collect()
 }
 
-/// Lets workers add until that is enough, and ends them: none of their additions may be lost.
+/// Lets the workers add until the condition holds, and then stops them. No addition may be lost.
 pub(crate) fn add_until(enough: impl Fn(&[usize]) -> bool, mut workers: Vec<Process>, folder: &Path) {
     wait_for("enough additions", Duration::from_secs(30), || enough(&additions(folder)).then_some(()));
     std::fs::write(folder.join("stop"), "").unwrap();

@@ -1,4 +1,4 @@
-//! Ensembles of ZooKeeper, and what a session can carry.
+//! ZooKeeper ensembles, and the limits of a session.
 
 mod expiry;
 
@@ -14,21 +14,23 @@ async fn client(servers: &[ZookeeperServer]) -> Tenure {
     connect(format!("zk://{}/locks", hosts(servers))).await
 }
 
-/// Which server leads.
+/// Returns the index of the leader.
 pub(crate) fn leader(servers: &[ZookeeperServer]) -> usize {
     wait_for("a leader", HANG, || servers.iter().position(ZookeeperServer::is_leader))
 }
 
 /// The death of the leader costs neither a lease nor a position in the queue.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_dies_costs_nothing() {
+async fn leases_and_waiters_survive_a_killed_leader() {
     let servers = ZookeeperServer::ensemble(&ZookeeperOptions::default(), 3).unwrap();
-    let (holder, waiter) = (client(&servers).await, client(&servers).await);
-    let (term, mut last) = (Duration::from_secs(10), None);
+    let holder = client(&servers).await;
+    let waiter = client(&servers).await;
+    let ttl = Duration::from_secs(10);
+    let mut last = None;
     for _ in 0..2 {
-        let lease = holder.mutex("a").ttl(term).acquire().await.unwrap();
+        let lease = holder.mutex("a").ttl(ttl).acquire().await.unwrap();
         grows(&mut last, &lease);
-        let waiting = acquiring(waiter.mutex("a").ttl(term));
+        let waiting = acquiring(waiter.mutex("a").ttl(ttl));
         let waits = async || !holder.engine().look(lease.key()).await.unwrap().waiters.is_empty();
         until("it waits", Duration::from_secs(10), waits).await;
         let leader = &servers[leader(&servers)];
@@ -36,14 +38,14 @@ async fn a_leader_that_dies_costs_nothing() {
         tokio::time::sleep(Duration::from_secs(3)).await;
         assert!(lease.is_held() && !waiting.is_finished());
         leader.restart(Data::Kept).unwrap();
-        let next = pass_on(lease, within(term, "the lock", waiting)).await;
+        let next = pass_on(lease, within(ttl, "the lock", waiting)).await;
         grows(&mut last, &next);
         let _ = next.release().await.unwrap();
     }
 }
 
-/// A server without its quorum still replies to reads and pings for a while. Those prove nothing, and the loss of the lease is
-/// reported in time.
+/// A server without its quorum still replies to reads and pings for a while. Those prove nothing, and the loss of the
+/// lease is reported in time.
 #[tokio::test(flavor = "multi_thread")]
 async fn r1_only_a_quorum_renews() {
     let servers = ZookeeperServer::ensemble(&ZookeeperOptions::default(), 3).unwrap();
@@ -63,7 +65,7 @@ async fn r1_only_a_quorum_renews() {
 
 /// A server may keep a session local until it owns a node, provided that it may upgrade the session then.
 #[tokio::test(flavor = "multi_thread")]
-async fn sessions_of_one_server_are_shared_when_a_lock_lives_with_them() {
+async fn a_local_session_is_upgraded_when_it_holds_a_lock() {
     for shares in [true, false] {
         let mut options = ZookeeperOptions::default();
         options.extra.push("localSessionsEnabled=true".to_owned());
@@ -79,21 +81,22 @@ async fn sessions_of_one_server_are_shared_when_a_lock_lives_with_them() {
             }
             continue;
         }
-        let (tenure, term) = (client(&servers).await, Duration::from_secs(6));
-        let lease = tenure.mutex("a").ttl(term).acquire().await.unwrap();
-        tokio::time::sleep(term * 2).await;
+        let tenure = client(&servers).await;
+        let ttl = Duration::from_secs(6);
+        let lease = tenure.mutex("a").ttl(ttl).acquire().await.unwrap();
+        tokio::time::sleep(ttl * 2).await;
         assert!(lease.is_held());
         let _ = lease.release().await.unwrap();
     }
 }
 
-/// The server's tick says how short a term can be.
+/// The server's tick determines the minimum TTL.
 #[tokio::test(flavor = "multi_thread")]
-async fn r5_terms_are_the_servers() {
+async fn r5_the_server_determines_the_ttl_bounds() {
     let tick = Duration::from_secs(2);
     let server = ZookeeperServer::start(ZookeeperOptions { tick, tls: false, extra: Vec::new() }).unwrap();
     let tenure = connect(format!("zk://{}", server.address())).await;
-    assert_eq!((tenure.promises().shortest_term, tenure.promises().longest_term), (tick * 2, tick * 18));
+    assert_eq!((tenure.guarantees().shortest_term, tenure.guarantees().longest_term), (tick * 2, tick * 18));
     let error = tenure.mutex("a").ttl(Duration::from_secs(3)).acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
     let lease = tenure.mutex("a").ttl(tick * 2).acquire().await.unwrap();
@@ -102,7 +105,7 @@ async fn r5_terms_are_the_servers() {
     let _ = lease.release().await.unwrap();
 }
 
-/// What would make the server unable to read its own log is spread over several sessions.
+/// Locks are spread over several sessions, because closing a larger one would make the server's log unreadable.
 #[tokio::test(flavor = "multi_thread")]
 async fn r14_a_session_carries_half_a_megabyte() {
     let server = ZookeeperServer::start(ZookeeperOptions::default()).unwrap();
@@ -116,7 +119,7 @@ async fn r14_a_session_carries_half_a_megabyte() {
         .filter(|bytes| *bytes > 0)
         .collect();
     assert!(carried.len() >= 3 && carried.iter().all(|bytes| *bytes < 800 << 10), "{carried:?}");
-    // So it comes back.
+    // The server must be able to restart from its log.
     server.restart(Data::Kept).unwrap();
     assert!(leases.iter().all(tenure::Lease::is_held));
 }

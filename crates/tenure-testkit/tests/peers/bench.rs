@@ -14,9 +14,9 @@ use tenure_testkit::server::{EtcdOptions, EtcdServer, ZookeeperOptions, Zookeepe
 use crate::programs::{Peer, Store};
 use crate::support::{Killed, connect, etcd, wait_for};
 
-/// How long what a program has outlives it.
+/// How long the locks of a dead program last.
 pub(crate) const SECONDS: u64 = 2;
-/// What should be quick may take this long on a busy machine.
+/// The timeout of a quick step on a busy machine.
 pub(crate) const SOON: Duration = Duration::from_secs(30);
 
 enum Server {
@@ -38,7 +38,8 @@ impl Bench {
             Store::Zookeeper => ZookeeperServer::start(ZookeeperOptions::default()).map(Server::Zookeeper),
         };
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-        let (runtime, folder) = (runtime.expect("a runtime"), TempDir::new().expect("a folder"));
+        let runtime = runtime.expect("a runtime");
+        let folder = TempDir::new().expect("a folder");
         Bench { peer, runtime, server: server.unwrap_or_else(|error| panic!("{error}")), folder }
     }
 
@@ -68,7 +69,7 @@ impl Bench {
         connect(self.url(parameters)).await
     }
 
-    /// What the others call a key of Tenure.
+    /// Returns the peer's name for one of Tenure's keys.
     pub(crate) fn theirs(&self, key: &str) -> String {
         match self.peer.store {
             Store::Etcd => key.to_owned(),
@@ -76,7 +77,7 @@ impl Bench {
         }
     }
 
-    /// Waits until so many hold a key or wait for it.
+    /// Waits until a key has this many holders and waiters.
     pub(crate) fn until_entries(&self, key: &str, count: usize) {
         wait_for(&format!("{count} entries of {key}"), SOON, || (self.entries(key) == count).then_some(()));
     }
@@ -91,12 +92,13 @@ impl Bench {
         }
     }
 
-    /// Another program of the peer.
+    /// Starts another process of the peer.
     pub(crate) fn start(&self) -> Running {
         let mut command = (self.peer.command)();
         command.args([self.address(), SECONDS.to_string()]).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().expect("it starts");
-        let (input, output) = (child.stdin.take().expect("piped"), child.stdout.take().expect("piped"));
+        let input = child.stdin.take().expect("piped");
+        let output = child.stdout.take().expect("piped");
         let (sender, answers) = channel();
         std::thread::spawn(move || {
             BufReader::new(output).lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
@@ -124,7 +126,7 @@ impl Running {
         answer
     }
 
-    /// Whether it has not answered yet.
+    /// Returns whether the program has not replied yet.
     pub(crate) fn is_silent(&self) -> bool {
         matches!(self.answers.try_recv(), Err(TryRecvError::Empty))
     }

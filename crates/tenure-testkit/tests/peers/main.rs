@@ -1,5 +1,5 @@
-//! Tenure beside programs that lock and elect with the recipes of others: they exclude each other and wait in one queue.
-//! One that is not installed here is shown as ignored with the reason; with `TENURE_REQUIRE_ALL=1`, as on CI, it fails.
+//! Tenure and the lock and election recipes of other libraries exclude each other, and share one queue. A peer that is
+//! not installed is ignored with the reason, or fails with `TENURE_REQUIRE_ALL=1`.
 
 mod bench;
 mod programs;
@@ -20,11 +20,11 @@ use self::support::{acquiring, take_a_turn};
 type Case = (&'static str, fn(&Bench));
 
 const CASES: [Case; 3] = [
-    ("take_turns_by_the_thousand", take_turns_by_the_thousand),
-    ("wait_in_one_line", wait_in_one_line),
-    ("a_dead_holder_is_followed", a_dead_holder_is_followed),
+    ("no_update_is_lost", no_update_is_lost),
+    ("waiters_share_one_queue", waiters_share_one_queue),
+    ("a_dead_holder_is_replaced", a_dead_holder_is_replaced),
 ];
-const OF_ELECTIONS: Case = ("who_leads_is_seen_by_both", who_leads_is_seen_by_both);
+const OF_ELECTIONS: Case = ("both_see_the_same_leader", both_see_the_same_leader);
 
 fn main() -> ExitCode {
     let require_all = tenure_testkit::server::all_are_required();
@@ -51,7 +51,7 @@ fn main() -> ExitCode {
 }
 
 /// Two programs of each kind add to a number that nothing else protects.
-fn take_turns_by_the_thousand(bench: &Bench) {
+fn no_update_is_lost(bench: &Bench) {
     const TURNS: u64 = 500;
     let counter = Counter::within(bench.folder());
     counter.write(0).expect("written");
@@ -63,13 +63,14 @@ fn take_turns_by_the_thousand(bench: &Bench) {
     bench.run(async {
         let mut tasks = tokio::task::JoinSet::new();
         for _ in 0..2 {
-            let (lock, counter) = (bench.tenure("").await.mutex("turns"), counter.clone());
+            let lock = bench.tenure("").await.mutex("turns");
+            let counter = counter.clone();
             tasks.spawn(async move {
                 let mut last = 0;
                 for _ in 0..TURNS {
                     let lease = lock.acquire().await.expect("acquired");
-                    assert!(lease.raw_token() > last, "{} after {last}", lease.raw_token());
-                    last = lease.raw_token();
+                    assert!(lease.token().raw() > last, "{} after {last}", lease.token().raw());
+                    last = lease.token().raw();
                     counter.write(counter.read().expect("a number") + 1).expect("written");
                     let _ = lease.release().await.expect("released");
                 }
@@ -84,38 +85,40 @@ fn take_turns_by_the_thousand(bench: &Bench) {
 }
 
 /// Each holder has the lock soon after the one before it, in the order of the queue.
-fn wait_in_one_line(bench: &Bench) {
+fn waiters_share_one_queue(bench: &Bench) {
     let mut program = bench.start();
     bench.run(async {
-        let (one, two) = (bench.tenure("").await, bench.tenure("").await);
+        let one = bench.tenure("").await;
+        let two = bench.tenure("").await;
         let first = one.mutex("in/line").acquire().await.expect("acquired");
         program.ask(&json!({"do": "lock", "key": bench.theirs("in/line")}));
         bench.until_entries("in/line", 2);
         let last = acquiring(two.mutex("in/line"));
         bench.until_entries("in/line", 3);
-        // Longer than a session: a waiter that is renewed keeps its position.
+        // This outlasts a session. A waiter that is refreshed keeps its position.
         tokio::time::sleep(Duration::from_secs(SECONDS) * 3 / 2).await;
         assert!(program.is_silent() && !last.is_finished(), "two hold it");
-        let token = first.raw_token();
+        let token = first.token().raw();
         let _ = first.release().await.expect("released");
         let second =
             program.answer()["token"].as_str().map_or(token + 1, |token| token.parse().expect("a number"));
         assert!(second > token, "{second} after {token}");
         assert!(!last.is_finished(), "it passed");
         assert!(one.mutex("in/line").try_acquire().await.expect("an answer").is_none());
-        let seen = one.look("in/line").await.expect("a view").holders;
+        let seen = one.inspect("in/line").await.expect("a view").holders;
         assert_eq!(seen.iter().map(|holder| holder.owner).collect::<Vec<_>>(), [None], "it is none of ours");
         program.ask(&json!({"do": "unlock"}));
         program.answer();
         let last = tokio::time::timeout(SOON, last).await.expect("in time").expect("no panic");
-        assert!(last.raw_token() >= second);
+        assert!(last.token().raw() >= second);
         let _ = last.release().await.expect("released");
     });
 }
 
-/// A dead holder of either kind is followed by a waiter of the other.
-fn a_dead_holder_is_followed(bench: &Bench) {
-    let (mut program, mut other) = (bench.start(), bench.start());
+/// When a holder of either kind dies, a waiter of the other kind gets the lock.
+fn a_dead_holder_is_replaced(bench: &Bench) {
+    let mut program = bench.start();
+    let mut other = bench.start();
     program.ask(&json!({"do": "lock", "key": bench.theirs("killed")}));
     program.answer();
     drop(program);
@@ -136,12 +139,13 @@ fn a_dead_holder_is_followed(bench: &Bench) {
     other.answer();
 }
 
-fn who_leads_is_seen_by_both(bench: &Bench) {
-    let (mut one, mut two) = (bench.start(), bench.start());
+fn both_see_the_same_leader(bench: &Bench) {
+    let mut one = bench.start();
+    let mut two = bench.start();
     let key = bench.theirs("office");
     bench.run(async {
         let election = bench.tenure(bench.peer.elects.expect("it elects")).await.election("office");
-        let office = election.campaign("tenure").await.expect("it leads");
+        let leadership = election.campaign("tenure").await.expect("it leads");
         one.ask(&json!({"do": "leader", "key": key}));
         let seen = one.answer();
         let seen = seen["value"].as_str().expect("there is a leader").lines().last();
@@ -149,7 +153,7 @@ fn who_leads_is_seen_by_both(bench: &Bench) {
         two.ask(&json!({"do": "campaign", "key": key, "value": "theirs"}));
         bench.until_entries("office", 2);
         assert!(two.is_silent(), "two lead");
-        let _ = office.resign().await.expect("resigned");
+        let _ = leadership.resign().await.expect("resigned");
         two.answer();
         assert_eq!(election.leader().await.expect("an answer").expect("there is a leader").value, b"theirs");
         two.ask(&json!({"do": "resign"}));

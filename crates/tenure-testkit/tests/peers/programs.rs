@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 use tenure_testkit::server::{EtcdServer, ZookeeperServer};
 
-/// Where a program locks.
+/// The store that a program uses.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Store {
     Etcd,
@@ -25,10 +25,10 @@ impl Store {
 pub(crate) struct Peer {
     pub(crate) name: &'static str,
     pub(crate) store: Store,
-    /// Why it cannot run here.
+    /// Returns why the program cannot run on this machine.
     pub(crate) missing: fn() -> Option<String>,
     pub(crate) command: fn() -> Command,
-    /// What Tenure's URL says in an election with it; `None`: it has none.
+    /// The URL parameters for an election with this peer, or `None` if it has no elections.
     pub(crate) elects: Option<&'static str>,
 }
 
@@ -112,7 +112,7 @@ fn lacks(program: &str, argument: &str) -> Option<String> {
     (!runs(program, &[argument])).then(|| format!("{program} is not installed"))
 }
 
-/// Debian's own has Debian's kazoo, and need not be the first on the path.
+/// Only Debian's Python has Debian's kazoo, and it need not be the first on the path.
 fn python() -> Option<&'static str> {
     ["python3", "/usr/bin/python3"].into_iter().find(|python| runs(python, &["-c", "import kazoo"]))
 }

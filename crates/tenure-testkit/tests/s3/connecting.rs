@@ -85,7 +85,9 @@ tests! {
         for fault in [String::new(), s3_error(500, "InternalError"), s3_error(503, "SlowDown"), reply(502, "", "")] {
             for (position, is_executed) in (0..5).flat_map(|position| [(position, false), (position, true)]) {
                 let minio = Minio::shared();
-                let (server, fault, count) = (minio.address(), fault.clone(), AtomicUsize::new(0));
+                let server = minio.address();
+                let fault = fault.clone();
+                let count = AtomicUsize::new(0);
                 let front = Front::before(&minio, move |request| {
                     let is_hit = count.fetch_add(1, Ordering::Relaxed) == position;
                     if is_hit && is_executed {
@@ -152,7 +154,8 @@ tests! {
         let minio = Minio::shared();
         let _lease = connect(&minio.url(minio.address())).await.mutex("held").ttl(HOUR).acquire().await.unwrap();
         let may_write = Arc::new(AtomicBool::new(false));
-        let (server, allowed) = (minio.server.clone(), may_write.clone());
+        let server = minio.server.clone();
+        let allowed = may_write.clone();
         let front = Front::before(&minio, move |request| {
             if request.method() == "PUT" && !allowed.load(Ordering::Relaxed) {
                 return Some(s3_error(403, "AccessDenied"));

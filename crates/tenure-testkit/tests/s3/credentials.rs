@@ -65,7 +65,8 @@ async fn outlives_its_keys(source: Source, interfere: fn(usize) -> Option<String
     let minio = Minio::shared();
     let issuer = Issuer::start(&minio, SHORT_LIFETIME, interfere);
     let expired = Arc::new(AtomicUsize::new(0));
-    let (expiries, count) = (issuer.expiries.clone(), expired.clone());
+    let expiries = issuer.expiries.clone();
+    let count = expired.clone();
     let store = Front::before(&minio, move |request| {
         let has_expired = expiries.lock().unwrap()[request.signed_for()[0]] < SystemTime::now();
         count.fetch_add(usize::from(has_expired), Ordering::Relaxed);
@@ -165,9 +166,11 @@ tests! {
 
     async fn a_rewritten_file_is_read_after_a_rejection() {
         let minio = Minio::shared();
-        let (old, new) = (Keys::issue(&minio.server, None), Keys::issue(&minio.server, None));
+        let old = Keys::issue(&minio.server, None);
+        let new = Keys::issue(&minio.server, None);
         let is_revoked = Arc::new(AtomicBool::new(false));
-        let (revoked, old_id) = (is_revoked.clone(), old.id.clone());
+        let revoked = is_revoked.clone();
+        let old_id = old.id.clone();
         let store = Front::before(&minio, move |request| {
             let is_rejected = revoked.load(Ordering::Relaxed) && request.signed_for()[0] == old_id;
             is_rejected.then(|| s3_error(403, "InvalidAccessKeyId"))

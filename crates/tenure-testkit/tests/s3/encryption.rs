@@ -44,7 +44,8 @@ tests! {
     /// With KMS, each write of a probe changes its ETag, so a true condition can become false on its way.
     async fn a_concurrent_check_with_kms_is_not_taken_for_a_broken_store() {
         let minio = with_kms();
-        let (server, replaces) = (minio.address(), AtomicUsize::new(0));
+        let server = minio.address();
+        let replaces = AtomicUsize::new(0);
         let front = Front::before(&minio, move |request| {
             request.header("If-Match")?;
             (replaces.fetch_add(1, Ordering::Relaxed) < 4).then(|| request.forward(server))?;
@@ -54,7 +55,8 @@ tests! {
     }
 
     async fn a_store_that_does_not_encrypt_is_rejected() {
-        let (unable, able) = (Minio::shared(), with_kms());
+        let unable = Minio::shared();
+        let able = with_kms();
         let server = able.address();
         let silent = Front::serve(move |request| request.forward(server).replace("X-Amz-Server-Side-", "X-"));
         for url in [unable.url(unable.address()), able.url(silent.address)] {

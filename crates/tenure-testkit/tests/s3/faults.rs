@@ -47,7 +47,8 @@ tests! {
     async fn a_create_without_a_useful_reply_leaves_no_lock_behind() {
         for lost in [String::new(), s3_error(500, "InternalError"), reply(504, "", "")] {
             let minio = Minio::shared();
-            let (server, is_first) = (minio.address(), AtomicBool::new(true));
+            let server = minio.address();
+            let is_first = AtomicBool::new(true);
             let front = Front::before(&minio, move |request| {
                 (request.writes_lock() && is_first.swap(false, Ordering::Relaxed)).then(|| request.forward(server))?;
                 Some(lost.clone())
@@ -87,7 +88,8 @@ tests! {
     async fn a_late_release_does_not_free_the_successors_lock() {
         let minio = Minio::shared();
         let url = minio.url(minio.address());
-        let (late, successor) = (connect(&url).await, connect(&url).await);
+        let late = connect(&url).await;
+        let successor = connect(&url).await;
         let old = late.mutex("key").ttl(MIN_TTL).renewal(false).acquire().await.unwrap();
         let new = successor.mutex("key").ttl(HOUR).acquire_within(HANG).await.unwrap();
         let before = minio.get("key").unwrap().version;

@@ -50,7 +50,9 @@ impl Issuer {
         interfere: impl Fn(usize) -> Option<String> + Send + Sync + 'static,
     ) -> Issuer {
         let expiries: Arc<Mutex<HashMap<String, SystemTime>>> = Arc::default();
-        let (server, issued, count) = (minio.server.clone(), expiries.clone(), Mutex::new(0..));
+        let server = minio.server.clone();
+        let issued = expiries.clone();
+        let count = Mutex::new(0..);
         let front = Front::serve(move |request| {
             if let Some(reply) = metadata_preliminaries(request) {
                 return reply;

@@ -1,7 +1,7 @@
 //! The S3 engine on MinIO, apart from the conformance suite.
 //!
-//! The program has its own `main`, because it must isolate its environment before any client reads it. It also serves as
-//! the [`child`] of the tests that need another environment.
+//! The program has its own `main`, because it must isolate its environment before any client reads it. It also serves
+//! as the [`child`] of the tests that need another environment.
 
 /// Defines the tests of a module, each as an async function without arguments.
 macro_rules! tests {
@@ -28,11 +28,12 @@ mod requests;
 mod settings;
 
 use std::process::ExitCode;
-use std::sync::{PoisonError, RwLock};
+use std::sync::RwLock;
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use libtest_mimic::{Arguments, Failed, Trial};
+use tenure::unpoisoned::ignore_poison;
 use tenure::{Error, ErrorKind, Released, Tenure};
 use tenure_testkit::server::MinioServer;
 
@@ -73,8 +74,8 @@ fn trial((path, test): Test, is_heavy: bool) -> Trial {
     static MACHINE: RwLock<()> = RwLock::new(());
     Trial::test(path.trim_start_matches("s3::"), move || {
         MinioServer::missing().map_or(Ok(()), |reason| Err(Failed::from(reason)))?;
-        let _alone = is_heavy.then(|| MACHINE.write().unwrap_or_else(PoisonError::into_inner));
-        let _shared = (!is_heavy).then(|| MACHINE.read().unwrap_or_else(PoisonError::into_inner));
+        let _alone = is_heavy.then(|| ignore_poison(MACHINE.write()));
+        let _shared = (!is_heavy).then(|| ignore_poison(MACHINE.read()));
         Ok(runtime().block_on(async { tokio::time::timeout(TEST_LIMIT, test()).await })?)
     })
 }
@@ -95,7 +96,8 @@ async fn connect(url: &str) -> Tenure {
 
 /// Checks that a new client can create a lock, renew it and release it, and that it excludes another client meanwhile.
 async fn assert_keeps_a_lock(url: &str) {
-    let (holder, rival) = (connect(url).await, connect(url).await);
+    let holder = connect(url).await;
+    let rival = connect(url).await;
     let lease = holder.mutex("key").ttl(HOUR).try_acquire().await.unwrap().unwrap();
     lease.extend(HOUR * 2).await.unwrap();
     assert!(rival.mutex("key").try_acquire().await.unwrap().is_none());

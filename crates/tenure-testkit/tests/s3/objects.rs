@@ -83,7 +83,8 @@ tests! {
     async fn a_holder_does_not_overwrite_the_successor_of_its_deleted_object() {
         let minio = Minio::shared();
         let url = minio.url(minio.address());
-        let (first, second) = (connect(&url).await, connect(&url).await);
+        let first = connect(&url).await;
+        let second = connect(&url).await;
         let old = first.mutex("key").ttl(MIN_TTL).acquire().await.unwrap();
         // A renewal may restore the object before the successor creates it.
         let new = loop {

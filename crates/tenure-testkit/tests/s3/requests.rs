@@ -31,7 +31,8 @@ tests! {
 
     async fn a_renewal_is_one_write_and_a_waiter_writes_nothing() {
         let minio = Minio::shared();
-        let (holding, waiting) = (Front::before(&minio, |_| None), Front::before(&minio, |_| None));
+        let holding = Front::before(&minio, |_| None);
+        let waiting = Front::before(&minio, |_| None);
         let holder = connect(&minio.url(holding.address)).await;
         let waiter = connect(&minio.url(waiting.address)).await;
         let lease = holder.mutex("key").ttl(MIN_TTL).acquire().await.unwrap();
@@ -41,7 +42,9 @@ tests! {
         let begun = std::time::Instant::now();
         let wait = tokio::spawn(waiter.mutex("key").acquire());
         until("the lock has outlived its TTL", HANG, async || holding.requests().len() >= 4).await;
-        let (renewals, polls, elapsed) = (holding.take_methods(), waiting.take_methods(), begun.elapsed());
+        let renewals = holding.take_methods();
+        let polls = waiting.take_methods();
+        let elapsed = begun.elapsed();
         assert!(renewals.iter().all(|method| method == "PUT"), "{renewals:?}");
         assert!(renewals.len() as u128 <= elapsed.as_millis() / (MIN_TTL / 3).as_millis() + 1, "{elapsed:?}");
         assert!(!polls.is_empty() && polls.iter().all(|method| method == "GET"), "{polls:?}");

@@ -13,8 +13,8 @@ use tenure_testkit::suite::{self, Contender};
 use self::deployment::Minio;
 use self::front::Front;
 
-/// The case in which a holder must notice that its object is gone. MinIO lets the next renewal restore the object, as the
-/// engine's page says, so this case runs behind a front that answers as Amazon does.
+/// The case in which a holder must notice that its object is gone. MinIO lets the next renewal restore the object, as
+/// the engine's page says, so this case runs behind a front that answers as Amazon does.
 const NEEDS_STRICT_STORE: &str = "s3::faults::r6_tokens_grow_across_restart_empty";
 
 fn start() -> Box<dyn Harness> {

@@ -1,4 +1,4 @@
-//! An etcd of a test's own, and clients of it.
+//! A dedicated etcd server for a test, and its clients.
 
 use std::time::Duration;
 
@@ -9,13 +9,13 @@ use tenure_testkit::server::{EtcdOptions, EtcdServer, can_run};
 
 use super::in_time;
 
-/// None where it cannot be had, unless everything is required.
+/// Starts a server. Returns `None` if etcd is not installed, unless all tests are required.
 pub(crate) fn server(options: EtcdOptions) -> Option<EtcdServer> {
     can_run(EtcdServer::missing()).then(|| EtcdServer::start(options).unwrap())
 }
 
-pub(crate) async fn acquire(tenure: &Tenure, key: &str, term: Duration) -> Lease {
-    in_time(tenure.mutex(key).ttl(term).acquire()).await.unwrap_or_else(|error| panic!("{error}"))
+pub(crate) async fn acquire(tenure: &Tenure, key: &str, ttl: Duration) -> Lease {
+    in_time(tenure.mutex(key).ttl(ttl).acquire()).await.unwrap_or_else(|error| panic!("{error}"))
 }
 
 pub(crate) async fn settle() {

@@ -1,4 +1,4 @@
-//! What the tests of real servers share. Not every test binary uses all of it.
+//! The helpers that the tests with real servers share. Not every test program uses all of them.
 
 #![allow(dead_code)]
 

@@ -1,6 +1,8 @@
-//! Generates URLs that have a secret in every position. The tests of the library, the command and the flash sale share it.
+//! Generates URLs that have a secret in every position. The tests of the library, the command and the flash sale share
+//! it.
 //!
-//! Whatever a reader takes for the host of such a URL is a loopback port that the test owns, or a socket in the test's folder.
+//! Whatever a reader takes for the host of such a URL is a loopback port that the test owns, or a socket in the test's
+//! folder.
 
 #![allow(dead_code)]
 

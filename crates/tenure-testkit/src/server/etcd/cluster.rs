@@ -81,7 +81,8 @@ impl EtcdCluster {
         })
     }
 
-    /// Delays what one member receives from the others, and ends the delay of any other member. Clients are not delayed.
+    /// Delays what one member receives from the others, and ends the delay of any other member. Clients are not
+    /// delayed.
     ///
     /// # Errors
     /// If the member does not reply.
@@ -104,7 +105,8 @@ impl EtcdCluster {
         })
     }
 
-    /// Recovers from [`exhaust_quota`](EtcdCluster::exhaust_quota): deletes, compacts, defragments, and clears the alarms.
+    /// Recovers from [`exhaust_quota`](EtcdCluster::exhaust_quota): deletes, compacts, defragments, and clears the
+    /// alarms.
     ///
     /// # Errors
     /// If the cluster does not accept writes again in time.

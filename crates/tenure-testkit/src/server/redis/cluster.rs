@@ -108,8 +108,8 @@ impl RedisCluster {
                 let unknown_peers = self.nodes.iter().zip(&self.ids).filter(|(_, id)| !known.contains(*id));
                 for (peer, _) in unknown_peers {
                     is_complete = false;
-                    // A node gives up a handshake after the node timeout, which a busy machine can exceed. It ignores this
-                    // command while the handshake is in progress.
+                    // A node gives up a handshake after the node timeout, which a busy machine can exceed. It ignores
+                    // this command while the handshake is in progress.
                     let port = peer.address().port().to_string();
                     let _ = node.demand(&["CLUSTER", "MEET", "127.0.0.1", &port, &peer.bus().to_string()]);
                 }

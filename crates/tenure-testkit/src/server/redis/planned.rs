@@ -93,8 +93,8 @@ impl RedisCluster {
 }
 
 impl WatchedRedis {
-    /// Prepares for [`fail_over`](WatchedRedis::fail_over): the first two servers alternate as the primary, a stall of the
-    /// machine causes no failover, and a demoted primary keeps its connections.
+    /// Prepares for [`fail_over`](WatchedRedis::fail_over): the first two servers alternate as the primary, a stall of
+    /// the machine causes no failover, and a demoted primary keeps its connections.
     ///
     /// # Errors
     /// If a server or a Sentinel rejects the settings.
@@ -107,17 +107,19 @@ impl WatchedRedis {
             };
             set(&["down-after-milliseconds", LONG_NODE_TIMEOUT])?;
             set(&["failover-timeout", "10000"])?;
-            // The Sentinel in charge needs up to a second to see the promotion. The others undo it after four of these periods.
+            // The Sentinel in charge needs up to a second to see the promotion. The others undo it after four of these
+            // periods.
             let slower = ["SENTINEL", "DEBUG", "publish-period", "600"];
             until("the Sentinel accepts a setting", || sentinel.ask(&slower).is_ok())?;
-            // A Sentinel sends `CLIENT KILL` with each change of role. `EXISTS` accepts the same arguments and does nothing.
+            // A Sentinel sends `CLIENT KILL` with each change of role. `EXISTS` accepts the same arguments and does
+            // nothing.
             set(&["rename-command", "CLIENT", "EXISTS"])?;
         }
         Ok(())
     }
 
-    /// Replaces the primary with `SENTINEL FAILOVER`, and waits until both other servers follow the new one. The old primary
-    /// accepts writes until it is demoted, and those are lost.
+    /// Replaces the primary with `SENTINEL FAILOVER`, and waits until both other servers follow the new one. The old
+    /// primary accepts writes until it is demoted, and those are lost.
     ///
     /// # Errors
     /// If the primary does not change in time.

@@ -33,7 +33,8 @@ impl ReplicatedRedis {
         format!("redis://{}", self.address())
     }
 
-    /// Swaps the roles with `FAILOVER`, which loses no write, and moves the address. The old primary keeps its connections.
+    /// Swaps the roles with `FAILOVER`, which loses no write, and moves the address. The old primary keeps its
+    /// connections.
     ///
     /// # Errors
     /// If the primary rejects the command, or the roles do not change in time.

@@ -11,8 +11,8 @@ use crate::server::instance::Server;
 use crate::server::ports::loopback;
 use crate::server::wait::wait_for;
 
-/// How long a follower's connection waits for a new leader to listen. A follower retries a refused connection, but starts
-/// another election if a proxy accepts the connection and then closes it.
+/// How long a follower's connection waits for a new leader to listen. A follower retries a refused connection, but
+/// starts another election if a proxy accepts the connection and then closes it.
 const LEADER_LISTENS_WITHIN: Duration = Duration::from_secs(2);
 /// A server that is starting may never reply.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);

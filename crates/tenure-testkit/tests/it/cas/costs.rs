@@ -68,7 +68,7 @@ async fn waiters_and_observers_write_nothing() {
     requests(&fixture);
     assert!(other.lock().acquire_within(seconds(95)).await.unwrap_err().is_timed_out());
     assert!(other.lock().try_acquire().await.unwrap().is_none());
-    assert_eq!(other.tenure.look(KEY).await.unwrap().holders.len(), 1);
+    assert_eq!(other.tenure.inspect(KEY).await.unwrap().holders.len(), 1);
     let (reads, writes) = requests(&fixture);
     assert_eq!(writes, 9, "only the holder's renewals");
     assert!((80..=130).contains(&reads), "{reads} reads in 95 s");

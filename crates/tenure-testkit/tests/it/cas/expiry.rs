@@ -110,7 +110,7 @@ async fn the_takeover_delay_follows_skew() {
 /// Makes a client discard what it no longer needs, which it does when the number of its cells has doubled.
 async fn use_many_keys(client: &Client) {
     for number in 0..130 {
-        client.tenure.look(format!("other-{number}")).await.unwrap();
+        client.tenure.inspect(format!("other-{number}")).await.unwrap();
     }
 }
 

@@ -133,14 +133,14 @@ async fn a_release_with_a_hidden_retry_is_recognized_after_the_next_acquire() {
 async fn the_unanswered_proclamation_of_a_removed_leader_creates_no_entry() {
     let fixture = Fixture::new();
     let [leader, operator] = [fixture.client(), fixture.client()];
-    let office = leader.tenure.election(KEY).ttl(TTL).campaign("first").await.unwrap();
-    let holders = operator.tenure.look(KEY).await.unwrap().holders;
+    let leadership = leader.tenure.election(KEY).ttl(TTL).campaign("first").await.unwrap();
+    let holders = operator.tenure.inspect(KEY).await.unwrap().holders;
     operator.tenure.force_release(KEY, &holders).await.unwrap();
     release(operator.acquire().await).await;
     leader.script.writes([WriteFault::Unanswered]);
-    office.proclaim("second").await.unwrap_err();
+    leadership.proclaim("second").await.unwrap_err();
     assert_eq!(fixture.entries(), 0);
-    assert!(office.lease().extend(TTL).await.unwrap_err().is_lost());
+    assert!(leadership.lease().extend(TTL).await.unwrap_err().is_lost());
     sleep(UNDO_TIME).await;
     assert_eq!(fixture.entries(), 0);
 }

@@ -70,7 +70,7 @@ async fn stale_reads_cost_a_holder_no_lease() {
     for stale in [None, Some(vacant)] {
         client.script.reads(vec![ReadFault::Stale(stale); 20]);
         for _ in 0..20 {
-            assert_eq!(client.tenure.look(KEY).await.unwrap().holders.len(), 1);
+            assert_eq!(client.tenure.inspect(KEY).await.unwrap().holders.len(), 1);
             sleep(seconds(1)).await;
         }
     }
@@ -159,7 +159,7 @@ async fn a_new_cell_has_the_same_first_token_whatever_skew_is() {
     for skew in [None, Some(Duration::ZERO), Some(HOUR)] {
         let fixture = Fixture::new();
         let lease = fixture.client_with(|options| options.skew = skew).acquire().await;
-        assert_eq!(Duration::from_micros(lease.raw_token() - 1), EPOCH + seconds(11));
+        assert_eq!(Duration::from_micros(lease.token().raw() - 1), EPOCH + seconds(11));
     }
 }
 

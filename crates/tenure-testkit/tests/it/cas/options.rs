@@ -16,12 +16,12 @@ async fn prefixes_separate_locks_and_listings() {
     let [blue, green] = ["blue-", "Green/"].map(with_prefix);
     let _leases = [blue.acquire().await, green.lock().try_acquire().await.unwrap().unwrap()];
     assert!(with_prefix("blue-").lock().try_acquire().await.unwrap().is_none());
-    assert_eq!(blue.tenure.look(KEY).await.unwrap().physical, ["blue-key"]);
+    assert_eq!(blue.tenure.inspect(KEY).await.unwrap().physical, ["blue-key"]);
     assert_eq!(fixture.body("Green/key")["key"], "Green/key");
     for client in [&blue, &green] {
-        assert_eq!(client.tenure.held("", 10).await.unwrap().keys, [Key::new(KEY).unwrap()]);
+        assert_eq!(client.tenure.list_held("", 10).await.unwrap().keys, [Key::new(KEY).unwrap()]);
     }
-    let all = fixture.client().tenure.held("", 10).await.unwrap().keys;
+    let all = fixture.client().tenure.list_held("", 10).await.unwrap().keys;
     assert_eq!(all, ["Green/key", "blue-key"].map(|key| Key::new(key).unwrap()));
 }
 
@@ -36,7 +36,7 @@ async fn a_registered_scheme_connects_and_is_listed() {
 
     let url = "cells://registered?prefix=app-&ttl=10m&max_ttl=1h&skew=off&timeout=60s";
     let tenure = tenure::connect(url).await.unwrap();
-    assert_eq!(tenure.promises().longest_term, seconds(3600));
+    assert_eq!(tenure.guarantees().longest_term, seconds(3600));
     assert_eq!(tenure.engine().takeover_delay(), None);
     let lease = tenure.mutex(KEY).acquire().await.unwrap();
     assert!((seconds(500)..seconds(600)).contains(&lease.remaining()), "{:?}", lease.remaining());

@@ -45,7 +45,7 @@ async fn another_programs_holder_blocks_until_it_stops_renewing() {
         go_writes(&leases, Some("go"));
     }
     let last_renewal = Instant::now();
-    let holders = fixture.client().tenure.look(KEY).await.unwrap().holders;
+    let holders = fixture.client().tenure.inspect(KEY).await.unwrap().holders;
     assert_eq!((holders[0].owner, &holders[0].value[..]), (None, &b"go"[..]));
     assert_eq!(fixture.store.take_requests().writes, 0);
     let _lease = waiting.await.unwrap().unwrap();

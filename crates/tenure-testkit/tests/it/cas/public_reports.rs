@@ -24,13 +24,13 @@ async fn processes_that_only_try_get_a_dead_holders_lock() {
 async fn a_leader_whose_writes_fail_is_told_before_another_takes_over() {
     let fixture = Fixture::new();
     let leader = fixture.client();
-    let office = leader.tenure.election(KEY).ttl(TTL).campaign("old").await.unwrap();
-    let deadline = Instant::now() + office.lease().remaining();
+    let leadership = leader.tenure.election(KEY).ttl(TTL).campaign("old").await.unwrap();
+    let deadline = Instant::now() + leadership.lease().remaining();
     leader.script.writes([WriteFault::Held; 100]);
     let successor = tokio::spawn(fixture.client().tenure.election(KEY).campaign("new"));
-    assert_eq!(office.lost().await, LossCause::Expired);
+    assert_eq!(leadership.lost().await, LossCause::Expired);
     assert!(Instant::now() <= deadline && !successor.is_finished());
-    assert!(successor.await.unwrap().unwrap().token() > office.token());
+    assert!(successor.await.unwrap().unwrap().token() > leadership.token());
     assert!(Instant::now() > deadline);
 }
 
@@ -55,7 +55,7 @@ async fn keys_that_differ_only_in_punctuation_are_different_locks() {
         leases.push(client.tenure.mutex(key).try_acquire().await.unwrap().unwrap());
         assert_eq!(fixture.body(key)["key"], key);
     }
-    let listed = fixture.client().tenure.held("a", 10).await.unwrap().keys;
+    let listed = fixture.client().tenure.list_held("a", 10).await.unwrap().keys;
     assert_eq!(listed.iter().map(|key| key.as_str()).collect::<Vec<_>>(), keys);
 }
 

@@ -56,7 +56,9 @@ impl CellStore for Limited {
     }
 
     async fn write(&self, write: &Write) -> Result<Written> {
-        let (turn, store, write) = (self.next_turn(), self.store.clone(), write.clone());
+        let turn = self.next_turn();
+        let store = self.store.clone();
+        let write = write.clone();
         let executing = tokio::spawn(async move {
             sleep_until(turn).await;
             store.write(&write).await

@@ -33,18 +33,25 @@ fn fill(server: &EtcdServer) {
     assert!((0..100).any(|number| put(number).is_err()), "the store is not full");
 }
 
-fn claim(number: u128, term: Duration) -> Claim {
+fn claim(number: u128, ttl: Duration) -> Claim {
     let key = Key::new(format!("k{number}")).unwrap();
-    Claim { key, owner: Owner::from_id(number), mode: Mode::Exclusive, term, value: Vec::new(), join: true }
+    Claim {
+        key,
+        owner: Owner::from_id(number),
+        mode: Mode::Exclusive,
+        term: ttl,
+        value: Vec::new(),
+        join: true,
+    }
 }
 
 /// Finds the only lock of the store and releases it by force, as `tenure who` and `tenure release --force` do.
 async fn find_and_force(operator: &Tenure, key: &str) {
-    assert_eq!(in_time(operator.held("", 10)).await.unwrap().keys, [Key::new(key).unwrap()]);
-    let holders = operator.look(key).await.unwrap().holders;
+    assert_eq!(in_time(operator.list_held("", 10)).await.unwrap().keys, [Key::new(key).unwrap()]);
+    let holders = operator.inspect(key).await.unwrap().holders;
     assert_eq!(holders.len(), 1);
     assert_eq!(operator.force_release(key, &holders).await.unwrap(), holders);
-    assert_eq!(operator.look(key).await.unwrap().holders, []);
+    assert_eq!(operator.inspect(key).await.unwrap().holders, []);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

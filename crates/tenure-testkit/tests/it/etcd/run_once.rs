@@ -19,7 +19,7 @@ const DAY: Duration = Duration::from_secs(86_400);
 /// Starts a job that succeeds immediately, and returns whether it ran.
 pub(super) async fn runs(job: Once) -> bool {
     match in_time(job.ttl(HOUR).begin()).await.unwrap() {
-        Begun::Now(run) => run.end(true).await.is_ok_and(|released| released.or_lost().is_ok()),
+        Begun::Now(run) => run.succeed().await.is_ok_and(|released| released.or_lost().is_ok()),
         Begun::Already(_) => false,
     }
 }
@@ -29,7 +29,7 @@ async fn client_behind(front: &Front) -> Tenure {
 }
 
 async fn last_run(tenure: &Tenure, key: &str) -> LastRun {
-    LastRun::of(&tenure.look(key).await.unwrap()).expect("the job has run")
+    tenure.inspect(key).await.unwrap().last_run().expect("the job has run")
 }
 
 /// All names in the store, with their leases.
@@ -58,13 +58,13 @@ async fn records_are_outside_every_lock_and_inside_the_role() {
     let names = stored(&server);
     assert_eq!(names.len(), keys.len(), "{names:?}");
     assert!(names.iter().all(|(name, _)| !name["app/".len()..].contains('/')), "{names:?}");
-    assert_eq!(tenure.held("", 10).await.unwrap().keys, []);
+    assert_eq!(tenure.list_held("", 10).await.unwrap().keys, []);
 
     // Without the prefix in its URL, this user may use locks below `app/`, but no record.
     let unprefixed = connect(url).await;
     let lease = acquire(&unprefixed, "app/k", HOUR).await;
-    assert_eq!(unprefixed.look("app/k").await.unwrap().holders.len(), 1);
-    assert_eq!(unprefixed.held("app/", 10).await.unwrap().keys, [Key::new("app/k").unwrap()]);
+    assert_eq!(unprefixed.inspect("app/k").await.unwrap().holders.len(), 1);
+    assert_eq!(unprefixed.list_held("app/", 10).await.unwrap().keys, [Key::new("app/k").unwrap()]);
     let _ = lease.release().await.unwrap();
     let error = unprefixed.once("app/k").tick("1").begin().await.expect_err("it may not write the record");
     assert_error(&error, ErrorKind::Denied, "prefix=");
@@ -153,7 +153,7 @@ async fn only_the_record_of_an_ended_run_has_a_lease() {
     let Begun::Now(run) = job.begin().await.unwrap() else { panic!("the tick is new") };
     assert_eq!(record_lease(), 0);
     until("the replaced record's lease is revoked", HANG, async || granted(first) == 0).await;
-    let _ = run.end(true).await.unwrap();
+    let _ = run.succeed().await.unwrap();
     until("the record has expired", HANG, async || stored(&server).is_empty()).await;
 }
 
@@ -171,7 +171,7 @@ async fn pruning_removes_expired_records_unless_their_job_is_running() {
         drop(begin(&format!("abandoned/{number}")).await);
     }
     assert!(runs(tenure.once("kept").tick("1")).await);
-    until("one lock is left", HANG, async || tenure.held("", 10).await.unwrap().keys.len() == 1).await;
+    until("one lock is left", HANG, async || tenure.list_held("", 10).await.unwrap().keys.len() == 1).await;
     assert_eq!(tenure.prune(Duration::ZERO).await.unwrap().records, 0);
 
     let tomorrow = client_behind(&Front::start(server.address(), Http::Ahead(DAY)).await).await;

@@ -140,8 +140,8 @@ async fn statements_sent<DB: Kind>() {
         })
         .finish();
     let _subscribed = tracing_subscriber::util::SubscriberInitExt::set_default(subscriber);
-    // If another test's thread reaches a callsite first, tracing caches that thread's lack of a subscriber until the interest
-    // cache is rebuilt.
+    // If another test's thread reaches a callsite first, tracing caches that thread's lack of a subscriber until the
+    // interest cache is rebuilt.
     for _ in 0..100 {
         db.fence.enter(&mut *transaction, "heard", writer(1)).await.unwrap();
         if counter.load(Ordering::SeqCst) > 0 {

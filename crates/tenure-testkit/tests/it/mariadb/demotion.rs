@@ -1,6 +1,7 @@
 //! A primary that is demoted while clients are connected to it.
 //!
-//! Nothing may be written there: the server is about to become a replica, and a write of its own would stop replication.
+//! Nothing may be written there: the server is about to become a replica, and a write of its own would stop
+//! replication.
 
 use std::time::Duration;
 
@@ -27,7 +28,8 @@ fn exclusive(key: &str, owner: u128) -> Claim {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_neither_writes_to_a_demoted_primary_nor_reads_from_it() {
     let server = with_binary_log();
-    let (held, wanted) = (exclusive("held", 1), exclusive("orders/1", 2));
+    let held = exclusive("held", 1);
+    let wanted = exclusive("orders/1", 2);
     for procedures in Procedures::ALL {
         procedures.install(&server);
         for url in [server.url() + "?timeout=60s", superuser_url(&server)] {

@@ -136,7 +136,7 @@ async fn a_full_tablespace_is_an_outage_and_locks_can_still_be_listed() {
     };
     assert_refused(&error, ErrorKind::Unavailable, "disk is full");
     assert_eq!(tenure.engine().list("held", None).await.unwrap().keys.len(), 1);
-    assert_eq!(tenure.look("held").await.unwrap().holders.len(), 1);
+    assert_eq!(tenure.inspect("held").await.unwrap().holders.len(), 1);
 
     // InnoDB can need space for any change, even for a release.
     if let Err(error) = held.release().await {

@@ -19,7 +19,7 @@ async fn a_client_reads_nothing_from_a_demoted_primary_and_leaves_it() {
         let is_demoted = async || server.value("show transaction_read_only").as_deref() == Some("on");
         until("the setting is in force", HANG, is_demoted).await;
 
-        until("a read is rejected", HANG / 6, async || tenure.look("job").await.is_err()).await;
+        until("a read is rejected", HANG / 6, async || tenure.inspect("job").await.is_err()).await;
         let error = tenure.mutex("job").try_acquire().await.unwrap_err();
         assert_refused(&error, ErrorKind::Unavailable, "does not accept writes");
         // A connection that stayed open would never find the new primary.

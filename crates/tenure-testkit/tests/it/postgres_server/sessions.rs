@@ -1,4 +1,5 @@
-//! With `hold=session`, closing a connection frees its locks. The client must not do that while a holder relies on them.
+//! With `hold=session`, closing a connection frees its locks. The client must not do that while a holder relies on
+//! them.
 
 use std::time::Duration;
 

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use super::*;
 use crate::support::{connect, take_a_turn};
 
-/// A proxy to the server, and a client behind it with this time limit.
+/// Returns a proxy to the server, and a client behind it with this timeout.
 async fn proxied(server: &RedisServer, limit: Duration) -> (Proxy, Redis) {
     let proxy = Proxy::start(server.address(), Resp).unwrap();
     let redis = open(patient(&format!("redis://{}", proxy.address())).request_limit(limit)).await.unwrap();
@@ -34,25 +34,27 @@ async fn a_late_reply_belongs_to_the_request_that_timed_out() {
     assert!(redis.granted(&claim("a", 2, ALONE)).await.made);
 }
 
-/// Right after a reply the timer of the connection's task still runs; after an idle period the task must be woken to start it.
+/// Right after a reply the timer of the connection's task still runs; after an idle period the task must be woken to
+/// start it.
 #[tokio::test]
-async fn a_silent_socket_is_replaced_right_after_a_reply_and_after_a_rest() {
+async fn an_unresponsive_socket_is_replaced_after_a_reply_and_after_an_idle_period() {
     let server = server(&[]);
     for rest in [Duration::ZERO, LIMIT * 2] {
-        let ((proxy, redis), mine) = (proxied(&server, LIMIT).await, claim("a", 1, ALONE));
+        let (proxy, redis) = proxied(&server, LIMIT).await;
+        let mine = claim("a", 1, ALONE);
         assert_eq!(redis.release(&mine.stake()).await.unwrap(), Released::WasLost);
         tokio::time::sleep(rest).await;
         proxy.rule(|message| if message.answers("tenure:") { Verdict::Mute } else { Verdict::Pass });
         assert!(in_time(redis.fails(&mine)).await.may_have_taken_effect());
         until("only the socket for renewals is open", HANG, async || proxy.open() == 1).await;
         proxy.heal();
-        // The claim took effect, and is undone on a new socket.
+        // The acquire request took effect, and is undone on a new socket.
         redis.released(&mine).await;
     }
 }
 
 #[tokio::test]
-async fn a_cut_makes_what_is_in_flight_unknown_and_the_next_request_goes_on() {
+async fn a_cut_leaves_requests_in_flight_unknown_and_the_next_request_succeeds() {
     let server = server(&[]);
     let (proxy, redis) = proxied(&server, HANG).await;
     proxy.rule(|message| if message.answers("INCR") { Verdict::Cut } else { Verdict::Pass });
@@ -77,7 +79,9 @@ async fn a_silent_socket_is_noticed_while_a_notification_is_awaited() {
 async fn no_mailbox_is_left_by_a_try_a_lost_entry_or_an_unread_notification() {
     let (server, holder) = start().await;
     let (proxy, redis) = proxied(&server, HANG).await;
-    let (held, lost, served) = (claim("a", 1, ALONE), claim("b", 2, ALONE), claim("a", 3, ALONE));
+    let held = claim("a", 1, ALONE);
+    let lost = claim("b", 2, ALONE);
+    let served = claim("a", 3, ALONE);
     redis.granted(&held).await;
     holder.granted(&claim("b", 4, ALONE)).await;
     redis.busy(&attempt("a", 5, ALONE)).await;
@@ -99,10 +103,11 @@ async fn no_mailbox_is_left_by_a_try_a_lost_entry_or_an_unread_notification() {
 }
 
 #[tokio::test]
-async fn a_waiter_asks_and_keeps_its_position_after_a_killed_connection_or_a_restart_with_data() {
+async fn a_waiter_keeps_its_position_after_a_killed_connection_or_a_restart_with_data() {
     let (server, redis) = start().await;
     for restarts in [false, true] {
-        let (holder, waiter) = (claim("a", 1, ALONE), claim("a", 2, ALONE));
+        let holder = claim("a", 1, ALONE);
+        let waiter = claim("a", 2, ALONE);
         let first = redis.granted(&holder).await;
         let waiting = redis.busy(&waiter).await;
         keep_queue_entries(&server, "a");
@@ -120,7 +125,7 @@ async fn a_waiter_asks_and_keeps_its_position_after_a_killed_connection_or_a_res
 }
 
 #[tokio::test]
-async fn a_claim_that_waits_for_a_socket_is_sent_unless_it_timed_out_or_was_dropped() {
+async fn an_acquire_that_waits_for_a_socket_is_sent_unless_it_timed_out_or_was_dropped() {
     let server = server(&[]);
     let (proxy, redis) = proxied(&server, LIMIT).await;
     proxy.refuse(true);
@@ -140,8 +145,9 @@ async fn a_claim_that_waits_for_a_socket_is_sent_unless_it_timed_out_or_was_drop
 }
 
 #[tokio::test]
-async fn a_dropped_release_is_carried_out_though_its_script_must_be_sent_again() {
-    let ((server, redis), mine) = (start().await, claim("a", 1, ALONE));
+async fn a_dropped_release_is_executed_even_if_its_script_must_be_resent() {
+    let (server, redis) = start().await;
+    let mine = claim("a", 1, ALONE);
     redis.granted(&mine).await;
     run(&server, "SCRIPT FLUSH");
     let _ = poll_once(&mut redis.release(&mine.stake()));
@@ -149,8 +155,9 @@ async fn a_dropped_release_is_carried_out_though_its_script_must_be_sent_again()
 }
 
 #[tokio::test]
-async fn r14_more_requests_than_the_bound_are_refused() {
-    let ((server, redis), mine) = (start().await, claim("a", 1, ALONE));
+async fn r14_requests_beyond_the_limit_are_rejected() {
+    let (server, redis) = start().await;
+    let mine = claim("a", 1, ALONE);
     // The server knows the script from now on.
     redis.gone(&mine).await;
     server.pause().unwrap();
@@ -166,7 +173,7 @@ async fn r14_more_requests_than_the_bound_are_refused() {
 }
 
 #[tokio::test]
-async fn r16_thousands_of_renewals_are_told_apart_though_their_script_must_be_sent_again() {
+async fn r16_thousands_of_renewals_get_their_own_replies_even_if_the_script_must_be_resent() {
     let (server, redis) = start().await;
     let claims: Vec<Claim> = (0..5000).map(|n| claim(&format!("k{n}"), n + 1, ALONE)).collect();
     for claim in claims.iter().step_by(100) {
@@ -182,13 +189,14 @@ async fn r16_thousands_of_renewals_are_told_apart_though_their_script_must_be_se
     }
 }
 
-// One address, behind which the server changes.
+// In the next tests, the server behind one address changes.
 
-/// A service's load balancer: its URL, and the server to which it leads. A notified change also moves the open connections.
+/// A service's load balancer: its URL, and the server to which it leads. A notified change also moves the open
+/// connections.
 async fn balancer(first: &RedisServer) -> (String, watch::Sender<SocketAddr>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (url, target) =
-        (format!("redis://{}", listener.local_addr().unwrap()), watch::Sender::new(first.address()));
+    let url = format!("redis://{}", listener.local_addr().unwrap());
+    let target = watch::Sender::new(first.address());
     let carry = async |mut client: TcpStream, mut target: watch::Receiver<SocketAddr>| {
         let mut is_moved = false;
         loop {
@@ -222,13 +230,14 @@ fn lead_to(balancer: &watch::Sender<SocketAddr>, server: &RedisServer) {
     });
 }
 
-/// The other server has the data, but for the last numbers. Several tasks claim at once after a pause.
+/// The other server has the data, except for the latest tokens. Several tasks acquire concurrently after a pause.
 #[tokio::test]
 async fn r6_tokens_grow_across_a_failover_behind_an_open_connection() {
-    let (first, second) = (server(&[]), server(&[]));
+    let first = server(&[]);
+    let second = server(&[]);
     let (url, balancer) = balancer(&first).await;
     let redis = client(&url).await;
-    // Above the connection's minimum: only the server's identity tells that numbers are missing.
+    // The counter is above the connection's token floor, so only the server's identity shows that tokens are missing.
     let replicated = redis.granted(&claim("a", 1, ALONE)).await.raw;
     run(&second, &format!("SET tenure:token {replicated}"));
     let (claims, mut before): (Vec<_>, _) = ((2..10).map(|n| claim(&n.to_string(), n, ALONE)).collect(), 0);
@@ -249,7 +258,7 @@ async fn r6_tokens_grow_across_a_failover_behind_an_open_connection() {
     assert!(after.iter().all(|after| *after > before), "{after:?} after {before}");
 }
 
-/// As after a demotion and a promotion, in which the node has missed the last number. The new id costs no lease.
+/// This imitates a demotion and a promotion, during which the node has missed the last token. No lease is lost.
 #[tokio::test]
 async fn r6_tokens_grow_across_a_new_replication_id_behind_an_open_connection() {
     let extra = ["--enable-debug-command", "yes"].map(str::to_owned).to_vec();
@@ -263,7 +272,7 @@ async fn r6_tokens_grow_across_a_new_replication_id_behind_an_open_connection() 
     run(&node, &format!("HINCRBY {counter} {id} -1"));
     run(&node, "DEBUG CHANGE-REPL-ID");
     tokio::time::sleep(Duration::from_secs(11)).await;
-    // The engine's claim is repeated here: the core does so only within a second.
+    // The test repeats the acquire request itself, because the core does so only within a second.
     let mine = claim("a", 1, ALONE);
     let after = match tenure.engine().claim(&mine).await {
         Err(error) if error.may_have_taken_effect() => tenure.engine().granted(&mine).await,
@@ -275,14 +284,16 @@ async fn r6_tokens_grow_across_a_new_replication_id_behind_an_open_connection() 
 
 /// One connection detects the demotion, and both move to the new primary.
 #[tokio::test]
-async fn a_server_that_was_made_a_replica_is_left() {
-    let (old, new) = (server(&[]), server(&[]));
+async fn the_client_leaves_a_demoted_server() {
+    let old = server(&[]);
+    let new = server(&[]);
     // The old server must not attach to the new one. A first replica changes that server's replication ID, and the
     // client would then close the connection that it had opened before.
     let third = server(&["--repl-diskless-sync-delay", "3600"]);
     let (url, balancer) = balancer(&old).await;
     let redis = client(&url).await;
-    let (before, after) = (claim("a", 1, ALONE), claim("a", 2, ALONE));
+    let before = claim("a", 1, ALONE);
+    let after = claim("a", 2, ALONE);
     let first = redis.granted(&before).await;
     lead_to(&balancer, &new);
     run(&old, &format!("REPLICAOF 127.0.0.1 {}", third.address().port()));
@@ -296,7 +307,8 @@ async fn a_server_that_was_made_a_replica_is_left() {
 /// What the old server granted is not confirmed by replicas of the new one.
 #[tokio::test]
 async fn replicas_of_another_server_do_not_count() {
-    let (old, new) = (server(&[]), server(&["--repl-diskless-sync-delay", "0"]));
+    let old = server(&[]);
+    let new = server(&["--repl-diskless-sync-delay", "0"]);
     let replica = server(&["--replicaof", "127.0.0.1", &new.address().port().to_string()]);
     let (url, balancer) = balancer(&old).await;
     let redis = client(&format!("{url}?min_replicas=1&ack_timeout=2s")).await;
@@ -317,7 +329,7 @@ async fn replicas_of_another_server_do_not_count() {
     let held = claim("a", 3, ALONE);
     redis.granted(&held).await;
     assert_eq!(number(&new, "EXISTS a"), 1);
-    // Records are waited for, too.
+    // Run records wait for the replicas too.
     let record = Record(b"done".to_vec());
     redis.note(&held.stake(), &record).await.unwrap();
     drop(replica);

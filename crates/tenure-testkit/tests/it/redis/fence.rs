@@ -10,7 +10,7 @@ use crate::support::connect;
 async fn the_fence_tells_outages_and_missing_permissions_from_faulty_scripts() {
     let server = server(&[]);
     let tenure = connect("memory:").await;
-    let lease = tenure.mutex("a").ttl(TERM).acquire().await.unwrap();
+    let lease = tenure.mutex("a").ttl(TTL).acquire().await.unwrap();
     let config =
         ::redis::AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
     let client = ::redis::Client::open(url(&server)).unwrap();

@@ -57,23 +57,23 @@ impl Deployment {
 
 async fn works_without_memory(deployment: Deployment) {
     let holder = connect(&deployment.url).await;
-    let kept = holder.mutex("kept").ttl(TERM).acquire().await.unwrap();
-    let forced = holder.mutex("forced").ttl(TERM).acquire().await.unwrap();
+    let kept = holder.mutex("kept").ttl(TTL).acquire().await.unwrap();
+    let forced = holder.mutex("forced").ttl(TTL).acquire().await.unwrap();
     deployment.use_up_memory();
     deployment.on_all("SCRIPT FLUSH");
     deployment.on_all("CLIENT KILL TYPE normal");
     deployment.on_all("CLIENT KILL TYPE pubsub");
 
     let operator = connect(&deployment.url).await;
-    assert_eq!(operator.held("", 10).await.unwrap().keys, ["forced", "kept"].map(key));
-    let view = operator.look("forced").await.unwrap();
+    assert_eq!(operator.list_held("", 10).await.unwrap().keys, ["forced", "kept"].map(key));
+    let view = operator.inspect("forced").await.unwrap();
     assert_eq!(operator.force_release("forced", &view.holders).await.unwrap().len(), 1);
     let error = operator.mutex("new").try_acquire().await.expect_err("there is no memory");
     assert_error(&error, ErrorKind::Unavailable, "out of memory");
 
     // The first request on each connection may be written before the closed socket is noticed.
     until("the holder has reconnected", HANG, async || {
-        holder.look("kept").await.is_ok() && kept.extend(TERM).await.is_ok()
+        holder.inspect("kept").await.is_ok() && kept.extend(TTL).await.is_ok()
     })
     .await;
     assert_eq!(forced.release().await.unwrap(), Released::WasLost);
@@ -106,7 +106,7 @@ async fn full_voters_accept_connections_after_a_restart() {
     let deployment = Deployment::voters();
     deployment.on_all("SET tenure:voter earlier-run:0:0");
     deployment.use_up_memory();
-    assert!(connect(&deployment.url).await.look("a").await.unwrap().holders.is_empty());
+    assert!(connect(&deployment.url).await.inspect("a").await.unwrap().holders.is_empty());
 }
 
 /// A late bid may have left a ballot unrecorded, and recording it needs memory.
@@ -124,7 +124,8 @@ async fn full_voters_answer_the_release_of_a_lost_lock() {
 async fn a_full_server_stores_the_run_record_of_a_holder() {
     for deployment in [Deployment::single(), Deployment::cluster()] {
         let tenure = connect(&deployment.url).await;
-        let (engine, record) = (tenure.engine(), Record(b"done".to_vec()));
+        let engine = tenure.engine();
+        let record = Record(b"done".to_vec());
         let holders = [claim("a", 1, ALONE), claim("b", 2, READER)];
         for holder in &holders {
             engine.granted(holder).await;
@@ -141,10 +142,11 @@ async fn a_full_server_stores_the_run_record_of_a_holder() {
 #[tokio::test]
 async fn a_full_server_completes_a_handoff_that_needs_a_request() {
     let deployment = Deployment::single();
-    let (holder, waiter) = (connect(&deployment.url).await, connect(&deployment.url).await);
-    let lease = holder.mutex("a").ttl(TERM).acquire().await.unwrap();
-    let waiting = acquiring(waiter.mutex("a").ttl(TERM));
-    until("it waits", HANG, async || !holder.look("a").await.unwrap().waiters.is_empty()).await;
+    let holder = connect(&deployment.url).await;
+    let waiter = connect(&deployment.url).await;
+    let lease = holder.mutex("a").ttl(TTL).acquire().await.unwrap();
+    let waiting = acquiring(waiter.mutex("a").ttl(TTL));
+    until("it waits", HANG, async || !holder.inspect("a").await.unwrap().waiters.is_empty()).await;
     deployment.use_up_memory();
     assert!(crate::support::pass_on(lease, waiting).await.is_held());
 }
@@ -169,9 +171,9 @@ async fn ignores_other_applications(deployment: Deployment) {
     }
     for url in [deployment.url.clone(), deployment.url.replace("://", "://bob:pw@")] {
         let tenure = connect(&url).await;
-        let _lease = tenure.mutex("orders/1").ttl(TERM).acquire().await.unwrap();
-        assert_eq!(tenure.held("", 3).await.unwrap().keys, [key("orders/1")], "{url}");
-        let view = tenure.look("orders/1").await.unwrap();
+        let _lease = tenure.mutex("orders/1").ttl(TTL).acquire().await.unwrap();
+        assert_eq!(tenure.list_held("", 3).await.unwrap().keys, [key("orders/1")], "{url}");
+        let view = tenure.inspect("orders/1").await.unwrap();
         assert_eq!(tenure.force_release("orders/1", &view.holders).await.unwrap().len(), 1);
     }
     assert_eq!(run(&deployment.servers[0], "KEYS {app}*").texts().len(), 2800);

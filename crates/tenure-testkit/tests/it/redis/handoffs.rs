@@ -1,4 +1,5 @@
-//! A handoff message is a grant only if the key was set, whichever server delivers it and whichever version published it.
+//! A handoff message is a grant only if the key was set, whichever server delivers it and whichever version published
+//! it.
 
 use tenure::engine::Woken;
 use tenure_testkit::server::Member;
@@ -13,13 +14,15 @@ fn replicate(primary: &RedisServer) {
     assert_eq!(raw.demand(&["WAIT", "1", "50000"]).unwrap(), Value::Int(1));
 }
 
-/// The demoted primary keeps its subscribers and forwards the new primary's messages, but the new primary does not count them.
+/// The demoted primary keeps its subscribers and forwards the new primary's messages, but the new primary does not
+/// count them.
 #[tokio::test]
 async fn a_waiter_that_is_skipped_after_a_planned_failover_gets_no_grant() {
     let old = server(&["--repl-diskless-sync-delay", "0"]);
     let new = server(&["--replicaof", "127.0.0.1", &old.address().port().to_string()]);
     replicate(&old);
-    let (holder, stranded) = (claim("a", 1, ALONE), client(&url(&old)).await);
+    let holder = claim("a", 1, ALONE);
+    let stranded = client(&url(&old)).await;
     stranded.granted(&holder).await;
     let mut skipped = stranded.busy(&claim("a", 2, ALONE)).await;
     keep_queue_entries(&old, "a");
@@ -54,7 +57,8 @@ async fn a_handoff_message_of_an_earlier_version_is_confirmed_by_a_request() {
         let server = RedisServer::start(RedisOptions { member, ..RedisOptions::default() }).unwrap();
         let scheme = if member == Member::Alone { "redis+cluster" } else { "redis" };
         let tenure = connect(format!("{scheme}://{}?timeout=60s", server.address())).await;
-        let (engine, waiter) = (tenure.engine(), claim("a", 2, ALONE));
+        let engine = tenure.engine();
+        let waiter = claim("a", 2, ALONE);
         let raw = engine.granted(&claim("a", 1, ALONE)).await.raw;
         let waiting = engine.busy(&waiter).await;
 

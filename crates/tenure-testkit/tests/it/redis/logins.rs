@@ -1,4 +1,4 @@
-//! How a client gets in: rights, passwords that change, certificates, and the server's Unix socket.
+//! Logins: permissions, rotated passwords, certificates, and the server's Unix socket.
 
 use std::path::Path;
 use std::sync::Mutex;
@@ -18,24 +18,24 @@ async fn refused(url: &str) -> Error {
     error
 }
 
-/// The very line that users copy.
-fn stated() -> &'static str {
+/// Returns the ACL line that users copy from the manual.
+fn documented_permissions() -> &'static str {
     let page = include_str!("../../../../../docs/engines/redis.md");
     let (_, line) = page.split_once(" on >password ").unwrap();
     line.split_once("```").unwrap().0
 }
 
-/// Gives a user these rights only, and returns its URL.
+/// Gives a user only these permissions, and returns its URL.
 fn user(server: &RedisServer, rights: &str) -> String {
     run(server, &format!("ACL SETUSER bob reset resetchannels on >s3cret {rights}"));
     format!("redis://bob:s3cret@{}", server.address())
 }
 
-/// Every right of the page is needed, and named where it is missing: at connect, or where it is used first.
+/// Every documented permission is needed. If one is missing, the error names it, at connect or on its first use.
 #[tokio::test]
-async fn each_stated_right_is_named_when_it_is_missing() {
+async fn each_documented_permission_is_named_when_it_is_missing() {
     let server = server(&[]);
-    let rights: Vec<_> = stated().split_whitespace().collect();
+    let rights: Vec<_> = documented_permissions().split_whitespace().collect();
     assert!(rights.len() > 30, "{rights:?}");
     // The client cannot know which keys a user may lock. HELLO is always allowed; a refused PING is a reply too.
     let silent = ["~orders/*", "+hello", "+ping"];
@@ -48,7 +48,8 @@ async fn each_stated_right_is_named_when_it_is_missing() {
             assert!(error.to_string().starts_with("connect on redis: "), "{error}");
             continue;
         }
-        let (redis, mine) = (client(&url).await, claim("orders/1", 1, ALONE));
+        let redis = client(&url).await;
+        let mine = claim("orders/1", 1, ALONE);
         redis.granted(&mine).await;
         assert_error(&redis.list("orders/", None).await.unwrap_err(), ErrorKind::Denied, &taken[1..]);
         redis.released(&mine).await;
@@ -56,10 +57,11 @@ async fn each_stated_right_is_named_when_it_is_missing() {
 }
 
 #[tokio::test]
-async fn the_stated_rights_allow_records_and_listings_but_neither_other_keys_nor_replicas() {
+async fn the_documented_permissions_allow_records_and_listings_but_neither_other_keys_nor_replicas() {
     let server = server(&[]);
-    let url = user(&server, stated());
-    let (redis, mine) = (client(&url).await, claim("orders/1", 1, ALONE));
+    let url = user(&server, documented_permissions());
+    let redis = client(&url).await;
+    let mine = claim("orders/1", 1, ALONE);
     redis.granted(&mine).await;
     redis.note(&mine.stake(), &Record(b"x".to_vec())).await.unwrap();
     assert_eq!(redis.list("orders/", None).await.unwrap().keys, [mine.key]);
@@ -67,14 +69,17 @@ async fn the_stated_rights_allow_records_and_listings_but_neither_other_keys_nor
     assert_error(&refused(&format!("{url}?min_replicas=1")).await, ErrorKind::Denied, "+wait");
 }
 
-/// A password is rotated repeatedly, as the page describes: both connections are cut each time, no claim fails and no lease is
-/// lost. A callback that lags behind is denied until it has caught up.
+/// A password is rotated repeatedly, as the manual describes, and both connections are cut each time. No acquire fails
+/// and no lease is lost. A callback that returns the old password is denied until it returns the new one.
 #[tokio::test]
-async fn a_rotated_password_costs_nothing() {
+async fn rotating_the_password_fails_no_request() {
     let server = server(&[]);
     run(&server, "ACL SETUSER bob reset on >pw0 ~* &* +@all");
-    let (password, calls) = (Arc::new(Mutex::new("pw0".to_owned())), Arc::new(AtomicUsize::new(0)));
-    let (asked, counted, background) = (password.clone(), calls.clone(), Background::threads().unwrap());
+    let password = Arc::new(Mutex::new("pw0".to_owned()));
+    let calls = Arc::new(AtomicUsize::new(0));
+    let asked = password.clone();
+    let counted = calls.clone();
+    let background = Background::threads().unwrap();
     let credentials = move || {
         counted.fetch_add(1, Ordering::SeqCst);
         Some(Credentials { user: Some("bob".to_owned()), password: asked.lock().unwrap().clone() })
@@ -89,8 +94,9 @@ async fn a_rotated_password_costs_nothing() {
         let before = calls.load(Ordering::SeqCst);
         assert!(number(&server, "CLIENT KILL USER bob") >= 1);
         until("both connections are opened again", HANG, async || {
-            // The next renewal reopens one, this request the other; written to the cut socket it may fail.
-            let _ = tenure.look("other").await;
+            // The next renewal reopens one connection, and this request the other. It may fail if it is written to the
+            // cut socket.
+            let _ = tenure.inspect("other").await;
             calls.load(Ordering::SeqCst) >= before + 2
         })
         .await;
@@ -116,7 +122,7 @@ async fn a_server_that_is_down_is_named() {
 }
 
 /// A server with this certificate, and its URL.
-fn secured(certificate: &str, key: &KeyPair, options: RedisOptions) -> (RedisServer, String) {
+fn tls_server(certificate: &str, key: &KeyPair, options: RedisOptions) -> (RedisServer, String) {
     let server = RedisServer::start(RedisOptions { tls: true, ..options }).unwrap();
     std::fs::write(server.certificate(), certificate).unwrap();
     std::fs::write(server.folder().join("key.pem"), key.serialize_pem()).unwrap();
@@ -125,15 +131,15 @@ fn secured(certificate: &str, key: &KeyPair, options: RedisOptions) -> (RedisSer
     (server, url)
 }
 
-/// By default Redis requires a client certificate. The server's certificate follows the recipe in the Redis manual, with a name
-/// that no client uses.
+/// By default Redis requires a client certificate. The server's certificate follows the recipe in the Redis manual,
+/// with a name that no client uses.
 #[tokio::test]
 async fn both_sides_check_certificates() {
     let [made, other] =
         ["Generic-cert", "other"].map(|name| rcgen::generate_simple_self_signed([name.to_owned()]).unwrap());
     let extra = vec!["--tls-auth-clients".to_owned(), "yes".to_owned()];
     let (server, url) =
-        secured(&made.cert.pem(), &made.signing_key, RedisOptions { extra, ..Default::default() });
+        tls_server(&made.cert.pem(), &made.signing_key, RedisOptions { extra, ..Default::default() });
     let folder = server.folder().display();
     let ca = format!("ca={folder}/certificate.pem");
     assert_error(&refused(&format!("{url}?{ca}")).await, ErrorKind::Denied, "cert=PATH");
@@ -152,12 +158,13 @@ async fn a_certificate_may_be_for_another_name_of_the_server() {
     let mut about = CertificateParams::new(Vec::new()).unwrap();
     about.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     about.distinguished_name.push(rcgen::DnType::CommonName, "authority");
-    let (authority, key) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
+    let authority = KeyPair::generate().unwrap();
+    let key = KeyPair::generate().unwrap();
     let root = about.self_signed(&authority).unwrap().pem();
     let named = CertificateParams::new(["redis.example".to_owned()]).unwrap();
     let chain = named.signed_by(&key, &Issuer::new(about, authority)).unwrap().pem() + &root;
     let options = RedisOptions { password: Some("s3cret".to_owned()), ..Default::default() };
-    let (server, url) = secured(&chain, &key, options);
+    let (server, url) = tls_server(&chain, &key, options);
     std::fs::write(server.folder().join("root.pem"), root).unwrap();
     let ca = format!("ca={}/root.pem", server.folder().display());
     assert_error(
@@ -183,7 +190,7 @@ async fn refused_at(socket: &Path) -> Error {
 }
 
 #[tokio::test]
-async fn what_is_no_socket_is_told_by_its_path() {
+async fn the_error_for_a_path_that_is_not_a_socket_names_it() {
     let folder = tempfile::tempdir().unwrap();
     let missing = folder.path().join("missing.sock");
     // It may appear when the server starts.
@@ -204,7 +211,7 @@ async fn what_is_no_socket_is_told_by_its_path() {
 }
 
 #[tokio::test]
-async fn a_user_comes_in_by_the_socket_and_comes_back_after_a_restart() {
+async fn a_user_connects_through_the_socket_and_reconnects_after_a_restart() {
     let options = RedisOptions { unix: true, password: Some("right".to_owned()), ..Default::default() };
     let server = RedisServer::start(options).unwrap();
     assert_eq!(refused_at(&server.socket()).await.kind(), ErrorKind::Denied, "a wrong password");

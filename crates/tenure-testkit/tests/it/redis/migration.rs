@@ -9,8 +9,10 @@ use crate::support::connect;
 #[tokio::test]
 async fn locks_are_renewed_before_and_after_their_keys_have_left_a_migrating_slot() {
     let node = |member| RedisServer::start(RedisOptions { member, ..RedisOptions::default() }).unwrap();
-    let (source, target) = (node(Member::Alone), node(Member::New));
-    let (source_id, target_id) = (text(&source, "CLUSTER MYID"), text(&target, "CLUSTER MYID"));
+    let source = node(Member::Alone);
+    let target = node(Member::New);
+    let source_id = text(&source, "CLUSTER MYID");
+    let target_id = text(&target, "CLUSTER MYID");
     let port = target.address().port();
     run(&source, &format!("CLUSTER MEET 127.0.0.1 {port} {}", target.bus_port().unwrap()));
     until("the nodes know each other", HANG, async || {
@@ -33,9 +35,9 @@ async fn locks_are_renewed_before_and_after_their_keys_have_left_a_migrating_slo
     let slot = number(&source, "CLUSTER KEYSLOT k");
     run(&target, &format!("CLUSTER SETSLOT {slot} IMPORTING {source_id}"));
     run(&source, &format!("CLUSTER SETSLOT {slot} MIGRATING {target_id}"));
-    let are_renewed = async |term: Duration| {
+    let are_renewed = async |ttl: Duration| {
         for holder in &holders {
-            assert_eq!(engine.kept(&Claim { term, ..holder.clone() }).await, term);
+            assert_eq!(engine.kept(&Claim { term: ttl, ..holder.clone() }).await, ttl);
             let stranger = Claim { owner: tenure::Owner::from_id(9), ..holder.clone() };
             let renewed = engine.renew(&[stranger.stake()]).await.remove(0);
             let Renewed::Unknown(error) = renewed else { panic!("{renewed:?}") };
@@ -45,14 +47,14 @@ async fn locks_are_renewed_before_and_after_their_keys_have_left_a_migrating_slo
             );
         }
     };
-    are_renewed(TERM * 2).await;
+    are_renewed(TTL * 2).await;
 
-    let (port, names) =
-        (port.to_string(), run(&source, &format!("CLUSTER GETKEYSINSLOT {slot} 100")).texts());
+    let port = port.to_string();
+    let names = run(&source, &format!("CLUSTER GETKEYSINSLOT {slot} 100")).texts();
     let mut migrate = vec!["MIGRATE", "127.0.0.1", &port, "", "0", "60000", "KEYS"];
     migrate.extend(names.iter().map(String::as_str));
     command(&source, &migrate);
-    are_renewed(TERM * 3).await;
+    are_renewed(TTL * 3).await;
     let impatient = connect(format!("redis+cluster://{}?timeout=5s", source.address())).await;
     let error = impatient.engine().fails(&attempt("{k}new", 4, ALONE)).await;
     assert!(error.kind() == ErrorKind::Unavailable && !error.to_string().contains("connect with"), "{error}");
@@ -61,7 +63,7 @@ async fn locks_are_renewed_before_and_after_their_keys_have_left_a_migrating_slo
         run(node, &format!("CLUSTER SETSLOT {slot} NODE {target_id}"));
     }
     for holder in &holders {
-        assert!(engine.look(&holder.key).await.unwrap().holders[0].remaining > TERM * 2);
+        assert!(engine.look(&holder.key).await.unwrap().holders[0].remaining > TTL * 2);
         engine.released(holder).await;
     }
 }

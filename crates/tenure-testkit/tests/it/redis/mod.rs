@@ -1,4 +1,4 @@
-//! What only the engine for one Redis server does. The suite covers the rest.
+//! The behavior that is specific to the engine for one Redis server. The conformance suite covers the rest.
 
 mod connections;
 mod fence;
@@ -38,7 +38,7 @@ fn url(server: &RedisServer) -> String {
     format!("redis://{}", server.address())
 }
 
-/// For a client that waits for its replies, however busy the machine is.
+/// Returns the URL for a client that waits for its replies, however busy the machine is.
 fn patient(url: &str) -> Options {
     Redis::options(url).unwrap().request_limit(HANG)
 }

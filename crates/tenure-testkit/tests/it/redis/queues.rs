@@ -1,4 +1,4 @@
-//! Waiters: when they ask again, what they learn of a foreign holder, and who is skipped.
+//! When waiters refresh their entries, what they learn of another program's lock, and which of them are skipped.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -8,24 +8,25 @@ use super::*;
 use crate::support::connect;
 
 #[tokio::test]
-async fn a_notification_that_was_not_read_does_not_release_a_later_hold() {
+async fn an_unread_notification_does_not_release_a_later_lock() {
     let (server, redis) = start().await;
-    let (first, second) = (claim("a", 1, ALONE), claim("a", 2, ALONE));
+    let first = claim("a", 1, ALONE);
+    let second = claim("a", 2, ALONE);
     redis.granted(&first).await;
     let waiting = redis.busy(&second).await;
     redis.released(&first).await;
-    // A refresh reports the hold. The hold expires before the owner requests a number, as when the process stalls; the
+    // A refresh reports the lock, which expires before the owner requests its token, as when the process stalls. The
     // notification stays unread.
     redis.kept(&second).await;
     run(&server, "DEL a");
     assert!(redis.granted(&attempt("a", 2, ALONE)).await.made);
     drop(waiting);
-    // On the same connection, after any release that was sent.
+    // This request follows any release on the same connection.
     assert_eq!(redis.look(&second.key).await.unwrap().holders.len(), 1);
 }
 
-/// Queues a claim of a client that ends, and waits until the server has noticed that.
-async fn dies_waiting(server: &RedisServer, claim: &Claim) {
+/// Queues a waiter whose client then closes, and waits until the server has noticed that.
+async fn queue_dead_waiter(server: &RedisServer, claim: &Claim) {
     let dead = client(&url(server)).await;
     dead.busy(claim).await;
     keep_queue_entries(server, claim.key.as_str());
@@ -36,12 +37,13 @@ async fn dies_waiting(server: &RedisServer, claim: &Claim) {
 #[tokio::test]
 async fn r7_waiters_whose_channel_has_no_subscriber_are_skipped() {
     let (server, redis) = start().await;
-    let (writer, readers) = (claim("a", 1, ALONE), [3, 5].map(|owner| claim("a", owner, READER)));
+    let writer = claim("a", 1, ALONE);
+    let readers = [3, 5].map(|owner| claim("a", owner, READER));
     redis.granted(&writer).await;
-    dies_waiting(&server, &claim("a", 2, ALONE)).await;
+    queue_dead_waiter(&server, &claim("a", 2, ALONE)).await;
     let first = redis.busy(&readers[0]).await;
     keep_queue_entries(&server, "a");
-    dies_waiting(&server, &claim("a", 4, READER)).await;
+    queue_dead_waiter(&server, &claim("a", 4, READER)).await;
     let second = redis.busy(&readers[1]).await;
     redis.released(&writer).await;
     let view = redis.look(&writer.key).await.unwrap();
@@ -51,18 +53,18 @@ async fn r7_waiters_whose_channel_has_no_subscriber_are_skipped() {
     // A handoff lasts for only 3 s unless it is renewed.
     redis.kept(&readers[0]).await;
 
-    // A newcomer at an expiry keeps its whole term if only the dead wait.
-    dies_waiting(&server, &claim("a", 6, ALONE)).await;
+    // If all waiters are dead, a new request after an expiry gets its whole TTL.
+    queue_dead_waiter(&server, &claim("a", 6, ALONE)).await;
     run(&server, "DEL a");
     let grant = redis.granted(&claim("a", 7, ALONE)).await;
-    assert!(grant.made && grant.term == TERM && number(&server, "PTTL a") > 3_000_000, "{grant:?}");
+    assert!(grant.made && grant.term == TTL && number(&server, "PTTL a") > 3_000_000, "{grant:?}");
 }
 
 #[tokio::test]
-async fn r7_the_head_asks_when_enough_holds_have_ended() {
+async fn r7_the_first_waiter_refreshes_when_enough_locks_have_expired() {
     let (_server, redis) = start().await;
     let one = Mode::Permits { take: 1, of: 3 };
-    // Holders with their terms in ms, the mode of the head, and when it can enter.
+    // Each row has the holders with their TTLs in milliseconds, the first waiter's mode, and when it can be admitted.
     let table = [
         (vec![(ALONE, 600)], ALONE, 600),
         (vec![(READER, 300), (READER, 700)], ALONE, 700),
@@ -70,16 +72,17 @@ async fn r7_the_head_asks_when_enough_holds_have_ended() {
     ];
     let mut keys = (0..1000).map(|number| format!("k{number}"));
     for (holders, mode, millis) in table {
-        // Repeated on a new key if the first hold may have expired meanwhile.
+        // The row is repeated on a new key if the first lock may have expired meanwhile.
         let (key, begun, head, next) = loop {
-            let (key, begun) = (keys.next().expect("the machine never kept up"), Instant::now());
+            let key = keys.next().expect("the machine never kept up");
+            let begun = Instant::now();
             for (owner, &(mode, millis)) in (1..).zip(&holders) {
                 let _ = redis
                     .claim(&Claim { term: Duration::from_millis(millis), ..claim(&key, owner, mode) })
                     .await;
             }
-            let (head, next) =
-                (redis.claim(&claim(&key, 4, mode)).await, redis.claim(&claim(&key, 5, mode)).await);
+            let head = redis.claim(&claim(&key, 4, mode)).await;
+            let next = redis.claim(&claim(&key, 5, mode)).await;
             if begun.elapsed() < Duration::from_millis(holders[0].1) / 2 {
                 break (key, begun, busy_of(head), busy_of(next));
             }
@@ -95,13 +98,14 @@ async fn r7_the_head_asks_when_enough_holds_have_ended() {
 }
 
 #[tokio::test]
-async fn r8_behind_a_foreign_holder_only_the_head_asks_often_and_its_value_stays_secret() {
+async fn r8_behind_a_foreign_holder_only_the_first_waiter_polls_and_the_value_stays_secret() {
     let (server, redis) = start().await;
     let often = Duration::from_millis(50)..Duration::from_millis(200);
     for (key, owner, mode) in [("a", 1, ALONE), ("b", 3, READER)] {
         run(&server, &format!("SET {key} foreign-secret NX PX 3600000"));
         let first = claim(key, owner, mode);
-        let (head, next) = (redis.busy(&first).await, redis.busy(&claim(key, owner + 1, mode)).await);
+        let head = redis.busy(&first).await;
+        let next = redis.busy(&claim(key, owner + 1, mode)).await;
         assert!(often.contains(&head.ask_within) && next.ask_within == Duration::from_secs(1));
         assert!(often.contains(&redis.waiting(&first).await.ask_within));
         assert!(!head.holder.as_ref().unwrap().contains("secret"));
@@ -128,12 +132,13 @@ async fn a_listing_names_locks_only() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_clients_hand_one_key_around_while_scripts_are_flushed_and_renewals_are_cut() {
+async fn handoffs_continue_while_scripts_are_flushed_and_renewals_are_cut() {
     let server = server(&[]);
-    // What the lock protects: the last token, or the largest number while a holder is inside.
-    let (protected, mut clients) = (Arc::new(AtomicU64::new(0)), Vec::new());
+    // The protected value is the last token, or the maximum while a holder is in its critical section.
+    let protected = Arc::new(AtomicU64::new(0));
+    let mut clients = Vec::new();
     for _ in 0..8 {
-        let lock = connect(format!("{}?timeout=60s", url(&server))).await.mutex("a").ttl(TERM);
+        let lock = connect(format!("{}?timeout=60s", url(&server))).await.mutex("a").ttl(TTL);
         let protected = protected.clone();
         clients.push(tokio::spawn(async move {
             for _ in 0..50 {
@@ -182,7 +187,8 @@ async fn a_waiter_behind_the_head_reads_the_holders_of_permits_only_after_an_exp
         [1, 2, 3, 4].map(|owner| claim("a", owner, Mode::Permits { take: 1, of: 2 }));
     redis.granted(&first).await;
     redis.granted(&second).await;
-    let (at_the_head, behind) = (redis.busy(&head).await, redis.busy(&next).await);
+    let at_the_head = redis.busy(&head).await;
+    let behind = redis.busy(&next).await;
     run(&server, "CONFIG RESETSTAT");
     let refreshed = redis.waiting(&next).await;
     assert_eq!((refreshed.ahead, &refreshed.holder), (Some(1), &behind.holder));

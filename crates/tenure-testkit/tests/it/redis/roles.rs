@@ -56,22 +56,24 @@ async fn an_idle_client_acquires() {
 }
 
 async fn a_waiter_gets_a_handoff() {
-    let ((server, redis), holder) = (start().await, claim("a", 1, ALONE));
+    let (server, redis) = start().await;
+    let holder = claim("a", 1, ALONE);
     redis.granted(&holder).await;
     let tenure = connect(format!("{}?timeout=60s", url(&server))).await;
-    let waiting = acquiring(tenure.mutex("a").ttl(TERM));
+    let waiting = acquiring(tenure.mutex("a").ttl(TTL));
     until("it waits", HANG, async || number(&server, "EXISTS tenure:{a}:queue") == 1).await;
     let missed = miss_a_primary(&server).await;
     tokio::time::sleep(TRUST_ENDS).await;
     // The check ahead of this release fails, and the release reports its outcome all the same.
     redis.released(&holder).await;
-    let raw = in_time(waiting).await.unwrap().raw_token();
+    let raw = in_time(waiting).await.unwrap().token().raw();
     assert!(raw > missed, "handed over with {raw} after {missed}");
 }
 
 async fn a_holder_renews_on_a_writable_replica() {
     let server = server(&["--replica-read-only", "no"]);
-    let (redis, mine) = (client(&url(&server)).await, claim("a", 1, ALONE));
+    let redis = client(&url(&server)).await;
+    let mine = claim("a", 1, ALONE);
     redis.granted(&mine).await;
     let _primary = demote(&server);
     tokio::time::sleep(TRUST_ENDS).await;
@@ -123,7 +125,8 @@ async fn a_writable_replica_is_rejected() {
 /// `SENTINEL MONITOR` starts again at epoch 0, so the epoch does not show the change.
 #[tokio::test]
 async fn a_primary_is_left_when_a_majority_of_the_sentinels_is_pointed_at_another_server() {
-    let (old, new) = (server(&[]), server(&[]));
+    let old = server(&[]);
+    let new = server(&[]);
     let sentinels = [(); 3].map(|()| Sentinel::start(old.address()).unwrap());
     let url = format!("redis+sentinel://{}?master=main", hosts(&sentinels));
     let redis = client(&url).await;

@@ -16,7 +16,8 @@ type Rewrite = fn(&str) -> Option<String>;
 /// Starts a relay and returns its address.
 async fn relay(server: &RedisServer, rewrite: Rewrite) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (address, target) = (listener.local_addr().unwrap(), server.address());
+    let address = listener.local_addr().unwrap();
+    let target = server.address();
     let carry = move |mut client: TcpStream| async move {
         let mut server = TcpStream::connect(target).await.unwrap();
         let (mut requests, mut to_client) = client.split();
@@ -124,7 +125,8 @@ async fn scripts_are_loaded_so_that_they_are_not_evicted() {
 
 #[tokio::test]
 async fn the_connections_of_a_client_are_opened_concurrently() {
-    let (server, both) = (server(&[]), Arc::new(tokio::sync::Barrier::new(2)));
+    let server = server(&[]);
+    let both = Arc::new(tokio::sync::Barrier::new(2));
     let dial = move |host: String, port| {
         let both = both.clone();
         async move {
@@ -138,7 +140,8 @@ async fn the_connections_of_a_client_are_opened_concurrently() {
 /// Only the server's own reply means that it is loading its data.
 #[tokio::test]
 async fn an_error_that_merely_mentions_loading_is_not_retried() {
-    let (server, calls) = (server(&[]), Arc::new(AtomicUsize::new(0)));
+    let server = server(&[]);
+    let calls = Arc::new(AtomicUsize::new(0));
     let counted = calls.clone();
     let dial = move |_host, _port| {
         let is_retry = counted.fetch_add(1, Ordering::SeqCst) >= 2;

@@ -15,27 +15,29 @@ fn three(take: u32) -> Mode {
 #[track_caller]
 fn assert_ahead(server: &RedisServer, moment: &str, span: Duration) {
     let now = Duration::from_secs(run(server, "TIME").texts()[0].parse().unwrap());
-    let (moment, latest) =
-        (Duration::from_millis(moment.parse().unwrap()), now + span + Duration::from_secs(1));
+    let moment = Duration::from_millis(moment.parse().unwrap());
+    let latest = now + span + Duration::from_secs(1);
     assert!((latest - HANG..=latest).contains(&moment), "{moment:?} at {now:?}");
 }
 
 #[tokio::test]
-async fn golden_formats_of_those_who_share() {
+async fn golden_formats_of_shared_holders() {
     let (server, redis) = start().await;
     let [one, two, writer, permits] =
         [(1, READER), (2, READER), (3, ALONE), (4, three(2))].map(|(owner, mode)| claim("a", owner, mode));
     let holds = |field: &str| text(&server, &format!("HGET tenure:{{a}}:holds {field}"));
-    let (first, second) = (redis.granted(&one).await, redis.granted(&two).await);
-    assert!(first.made && second.made && first.raw < second.raw && second.term == TERM);
-    let (marker, owner) = (format!("t1:shared:{}", one.owner), two.owner.to_string());
+    let first = redis.granted(&one).await;
+    let second = redis.granted(&two).await;
+    assert!(first.made && second.made && first.raw < second.raw && second.term == TTL);
+    let marker = format!("t1:shared:{}", one.owner);
+    let owner = two.owner.to_string();
     assert_eq!(text(&server, "GET a"), marker);
     assert_eq!(run(&server, "SET a foreign NX PX 1000"), Value::Nil);
     assert_eq!(
         run(&server, "ZRANGE tenure:{a}:holders 0 -1").texts(),
         [one.owner.to_string(), owner.clone()]
     );
-    assert_ahead(&server, &text(&server, &format!("ZSCORE tenure:{{a}}:holders {owner}")), TERM);
+    assert_ahead(&server, &text(&server, &format!("ZSCORE tenure:{{a}}:holders {owner}")), TTL);
     assert_eq!((holds(&marker), holds(&owner)), ("0".to_owned(), format!("1|{}", second.raw)));
     let value = holds(&format!("={owner}"));
     assert!(value.starts_with(&format!("t1:{owner}:{}@", std::process::id())) && value.ends_with(":dg=="));
@@ -63,8 +65,9 @@ async fn golden_formats_of_those_who_share() {
 }
 
 #[tokio::test]
-async fn a_look_names_all_who_share_in_the_order_of_their_numbers() {
-    let ((_server, redis), mut raws) = (start().await, Vec::new());
+async fn inspecting_lists_shared_holders_in_token_order() {
+    let (_server, redis) = start().await;
+    let mut raws = Vec::new();
     for owner in [3, 1, 2] {
         raws.push(redis.granted(&claim("a", owner, three(1))).await.raw);
     }
@@ -72,12 +75,12 @@ async fn a_look_names_all_who_share_in_the_order_of_their_numbers() {
     assert_eq!(view.holders.iter().map(|one| one.raw.unwrap()).collect::<Vec<_>>(), raws);
     let first = &view.holders[0];
     assert_eq!((first.owner, first.mode, &first.value[..]), (Some(Owner::from_id(3)), three(1), &b"v"[..]));
-    assert!(first.remaining <= TERM && first.since_unix_ms.is_some() && first.host.is_some());
+    assert!(first.remaining <= TTL && first.since_unix_ms.is_some() && first.host.is_some());
     assert_eq!(view.physical[3..5], ["tenure:{a}:holders", "tenure:{a}:holds"]);
 }
 
 #[tokio::test]
-async fn to_share_a_key_takes_one_request() {
+async fn a_shared_acquire_takes_one_request() {
     let (server, redis) = start().await;
     for owner in 1..=3 {
         run(&server, "CONFIG RESETSTAT");
@@ -89,33 +92,34 @@ async fn to_share_a_key_takes_one_request() {
 }
 
 #[tokio::test]
-async fn the_marker_lasts_as_long_as_the_longest_of_them() {
+async fn the_marker_lasts_as_long_as_the_longest_shared_lock() {
     let (server, redis) = start().await;
     let left =
         |name: &str| Duration::from_millis(number(&server, &format!("PTTL {name}")).try_into().unwrap());
-    let lasts = |term: Duration| (term - HANG..=term).contains(&left("a"));
-    let reader = |owner, term| Claim { term, ..claim("a", owner, READER) };
-    for (owner, term) in [(1, TERM), (2, TERM * 10), (3, TERM)] {
-        redis.granted(&reader(owner, term)).await;
+    let lasts = |ttl: Duration| (ttl - HANG..=ttl).contains(&left("a"));
+    let reader = |owner, ttl| Claim { term: ttl, ..claim("a", owner, READER) };
+    for (owner, ttl) in [(1, TTL), (2, TTL * 10), (3, TTL)] {
+        redis.granted(&reader(owner, ttl)).await;
     }
-    assert!(lasts(TERM * 10));
-    // A renewal never shortens a hold, and returns the holder's own term.
-    assert!(redis.kept(&reader(2, TERM)).await > TERM * 9);
-    assert_eq!(redis.kept(&reader(1, TERM)).await, TERM);
-    redis.released(&reader(2, TERM)).await;
-    redis.gone(&reader(2, TERM)).await;
-    assert!(lasts(TERM));
-    redis.kept(&reader(3, TERM * 2)).await;
-    assert!(lasts(TERM * 2));
+    assert!(lasts(TTL * 10));
+    // A renewal never shortens a lock, and returns the holder's own TTL.
+    assert!(redis.kept(&reader(2, TTL)).await > TTL * 9);
+    assert_eq!(redis.kept(&reader(1, TTL)).await, TTL);
+    redis.released(&reader(2, TTL)).await;
+    redis.gone(&reader(2, TTL)).await;
+    assert!(lasts(TTL));
+    redis.kept(&reader(3, TTL * 2)).await;
+    assert!(lasts(TTL * 2));
     for helper in ["tenure:{a}:holders", "tenure:{a}:holds"] {
         assert!(left(helper) > left("a"), "it outlives the marker");
     }
 }
 
 #[tokio::test]
-async fn r10_whoever_deletes_or_replaces_the_marker_ends_all_who_share() {
+async fn r10_deleting_or_replacing_the_marker_ends_all_shared_locks() {
     let (server, redis) = start().await;
-    let (one, two) = (claim("a", 1, READER), claim("a", 2, READER));
+    let one = claim("a", 1, READER);
+    let two = claim("a", 2, READER);
     for foreign in [false, true] {
         redis.granted(&one).await;
         redis.granted(&two).await;
@@ -126,7 +130,7 @@ async fn r10_whoever_deletes_or_replaces_the_marker_ends_all_who_share() {
             assert_eq!(redis.look(&one.key).await.unwrap().holders[0].owner, None);
             run(&server, "DEL a");
         }
-        // A new set, even where its first member is of the old one.
+        // This starts a new set, even though its first member belonged to the old one.
         redis.granted(&one).await;
         assert_eq!(redis.look(&one.key).await.unwrap().holders.len(), 1);
         assert!(redis.note(&two.stake(), &Record(b"late".to_vec())).await.unwrap_err().is_lost());
@@ -140,7 +144,8 @@ async fn r10_whoever_deletes_or_replaces_the_marker_ends_all_who_share() {
 #[tokio::test]
 async fn a_marker_whose_set_is_lost_is_waited_for() {
     let (server, redis) = start().await;
-    let (first, second) = (claim("a", 1, READER), claim("a", 2, READER));
+    let first = claim("a", 1, READER);
+    let second = claim("a", 2, READER);
     redis.granted(&first).await;
     run(&server, "DEL tenure:{a}:holds");
     let waiting = redis.busy(&second).await;
@@ -154,12 +159,13 @@ async fn a_marker_whose_set_is_lost_is_waited_for() {
 
 /// A foreign program tries the key before each request and each reply.
 #[tokio::test]
-async fn r10_a_hold_changes_its_mode_and_others_see_no_gap() {
+async fn r10_a_conversion_leaves_no_gap_for_other_programs() {
     let server = server(&[]);
     let proxy = Proxy::start(server.address(), Resp).unwrap();
     let redis = client(&format!("redis://{}", proxy.address())).await;
     let mut last = redis.granted(&claim("a", 1, ALONE)).await.raw;
-    let (mut raw, gap) = (server.raw(0).unwrap(), Arc::new(AtomicBool::new(false)));
+    let mut raw = server.raw(0).unwrap();
+    let gap = Arc::new(AtomicBool::new(false));
     let found = gap.clone();
     proxy.rule(move |_| {
         let taken = raw.demand(&["SET", "a", "foreign", "NX", "PX", "1000"]).unwrap();
@@ -168,7 +174,7 @@ async fn r10_a_hold_changes_its_mode_and_others_see_no_gap() {
     });
     for mode in [READER, ALONE, READER, ALONE] {
         let grant = redis.granted(&claim("a", 1, mode)).await;
-        assert!(!grant.made && grant.raw > last && grant.term <= TERM && !gap.load(Ordering::SeqCst));
+        assert!(!grant.made && grant.raw > last && grant.term <= TTL && !gap.load(Ordering::SeqCst));
         last = grant.raw;
     }
 }
@@ -181,7 +187,7 @@ async fn r14_at_most_4096_share_a_key() {
     }
     assert_refused(&redis.fails(&claim("a", 5000, READER)).await, ErrorKind::Full, "");
     assert_eq!(redis.look(&key("a")).await.unwrap().holders.len(), 4096);
-    // A writer is let in when all of them have expired, in one step.
+    // A writer is admitted in one step when all of them have expired.
     let writer = claim("a", 5001, ALONE);
     let waiting = redis.busy(&writer).await;
     run(&server, "ZUNIONSTORE tenure:{a}:holders 1 tenure:{a}:holders WEIGHTS 0");
@@ -191,8 +197,9 @@ async fn r14_at_most_4096_share_a_key() {
 }
 
 #[tokio::test]
-async fn r6_numbers_of_those_who_share_grow_across_a_lost_counter() {
-    let ((server, redis), mut last) = (start().await, 0);
+async fn r6_tokens_of_shared_holders_grow_across_a_lost_counter() {
+    let (server, redis) = start().await;
+    let mut last = 0;
     for owner in 1..5 {
         let raw = redis.granted(&claim("a", owner, READER)).await.raw;
         assert!(raw > last, "{raw} after {last}");
@@ -202,7 +209,7 @@ async fn r6_numbers_of_those_who_share_grow_across_a_lost_counter() {
 }
 
 #[tokio::test]
-async fn without_memory_holds_are_renewed_released_and_handed_over() {
+async fn locks_are_renewed_released_and_handed_off_when_memory_is_full() {
     for (mode, holders) in [(ALONE, 1), (READER, 2)] {
         let (server, redis) = start().await;
         for owner in 1..=holders {
@@ -212,9 +219,9 @@ async fn without_memory_holds_are_renewed_released_and_handed_over() {
         let waiting = redis.busy(&writer).await;
         run(&server, "CONFIG SET maxmemory 1");
         assert_refused(&redis.fails(&claim("b", 4, mode)).await, ErrorKind::Unavailable, "out of memory");
-        // So that the renewal has something to write.
+        // This gives the renewal something to write.
         tokio::time::sleep(Duration::from_millis(5)).await;
-        assert_eq!(redis.kept(&claim("a", 1, mode)).await, TERM);
+        assert_eq!(redis.kept(&claim("a", 1, mode)).await, TTL);
         redis.waiting(&writer).await;
         for owner in 1..=holders {
             redis.released(&claim("a", owner, mode)).await;
@@ -224,7 +231,7 @@ async fn without_memory_holds_are_renewed_released_and_handed_over() {
 }
 
 #[tokio::test]
-async fn a_refusal_names_the_use_that_the_key_has() {
+async fn a_mode_conflict_names_the_mode_in_use() {
     let (_server, redis) = start().await;
     for (held, asked, named) in [
         (three(2), three(0), "cannot take 0 of 3 permits"),

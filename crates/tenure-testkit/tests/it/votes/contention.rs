@@ -171,7 +171,8 @@ async fn clients_with_and_without_hints_all_get_the_key() {
 #[tokio::test(start_paused = true)]
 async fn a_releaser_gives_way_to_a_waiter_but_not_to_one_that_has_left() {
     let mut deployment = Deployment::new(&[Link::Fast; 3]);
-    let (holder, waiter) = (deployment.client(true).mutex("k"), deployment.client(true).mutex("k"));
+    let holder = deployment.client(true).mutex("k");
+    let waiter = deployment.client(true).mutex("k");
     let lease = holder.acquire().await.unwrap();
     let waiting = async {
         let lease = waiter.acquire().await.unwrap();

@@ -153,9 +153,9 @@ async fn a_listing_makes_up_for_each_server_that_fails() {
         for server in &servers[..2] {
             server.fails_to_list.store(true, Ordering::Relaxed);
         }
-        assert_eq!(tenure.held("", 10).await.unwrap().keys, [key()], "{holding:?}");
+        assert_eq!(tenure.list_held("", 10).await.unwrap().keys, [key()], "{holding:?}");
         servers[4].fails_to_list.store(true, Ordering::Relaxed);
-        assert_eq!(tenure.held("", 10).await.unwrap_err().kind(), ErrorKind::Unavailable);
+        assert_eq!(tenure.list_held("", 10).await.unwrap_err().kind(), ErrorKind::Unavailable);
     }
 }
 
@@ -165,8 +165,8 @@ async fn a_lock_whose_majority_includes_a_slow_server_is_reported() {
     servers[0].grant(7).await;
     servers[2].grant(7).await;
     servers[2].delay_ms.store(500, Ordering::Relaxed);
-    assert_eq!(tenure.look("k").await.unwrap().holders.len(), 1);
-    assert_eq!(tenure.held("", 10).await.unwrap().keys, [key()]);
+    assert_eq!(tenure.inspect("k").await.unwrap().holders.len(), 1);
+    assert_eq!(tenure.list_held("", 10).await.unwrap().keys, [key()]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -78,8 +78,9 @@ async fn pass_on(holder: &Tenure, waiter: &Tenure) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_release_wakes_a_waiter_and_is_silent_without_one() {
     let harness = servers_for(&documented_rule());
-    let (holder, waiter) = (connect(&harness).await, connect(&harness).await);
-    assert_eq!((waiter.promises().wakes, waiter.promises().fifo), (Wakes::Push, false));
+    let holder = connect(&harness).await;
+    let waiter = connect(&harness).await;
+    assert_eq!((waiter.guarantees().wakes, waiter.guarantees().fifo), (Wakes::Push, false));
     take_a_turn(holder.mutex("orders/2").ttl(HOUR)).await;
     let lease = holder.mutex(KEY).ttl(HOUR).acquire().await.unwrap();
     harness.spread(lease.key()).await;
@@ -105,7 +106,8 @@ async fn a_release_wakes_a_waiter_and_is_silent_without_one() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_user_without_the_permissions_polls() {
     let harness = servers_for(RULE_WITHOUT_HINTS);
-    let (one, other) = (connect(&harness).await, connect(&harness).await);
+    let one = connect(&harness).await;
+    let other = connect(&harness).await;
     pass_on(&one, &other).await;
     pass_on(&other, &one).await;
     // Before Redis 7.0, only a rejected request reveals the missing permission.
@@ -124,8 +126,9 @@ async fn each_permission_can_be_revoked_while_clients_run() {
     };
     for revocation in ["-publish", "-pubsub", "-subscribe", "-unsubscribe", "resetchannels"] {
         set_rule(&documented_rule());
-        let (one, other) = (connect(&harness).await, connect(&harness).await);
-        assert_eq!(one.promises().wakes, Wakes::Push);
+        let one = connect(&harness).await;
+        let other = connect(&harness).await;
+        assert_eq!(one.guarantees().wakes, Wakes::Push);
         set_rule(revocation);
         pass_on(&one, &other).await;
         pass_on(&other, &one).await;

@@ -59,7 +59,7 @@ impl Ensemble {
 
 async fn run_job(tenure: &Tenure) {
     let Begun::Now(run) = tenure.once("job").every(HOUR).begin().await.unwrap() else { panic!("it has run") };
-    let _ = run.end(true).await.unwrap();
+    let _ = run.succeed().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -70,16 +70,16 @@ async fn a_lagging_server_shows_every_completed_write() {
     let mut stale = Vec::new();
 
     // A run-once job decides by this read whether it has run.
-    let view = ensemble.read_after(run_job(&writer), reader.look("job")).await.unwrap();
+    let view = ensemble.read_after(run_job(&writer), reader.inspect("job")).await.unwrap();
     stale.extend(view.note.is_none().then_some("the run record"));
 
     let mut lease = None;
     let acquire = async { lease = Some(writer.mutex("k").acquire().await.unwrap()) };
-    let listing = ensemble.read_after(acquire, reader.held("", 10)).await.unwrap();
+    let listing = ensemble.read_after(acquire, reader.list_held("", 10)).await.unwrap();
     stale.extend(listing.keys.is_empty().then_some("the listing"));
 
     let lock = reader.mutex("k");
-    while reader.look("k").await.unwrap().holders.is_empty() {}
+    while reader.inspect("k").await.unwrap().holders.is_empty() {}
     let tried = ensemble.read_after(release_all(lease), lock.try_acquire()).await.unwrap();
     stale.extend(tried.is_none().then_some("the queue of a try"));
 
@@ -96,7 +96,7 @@ async fn a_run_record_is_no_older_than_its_run() {
     tokio::time::sleep(Duration::from_secs(1)).await;
     let before = Instant::now();
     run_job(&writer).await;
-    let (_, age) = reader.look("job").await.unwrap().note.unwrap();
+    let (_, age) = reader.inspect("job").await.unwrap().note.unwrap();
     // The server's clock counts whole milliseconds.
     assert!(age <= before.elapsed() + Duration::from_millis(2), "{age:?} after {:?}", before.elapsed());
 }

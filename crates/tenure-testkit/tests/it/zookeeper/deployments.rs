@@ -19,7 +19,8 @@ async fn a_client_connects_as_long_as_one_host_is_up() {
     let server = server();
     let down = Proxy::start(server.address(), Jute).unwrap();
     down.refuse(true);
-    let (down, up) = (down.address(), server.address());
+    let down = down.address();
+    let up = server.address();
     // The first host is chosen at random.
     for _ in 0..8 {
         for hosts in [format!("{down},{up}"), format!("{down},{up},{down},{down}")] {
@@ -65,12 +66,14 @@ async fn a_session_that_is_resumed_with_a_shorter_timeout_loses_its_locks() {
     let proxy = Proxy::in_front_of(&[before.address(), after.address()], Jute).unwrap();
     let url = format!("zk://{},{}/locks", proxy.addresses()[0], proxy.addresses()[1]);
     let patient = Retry::new(100, Duration::from_millis(100));
-    let holder = tenure::connect_retrying(&format!("{url}?ttl=1h"), &patient).await.unwrap();
+    let holder =
+        tenure::Tenure::builder().url(&format!("{url}?ttl=1h")).retry(patient).connect().await.unwrap();
     let lease = holder.mutex("k").acquire_retrying(&patient).await.unwrap();
 
     before.kill();
     let is_resumed = Arc::new(AtomicBool::new(false));
-    let (flag, first_new) = (is_resumed.clone(), proxy.connections());
+    let flag = is_resumed.clone();
+    let first_new = proxy.connections();
     proxy.rule(move |message| {
         let follows_handshake = message.direction == Direction::Request && message.index > 0;
         flag.fetch_or(follows_handshake && message.connection >= first_new, Ordering::Relaxed);
@@ -100,11 +103,11 @@ async fn a_session_that_is_resumed_with_a_shorter_timeout_loses_its_locks() {
     let _next = in_time(lock.acquire_retrying(&patient)).await.unwrap();
     assert!(!lease.is_held(), "there are two holders");
     proxy.refuse(false);
-    until("the client can inspect locks again", HANG, async || holder.look("k").await.is_ok()).await;
+    until("the client can inspect locks again", HANG, async || holder.inspect("k").await.is_ok()).await;
 }
 
-/// An overloaded ensemble can send a reply that does not fit its request. The peer has already shown that it is ZooKeeper, so
-/// that is a broken connection, which callers retry, and not an internal error.
+/// An overloaded ensemble can send a reply that does not fit its request. The peer has already shown that it is
+/// ZooKeeper, so that is a broken connection, which callers retry, and not an internal error.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reply_out_of_order_is_an_outage() {
     let server = server();
@@ -116,10 +119,10 @@ async fn a_reply_out_of_order_is_an_outage() {
         let is_reply = message.direction == Direction::Reply && message.request.len() > 12;
         if is_reply && std::mem::take(&mut is_first) { Verdict::Drop } else { Verdict::Pass }
     });
-    if let Err(error) = tenure.look("k").await {
+    if let Err(error) = tenure.inspect("k").await {
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     }
-    until("the client has reconnected", HANG, async || tenure.look("k").await.is_ok()).await;
+    until("the client has reconnected", HANG, async || tenure.inspect("k").await.is_ok()).await;
 }
 
 /// Connecting resumes a session with the shortest timeout, which can pass before a slow server has replied.

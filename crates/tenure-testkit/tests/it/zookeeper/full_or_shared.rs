@@ -46,8 +46,8 @@ async fn locks_are_inspected_released_and_handed_off_at_a_hard_quota() {
 
     let operator = client(&server, "/locks").await;
     assert_refused(&operator.mutex("c").acquire().await.unwrap_err(), ErrorKind::Full, "quota");
-    assert_eq!(operator.held("", 10).await.unwrap().keys, ["a", "b"].map(|key| Key::new(key).unwrap()));
-    let holders = operator.look("b").await.unwrap().holders;
+    assert_eq!(operator.list_held("", 10).await.unwrap().keys, ["a", "b"].map(|key| Key::new(key).unwrap()));
+    let holders = operator.inspect("b").await.unwrap().holders;
     assert_eq!(operator.force_release("b", &holders).await.unwrap().len(), 1);
 
     // The entry cannot move back to a long session, because a move creates a node.
@@ -66,8 +66,8 @@ async fn a_path_that_was_full_before_its_first_use_can_be_inspected() {
     }
     use_up_quota(&mut raw, "/locks");
     let operator = client(&server, "/locks").await;
-    assert_eq!(operator.held("", 10).await.unwrap().keys, [Key::new("k").unwrap()]);
-    assert_eq!(operator.look("k").await.unwrap().holders.len(), 1);
+    assert_eq!(operator.list_held("", 10).await.unwrap().keys, [Key::new("k").unwrap()]);
+    assert_eq!(operator.inspect("k").await.unwrap().holders.len(), 1);
     assert_refused(&operator.mutex("k2").acquire().await.unwrap_err(), ErrorKind::Full, "quota");
 }
 
@@ -87,8 +87,8 @@ async fn locks_are_found_among_the_nodes_of_other_applications() {
     let holder = client(&server, "").await;
     let _lease = holder.mutex("orders/1").acquire().await.unwrap();
     let operator = client(&server, "").await;
-    assert_eq!(operator.held("", 10).await.unwrap().keys, [Key::new("orders/1").unwrap()]);
-    let holders = operator.look("orders/1").await.unwrap().holders;
+    assert_eq!(operator.list_held("", 10).await.unwrap().keys, [Key::new("orders/1").unwrap()]);
+    let holders = operator.inspect("orders/1").await.unwrap().holders;
     assert_eq!(operator.force_release("orders/1", &holders).await.unwrap().len(), 1);
 }
 
@@ -100,5 +100,5 @@ async fn a_holder_whose_node_is_unreadable_is_shown() {
         raw.create(path, &[], Lives::On).unwrap();
     }
     raw.set_permissions("/k/lock-0000000000", "").unwrap();
-    assert_eq!(client(&server, "").await.look("k").await.unwrap().holders.len(), 1);
+    assert_eq!(client(&server, "").await.inspect("k").await.unwrap().holders.len(), 1);
 }

@@ -52,7 +52,7 @@ async fn ticks_run_and_periods_are_rejected() {
         }
         let job = tenure.once("job").tick(tick);
         let Begun::Now(run) = job.begin().await.unwrap() else { panic!("the tick is new") };
-        let _ = run.end(true).await.unwrap();
+        let _ = run.succeed().await.unwrap();
         assert!(matches!(job.begin().await.unwrap(), Begun::Already(_)));
     }
 }

@@ -36,5 +36,5 @@ async fn a_deletion_is_retried_after_the_renewal_that_began_it_has_returned() {
     assert!(matches!(engine.renew(&[waiter.stake()]).await[..], [Renewed::Lost]));
     proxy.cut();
     proxy.heal();
-    until("the entry is deleted", HANG, async || holder.look("k").await.unwrap().waiters.is_empty()).await;
+    until("the entry is deleted", HANG, async || holder.inspect("k").await.unwrap().waiters.is_empty()).await;
 }

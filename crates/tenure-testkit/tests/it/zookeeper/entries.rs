@@ -1,0 +1,268 @@
+//! The entries in a key's queue: their tokens, the entries of other programs, and expired sessions.
+
+use super::*;
+
+/// Concurrent acquire requests are batched, but each gets a distinct token, whatever its mode and TTL. The tokens are
+/// in queue order.
+#[tokio::test(flavor = "multi_thread")]
+async fn r6_no_two_entries_share_a_token() {
+    let server = server();
+    let (engine, claim) = engine(server.address()).await;
+    for (key, modes) in [
+        ("a0", [Mode::Shared, Mode::Shared]),
+        ("a1", [Mode::Shared, Mode::Exclusive]),
+        ("a2", [Mode::Exclusive, Mode::Exclusive]),
+        ("a3", [Mode::Permits { take: 1, of: 1000 }, Mode::Permits { take: 2, of: 1000 }]),
+    ] {
+        let claims: Vec<Claim> = (0..100)
+            .map(|number| Claim {
+                mode: modes[number % 2],
+                term: Duration::from_secs(if number % 10 == 0 { 20 } else { 10 }),
+                ..claim(key)
+            })
+            .collect();
+        let answers = futures_util::future::join_all(claims.iter().map(|claim| engine.claim(claim))).await;
+        let granted = answers.iter().filter_map(|answer| match answer.as_ref().unwrap() {
+            Answer::Granted(grant) => Some(grant.raw),
+            Answer::Busy(_) => None,
+        });
+        let granted: Vec<u64> = granted.collect();
+        assert_eq!(granted.iter().collect::<BTreeSet<_>>().len(), granted.len(), "{granted:?}");
+        let made = transactions(&mut server.raw().unwrap(), key);
+        assert_eq!(made.len(), claims.len());
+        assert!(made.is_sorted_by(|one, next| one < next), "{made:?}");
+        for claim in &claims {
+            let _ = engine.release(&claim.stake()).await.unwrap();
+        }
+    }
+}
+
+/// An entry of another program blocks Tenure, in each form of name, and the waiter enters when it is deleted.
+#[tokio::test(flavor = "multi_thread")]
+async fn r10_entries_of_other_programs_are_waited_for() {
+    let server = server();
+    let mut raw = server.raw().unwrap();
+    for (layout, key, entry) in [
+        ("lock", "curator", "_c_01234567-89ab-cdef-0011-223344556677-lock-"),
+        ("lock", "go", "_c_0123456789abcdef0011223344556677-lock-"),
+        ("lock", "kazoo", "0123456789abcdef0011223344556677__lock__"),
+        ("lock", "kazoo-reader", "0123456789abcdef0011223344556677__rlock__"),
+        ("lock", "simple", "request-"),
+        ("lock", "plain", "lock-"),
+        ("latch", "latch", "_c_01234567-89ab-cdef-0011-223344556677-latch-"),
+    ] {
+        let tenure = connect(format!("zk://{}/locks?layout={layout}&timeout=60s", server.address())).await;
+        let theirs = create_foreign_entry(&tenure, key, entry, &mut raw, Lives::WithSessionNumbered).await;
+        assert!(tenure.mutex(key).try_acquire().await.unwrap().is_none(), "{entry}");
+        let reader = tenure.rw_lock(key).read_lock().try_acquire().await.unwrap();
+        assert_eq!(reader.is_some(), entry.ends_with("__rlock__"), "{entry}");
+        release_all(reader).await;
+        let waiting = acquiring(tenure.mutex(key));
+        let directory = format!("/locks/{key}");
+        until("the waiter is queued", HANG, async || raw.children(&directory).unwrap().len() >= 2).await;
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        assert!(!waiting.is_finished(), "{entry}");
+        assert!(raw.delete(&theirs).unwrap());
+        let lease = tokio::time::timeout(HANG, waiting).await.expect(entry).unwrap();
+        let ours = raw.children(&directory).unwrap();
+        // The other recipes look for this text before the sequence number.
+        assert!(ours.len() == 1 && ours[0].contains(&format!("-{layout}-")), "{ours:?}");
+        let _ = lease.release().await.unwrap();
+    }
+}
+
+/// An entry whose reply was lost, and whose session has since ended, is not mistaken for a lock.
+#[tokio::test(flavor = "multi_thread")]
+async fn r3_an_entry_of_an_expired_session_is_not_mistaken_for_a_lock() {
+    let server = server();
+    let (proxy, mut raw) = lossy_proxy(&server);
+    let tenure = tenure::connect(format!("zk://{}/locks", proxy.address())).await.unwrap();
+    let ttl = Duration::from_secs(3);
+    let lock = tenure.mutex("a").ttl(ttl);
+    take_a_turn(lock.clone()).await;
+    proxy.rule(|message| if message.answers("-x-lock-") { Verdict::Mute } else { Verdict::Pass });
+    let acquiring = tokio::spawn(async move {
+        loop {
+            if let Ok(lease) = lock.acquire().await {
+                return lease;
+            }
+        }
+    });
+    until("it waits", HANG, async || !raw.children("/locks/a").unwrap().is_empty()).await;
+    let entry = format!("/locks/a/{}", raw.children("/locks/a").unwrap()[0]);
+    let first = raw.node(&entry).unwrap().expect("it was made").session;
+    // This outlasts the session.
+    proxy.refuse(true);
+    proxy.cut();
+    tokio::time::sleep(ttl * 2).await;
+    until("its session ends", promised(Duration::ZERO), async || raw.node(&entry).unwrap().is_none()).await;
+    proxy.clear_rule();
+    proxy.refuse(false);
+    let lease = tokio::time::timeout(HANG, acquiring).await.expect("in time").unwrap();
+    let ours = raw.children("/locks/a").unwrap();
+    assert_eq!(ours.len(), 1, "{ours:?}");
+    let session = raw.node(&format!("/locks/a/{}", ours[0])).unwrap().unwrap().session;
+    assert_ne!(session, first);
+    lease.extend(ttl).await.expect("it lives with that session");
+    let _ = lease.release().await.unwrap();
+}
+
+/// That holds for any value, and whether the key is free or was acquired meanwhile.
+#[tokio::test(flavor = "multi_thread")]
+async fn r4_a_repeated_acquire_whose_entry_is_gone_creates_a_new_one() {
+    let server = server();
+    let (engine, claim) = engine(server.address()).await;
+    for (key, value, is_taken) in [("a", "", false), ("b", "new", false), ("c", "", true), ("d", "new", true)]
+    {
+        let first = claim(key);
+        grant_of(engine.claim(&first).await);
+        let mut raw = server.raw().unwrap();
+        let entry = raw.children(&format!("/locks/{key}")).unwrap().remove(0);
+        assert!(raw.delete(&format!("/locks/{key}/{entry}")).unwrap());
+        if is_taken {
+            grant_of(engine.claim(&claim(key)).await);
+        }
+        let again = Claim { value: value.into(), ..first };
+        let answer = engine.claim(&again).await.unwrap();
+        let renewed = engine.renew(&[again.stake()]).await.remove(0);
+        match (is_taken, &answer, &renewed) {
+            (false, Answer::Granted(grant), Renewed::Kept(_)) => assert!(grant.made),
+            (true, Answer::Busy(_), Renewed::Waiting(_)) => {}
+            _ => panic!("{key}: {answer:?}, then {renewed:?}"),
+        }
+    }
+}
+
+/// The first request's entry is deleted, so a client that has joined since has the lower token and goes first.
+#[tokio::test(flavor = "multi_thread")]
+async fn r3_an_acquire_that_is_repeated_after_a_lost_reply_has_one_entry() {
+    let server = server();
+    let (proxy, mut raw) = lossy_proxy(&server);
+    let (engine, claim) = engine(proxy.address()).await;
+    // After this the client knows that the directory exists.
+    let earlier = claim("a");
+    grant_of(engine.claim(&earlier).await);
+    let _ = engine.release(&earlier.stake()).await.unwrap();
+    for rival in [None, Some(claim("a"))] {
+        let repeated = claim("a");
+        lose_the_reply(&proxy, "-x-lock-");
+        assert!(engine.claim(&repeated).await.unwrap_err().may_have_taken_effect());
+        assert_eq!(raw.children("/locks/a").unwrap().len(), 1);
+        // The wakeup is kept, because the rival would otherwise leave the queue.
+        let _waits = match &rival {
+            Some(rival) => Some(busy_of(engine.claim(rival).await)),
+            None => None,
+        };
+        let answer = engine.claim(&repeated).await.unwrap();
+        let entries = raw.children("/locks/a").unwrap();
+        assert_eq!(entries.len(), 1 + usize::from(rival.is_some()), "{entries:?}");
+        assert_eq!(matches!(answer, Answer::Granted(_)), rival.is_none(), "{answer:?}");
+        for claim in rival.iter().chain([&repeated]) {
+            let _ = engine.release(&claim.stake()).await.unwrap();
+        }
+        assert!(raw.children("/locks/a").unwrap().is_empty());
+    }
+}
+
+/// A throttling server executes the write of an acquire, and rejects the read behind it. On a busy machine it may
+/// reject any other request too.
+#[tokio::test(flavor = "multi_thread")]
+async fn r3_an_entry_whose_queue_was_not_read_is_undone() {
+    let mut options = ZookeeperOptions::default();
+    options.extra.extend(["request_throttle_max_requests=1", "throttled_op_wait_time=1"].map(str::to_owned));
+    let server = ZookeeperServer::start(options).unwrap();
+    let mut raw = server.raw().unwrap();
+    let background = Background::threads().unwrap();
+    let mut entries = || (0..1000).find_map(|_| raw.children("/locks/a").ok()).unwrap();
+    let url = format!("zk://{}/locks?timeout=60s", server.address());
+    until("a claim fails after its write", HANG, async || {
+        let Ok(engine) = zookeeper::open(&url, &background).await else { return false };
+        let claim = new_claim(&background, "a");
+        let failed = engine.claim(&claim).await.err().filter(|_| !entries().is_empty());
+        assert!(failed.as_ref().is_none_or(tenure::Error::may_have_taken_effect), "{failed:?}");
+        until("it is undone", HANG, async || engine.release(&claim.stake()).await.is_ok()).await;
+        assert_eq!(entries(), [""; 0]);
+        failed.is_some()
+    })
+    .await;
+}
+
+/// The reply to a move is lost, and then the session that the entry has left ends. The other session lives on, and would keep the
+/// entry for as long as the client runs.
+#[tokio::test(flavor = "multi_thread")]
+async fn r3_an_entry_that_has_moved_unnoticed_expires() {
+    let server = server();
+    let (proxy, mut raw) = lossy_proxy(&server);
+    let (engine, claim) = engine(proxy.address()).await;
+    let long = claim("a");
+    let short = Claim { term: Duration::from_secs(3), ..long.clone() };
+    let number = grant_of(engine.claim(&short).await).raw;
+    let entry = format!("/locks/a/{}", raw.children("/locks/a").unwrap()[0]);
+    let first = raw.node(&entry).unwrap().unwrap().session;
+    // Only the new node contains the longer TTL.
+    proxy.rule(|message| if message.answers(":3600000:") { Verdict::Mute } else { Verdict::Pass });
+    let outage = async {
+        until("it moves", HANG, async || raw.node(&entry).unwrap().unwrap().session != first).await;
+        proxy.refuse(true);
+        proxy.cut();
+    };
+    let stakes = [Stake { raw: Some(number), ..long.stake() }];
+    let (renewed, ()) = tokio::join!(engine.renew(&stakes), outage);
+    assert!(matches!(renewed[..], [Renewed::Unknown(_)]), "{renewed:?}");
+    // This outlasts the first session.
+    tokio::time::sleep(short.term * 2).await;
+    proxy.clear_rule();
+    proxy.refuse(false);
+    until("it goes", HANG, async || raw.node(&entry).unwrap().is_none()).await;
+}
+
+/// An extension moves an entry to a session that lasts longer. If the reply is lost, the lease is proved by the session that owns
+/// the entry, and by no other.
+#[tokio::test(flavor = "multi_thread")]
+async fn r3_a_lease_survives_a_lost_reply_to_its_extension() {
+    let server = server();
+    let proxy = Proxy::start(server.address(), Jute).unwrap();
+    let tenure = tenure::connect(format!("zk://{}/locks", proxy.address())).await.unwrap();
+    let lease = tenure.mutex("a").ttl(Duration::from_secs(6)).acquire().await.unwrap();
+    let mut raw = server.raw().unwrap();
+    let entry = format!("/locks/a/{}", raw.children("/locks/a").unwrap()[0]);
+    let first = raw.node(&entry).unwrap().unwrap().session;
+    // Only the new node contains the longer TTL.
+    lose_the_reply(&proxy, ":20000:");
+    let extended = lease.extend(Duration::from_secs(20)).await;
+    assert_ne!(raw.node(&entry).unwrap().unwrap().session, first, "{extended:?}");
+    tokio::time::sleep(Duration::from_secs(8)).await;
+    assert!(lease.is_held(), "{extended:?}");
+    let _ = lease.release().await.unwrap();
+    assert!(raw.children("/locks/a").unwrap().is_empty());
+}
+
+/// The same key under two paths is two locks. The server removes a directory that has been empty for a while. Its
+/// sequence numbers then restart at 0, but tokens keep increasing.
+#[tokio::test(flavor = "multi_thread")]
+async fn r6_tokens_outlive_the_directory() {
+    let server = server();
+    let one = client(&server, "/one/locks").await;
+    let other = client(&server, "/other").await;
+    let mut raw = server.raw().unwrap();
+    let mut last = None;
+    for _ in 0..2 {
+        let lease = one.mutex("a/b").acquire().await.unwrap();
+        grows(&mut last, &lease);
+        take_a_turn(other.mutex("a/b")).await;
+        let entries = raw.children("/one/locks/a/b").unwrap();
+        assert!(entries.len() == 1 && entries[0].ends_with("-0000000000"), "{entries:?}");
+        let _ = lease.release().await.unwrap();
+        let soon = promised(Duration::from_secs(10));
+        until("the directories go", soon, async || raw.node("/one/locks/a").unwrap().is_none()).await;
+    }
+}
+
+/// A client requests the shortest session to learn what the server grants. That must not shorten its wait for the reply.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_distant_server_has_the_whole_timeout_to_connect() {
+    let server = server();
+    let proxy = Proxy::start(server.address(), Jute).unwrap();
+    proxy.delay(Direction::Request, Duration::from_millis(600));
+    tenure::connect(format!("zk://{}/locks?timeout=60s", proxy.address())).await.unwrap();
+}

@@ -23,8 +23,8 @@ fn redis_is_sound() {
 #[test]
 fn cluster_is_sound() {
     // In seed 41, a failover interrupts an acquire request that has already queued its owner. In seed 47, another
-    // client releases that owner by force instead.
-    is_sound(Deployment::Cluster, (1..=12).chain([41, 47]));
+    // client releases such an owner by force. In seed 93, a failover replaces a lock with an expired queue entry.
+    is_sound(Deployment::Cluster, (1..=12).chain([41, 47, 93]));
 }
 
 #[test]

@@ -9,8 +9,8 @@ async fn revoke_the_waiter(server: &EtcdServer, of_holder: &[i64]) {
     server.ask("/v3/lease/revoke", &json!({"ID": waits.expect("the waiter is queued").to_string()}));
 }
 
-/// A waiter whose lease is revoked is queued again within a refresh, and its grant has an entry. (etcd's own lock reports success
-/// without an entry.)
+/// A waiter whose lease is revoked is queued again within a refresh, and its grant has an entry. (etcd's own lock
+/// reports success without an entry.)
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiter_whose_lease_is_revoked_is_granted_only_with_a_new_entry() {
     let Some((server, one, two)) = two_clients().await else { return };
@@ -62,8 +62,8 @@ async fn a_try_that_fails_writes_nothing() {
     let _ = held.release().await.unwrap();
 }
 
-/// The server remembers every name that a queue ever had until compaction, and each read of the queue pays for them: a lock that
-/// is taken repeatedly must not leave a new name each time.
+/// The server remembers every name that a queue ever had until compaction, and each read of the queue pays for them: a
+/// lock that is taken repeatedly must not leave a new name each time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reacquired_lock_reuses_its_entry_name() {
     let Some((server, one, two)) = two_clients().await else { return };

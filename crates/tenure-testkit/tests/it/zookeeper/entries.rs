@@ -187,8 +187,8 @@ async fn r3_an_entry_whose_queue_was_not_read_is_undone() {
     .await;
 }
 
-/// The reply to a move is lost, and then the session that the entry has left ends. The other session lives on, and would keep the
-/// entry for as long as the client runs.
+/// The reply to a move is lost, and then the session that the entry has left ends. The other session lives on, and
+/// would keep the entry for as long as the client runs.
 #[tokio::test(flavor = "multi_thread")]
 async fn r3_an_entry_that_has_moved_unnoticed_expires() {
     let server = server();
@@ -216,8 +216,8 @@ async fn r3_an_entry_that_has_moved_unnoticed_expires() {
     until("it goes", HANG, async || raw.node(&entry).unwrap().is_none()).await;
 }
 
-/// An extension moves an entry to a session that lasts longer. If the reply is lost, the lease is proved by the session that owns
-/// the entry, and by no other.
+/// An extension moves an entry to a session that lasts longer. If the reply is lost, the lease is proved by the session
+/// that owns the entry, and by no other.
 #[tokio::test(flavor = "multi_thread")]
 async fn r3_a_lease_survives_a_lost_reply_to_its_extension() {
     let server = server();
@@ -258,7 +258,8 @@ async fn r6_tokens_outlive_the_directory() {
     }
 }
 
-/// A client requests the shortest session to learn what the server grants. That must not shorten its wait for the reply.
+/// A client requests the shortest session to learn what the server grants. That must not shorten its wait for the
+/// reply.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_distant_server_has_the_whole_timeout_to_connect() {
     let server = server();

@@ -25,8 +25,8 @@ fn run(program: &str, arguments: &[&str], path: &Path) -> bool {
     status.is_ok_and(|status| status.success())
 }
 
-/// An ordinary user may mount a disk only in a namespace of its own, so this runs the current test again in one, and asserts that
-/// it passes there. Returns `false` if this process may mount a disk itself.
+/// An ordinary user may mount a disk only in a namespace of its own, so this runs the current test again in one, and
+/// asserts that it passes there. Returns `false` if this process may mount a disk itself.
 fn passed_in_a_mount_namespace() -> bool {
     const IS_INSIDE: &str = "TENURE_TEST_MOUNT_NAMESPACE";
     if rustix::process::geteuid().is_root() || std::env::var_os(IS_INSIDE).is_some() {

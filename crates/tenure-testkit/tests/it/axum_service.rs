@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use sqlx::PgPool;
-use tenure::{Builder, LastRun, RunState, Tenure};
+use tenure::{Builder, RunState, Tenure};
 use tenure_raw::dial;
 use tenure_raw::http::Request;
 use tenure_testkit::patience::{HANG, until};

@@ -9,8 +9,12 @@ const COMPAT_MODULE: &str = "crates/tenure/src/compat.rs";
 /// The constants and the aliases. Clippy can ban only functions, and types under all their names.
 const NAMES: [&str; 4] = ["DEFAULT_TERM", "MAX_OFFICE_VALUE_BYTES", "Office", "Promises"];
 
-/// The files that define, export and test those names.
-const ALLOWED_FILES: [&str; 4] = [
+/// A released variant, which cannot get another name.
+const PUBLIC_VARIANT: &str = "Guise::Office";
+
+/// The files that define, export and test those names, and the one that defines [`PUBLIC_VARIANT`].
+const ALLOWED_FILES: [&str; 5] = [
+    "crates/tenure-testkit/src/guise.rs",
     COMPAT_MODULE,
     "crates/tenure/src/engine.rs",
     "crates/tenure/src/lib.rs",
@@ -23,6 +27,7 @@ pub(super) fn violations(file: &str, text: &str) -> Vec<String> {
         return Vec::new();
     }
     report_lines(file, text, &format!("this name is obsolete; {COMPAT_MODULE} has its replacement"), |line| {
+        let line = line.replace(PUBLIC_VARIANT, "");
         let mut words = line.split(|character: char| !character.is_alphanumeric() && character != '_');
         !line.contains("#[doc(alias") && words.any(|word| NAMES.contains(&word))
     })

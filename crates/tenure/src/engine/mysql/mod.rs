@@ -148,7 +148,11 @@ impl Options {
         tables.requests.open().await.map_err(with_context("connect"))?;
         if !self.has_one_connection {
             // Connect before the first renewal is due, because connecting to a distant server can outlast a short TTL.
-            tables.renewals.open().await.map_err(with_context("connect"))?;
+            match tables.renewals.open().await {
+                // MySQL checks the permission when it prepares the call. The check below finds that too.
+                Err(error) if error.kind() == ErrorKind::Denied => {}
+                opened => opened.map_err(with_context("connect"))?,
+            }
         }
         // A failure is reported by the first acquire, because inspection needs no renewals.
         let _ = tables.check_renewals().await;

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use crate::base::error::{Error, ErrorKind, Result};
+#[cfg(feature = "_servers")]
+use crate::base::error::ErrorKind;
+use crate::base::error::{Error, Result};
 use crate::base::guarantees::Guarantees;
 use crate::base::key::Key;
 use crate::base::time::check_ttl;

@@ -67,7 +67,7 @@ async fn a_session_that_is_resumed_with_a_shorter_timeout_loses_its_locks() {
     let url = format!("zk://{},{}/locks", proxy.addresses()[0], proxy.addresses()[1]);
     let patient = Retry::new(100, Duration::from_millis(100));
     let holder =
-        tenure::Tenure::builder().url(&format!("{url}?ttl=1h")).retry(patient).connect().await.unwrap();
+        tenure::Tenure::builder().url(format!("{url}?ttl=1h")).retry(patient).connect().await.unwrap();
     let lease = holder.mutex("k").acquire_retrying(&patient).await.unwrap();
 
     before.kill();

@@ -36,7 +36,7 @@ const DEFINITE_CODES: [u16; 8] = [
 ];
 
 /// Substrings of the server's error messages, and the causes that they indicate.
-const SERVER_MESSAGES: [(&str, Cause); 15] = [
+const SERVER_MESSAGES: [(&str, Cause); 16] = [
     ("invalid auth token", Cause::LoginExpired),
     ("auth store is old", Cause::LoginExpired),
     ("user name is empty", Cause::LoginMissing),
@@ -50,6 +50,7 @@ const SERVER_MESSAGES: [(&str, Cause); 15] = [
     ("too many requests", Cause::NotProposed),
     ("proposal dropped", Cause::NotProposed),
     ("not a primary lessor", Cause::NotProposed),
+    ("raft: stopped", Cause::ShuttingDown),
     ("not supported for learner", Cause::Learner),
     ("unsupported operations in txn request", Cause::UnsupportedTransaction),
 ];
@@ -77,6 +78,8 @@ enum Cause {
     NotProposed,
     /// The member is a learner, which does not serve these requests.
     Learner,
+    /// The member is stopping, and may have proposed the request before. It reports that with the code `UNKNOWN`.
+    ShuttingDown,
     /// The server is kine, which accepts only the transactions that Kubernetes sends.
     UnsupportedTransaction,
     /// A rejection of which only the code is understood.
@@ -216,7 +219,7 @@ impl Failure {
 
     /// Whether the failure may be specific to one member, so that another member may succeed.
     pub(crate) fn is_member_failure(&self) -> bool {
-        self.code == UNAVAILABLE || matches!(self.cause, Cause::Learner)
+        self.code == UNAVAILABLE || matches!(self.cause, Cause::Learner | Cause::ShuttingDown)
     }
 
     fn kind_and_advice(&self) -> (ErrorKind, Option<&'static str>) {
@@ -234,7 +237,7 @@ impl Failure {
                 ErrorKind::Unavailable,
                 "the store is full: compact and defragment it, then disarm its alarm",
             ),
-            (Cause::NotProposed | Cause::Learner | Cause::Compacted, _)
+            (Cause::NotProposed | Cause::Learner | Cause::ShuttingDown | Cause::Compacted, _)
             | (_, RESOURCE_EXHAUSTED | NOT_FOUND) => (ErrorKind::Unavailable, "try again shortly"),
             (Cause::UnsupportedTransaction, _) | (_, UNIMPLEMENTED) => (
                 ErrorKind::Unsupported,
@@ -285,6 +288,7 @@ mod tests {
             (3, "etcdserver: user name is empty", ErrorKind::Denied, false),
             (8, "etcdserver: mvcc: database space exceeded", ErrorKind::Unavailable, true),
             (2, "raft proposal dropped", ErrorKind::Unavailable, false),
+            (2, "raft: stopped", ErrorKind::Unavailable, true),
             (9, "etcdserver: rpc not supported for learner", ErrorKind::Unavailable, false),
             (8, "etcdserver: too many requests", ErrorKind::Unavailable, false),
             (5, "etcdserver: requested lease not found", ErrorKind::Unavailable, false),

@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::{Notify, Semaphore, oneshot};
 
+use super::returning::ReturningCallers;
 use super::{Capacity, Database, Reply, Request, mismatched_reply};
 use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -16,10 +17,6 @@ use crate::base::unpoisoned::Mutex;
 
 /// The maximum number of requests that can wait for a batch.
 const MAX_QUEUED_REQUESTS: usize = 65_536;
-/// How long a forming batch waits for the next expected request.
-const GATHER_GAP: Duration = Duration::from_micros(100);
-/// Bounds that wait when the clock is paused, as it is in a simulation.
-const MAX_GATHER_YIELDS: usize = 10_000;
 
 /// Queues requests and sends them to a database in batches.
 pub(super) struct Batcher {
@@ -30,6 +27,8 @@ pub(super) struct Batcher {
     /// Limits the concurrent requests that are retried alone, because each may occupy a connection while it waits for a
     /// row. One connection remains for the batches.
     solo_permits: Semaphore,
+    /// Wakes the task that forms the next batch, once that batch expects no further request.
+    gathered: Notify,
 }
 
 #[derive(Default)]
@@ -41,19 +40,11 @@ struct State {
     in_flight: usize,
     /// Whether a task has been spawned to form the next batch.
     scheduled: bool,
-    expected: Option<ExpectedBatch>,
+    returning: ReturningCallers,
     /// When the store last replied that another transaction has blocked a request that was sent alone.
     last_conflict: Option<Moment>,
     /// When the store last gave any other reply.
     last_progress: Moment,
-}
-
-/// The prediction for the next batch, which is made when the previous one completes.
-#[derive(Clone, Copy)]
-struct ExpectedBatch {
-    size: usize,
-    /// When the batch is sent even if it is smaller.
-    deadline: Moment,
 }
 
 /// A request that has not completed yet.
@@ -80,7 +71,14 @@ impl Batcher {
     pub(super) fn new(database: Arc<dyn Database>, background: &Background) -> Batcher {
         let capacity = database.capacity();
         let solo_permits = Semaphore::new(capacity.batches - usize::from(!capacity.is_pipelined));
-        Batcher { database, capacity, background: background.clone(), state: Mutex::default(), solo_permits }
+        Batcher {
+            database,
+            capacity,
+            background: background.clone(),
+            state: Mutex::default(),
+            solo_permits,
+            gathered: Notify::new(),
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -90,7 +88,8 @@ impl Batcher {
     /// Queues a request and waits for its reply. Dropping the future does not cancel a request that is in flight.
     pub(super) async fn send(self: &Arc<Self>, request: Request) -> Result<Reply> {
         let (reply_to, receiver) = oneshot::channel();
-        let pending = Pending { request, queued: self.background.now(), is_unfinished: false, reply_to };
+        let now = self.background.now();
+        let pending = Pending { request, queued: now, is_unfinished: false, reply_to };
         {
             let mut state = self.lock();
             if state.waiting.len() >= MAX_QUEUED_REQUESTS {
@@ -98,6 +97,10 @@ impl Batcher {
                 return Err(Error::new(ErrorKind::Full, what).advice("wait and try again"));
             }
             state.waiting.push_back(pending);
+            state.returning.count_request(now);
+            if state.gather_until(now, self.capacity).is_none() {
+                self.gathered.notify_waiters();
+            }
             self.schedule(&mut state);
         }
         receiver.await.unwrap_or_else(|_| Err(Error::new(ErrorKind::Closed, "the client was closed").maybe()))
@@ -118,30 +121,14 @@ impl Batcher {
         });
     }
 
-    /// Waits briefly for the callers of the previous batch, most of which immediately send another request.
-    ///
-    /// Without this delay the callers would split into two groups that alternate, which doubles the number of commits.
-    /// The delay is far below the resolution of the runtime's timer, so the task yields in a loop instead of sleeping.
+    /// Lets the tasks that are ready add their requests, and waits for the callers that are expected to return.
     async fn gather(&self) {
-        let mut arrived = 0;
-        let mut last_arrival = self.background.now();
-        for _ in 0..MAX_GATHER_YIELDS {
-            tokio::task::yield_now().await;
-            let (waiting, expected) = {
-                let state = self.lock();
-                (state.waiting.len(), state.expected)
-            };
-            let now = self.background.now();
-            if waiting > arrived {
-                arrived = waiting;
-                last_arrival = now;
-            }
-            let Some(ExpectedBatch { size, deadline }) = expected else { return };
-            if waiting >= size || now >= deadline || now.since(last_arrival) >= GATHER_GAP {
-                return;
-            }
-            std::thread::yield_now();
-        }
+        tokio::task::yield_now().await;
+        let gathered = self.gathered.notified();
+        let now = self.background.now();
+        let Some(deadline) = self.lock().gather_until(now, self.capacity) else { return };
+        // The batch is sent whether or not the callers have returned.
+        let _ = tokio::time::timeout(deadline.since(now), gathered).await;
     }
 
     /// Takes the next batch from the queue and sorts it by key. Returns `None` if no batch can be sent now.
@@ -190,7 +177,6 @@ impl Batcher {
 
     /// Sends a batch, completes its requests or retries them alone, and schedules the next batch.
     async fn run(self: Arc<Self>, batch: Vec<Pending>) {
-        let size = batch.len();
         let started = self.background.now();
         let (late, batch): (Vec<_>, Vec<_>) =
             batch.into_iter().partition(|pending| self.is_late(pending, started));
@@ -201,6 +187,8 @@ impl Batcher {
         if !batch.is_empty() {
             let requests: Vec<Request> = batch.iter().map(|pending| pending.request.clone()).collect();
             let mut replies = self.execute(&requests, false).await.map(Vec::into_iter);
+            // A caller on another thread can return before the last reply has been delivered.
+            self.lock().returning.expect(batch.len(), started, self.background.now());
             let mut alone = BTreeMap::<Key, Vec<Pending>>::new();
             for pending in batch {
                 match replies.as_mut().map(Iterator::next) {
@@ -222,11 +210,6 @@ impl Batcher {
         }
         let mut state = self.lock();
         state.in_flight -= 1;
-        // Expect the callers of this batch to return, but wait for at most half as long as this batch took.
-        let expected_size = (size + state.waiting.len()).min(self.capacity.requests);
-        let finished = self.background.now();
-        let deadline = finished + finished.since(started) / 2;
-        state.expected = Some(ExpectedBatch { size: expected_size, deadline });
         self.schedule(&mut state);
     }
 
@@ -308,6 +291,11 @@ impl Batcher {
 }
 
 impl State {
+    /// Returns until when the next batch waits for further requests, or `None` if it does not.
+    fn gather_until(&self, now: Moment, capacity: Capacity) -> Option<Moment> {
+        self.returning.awaited_until(now).filter(|_| self.waiting.len() < capacity.requests)
+    }
+
     /// Returns whether a batch may be sent now. A concurrent batch is allowed only if a full batch is queued.
     fn may_send(&self, capacity: Capacity) -> bool {
         if self.waiting.is_empty() {

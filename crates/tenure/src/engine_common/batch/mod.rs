@@ -39,6 +39,7 @@
 mod batcher;
 mod refresher;
 mod retry_schedule;
+mod returning;
 
 use std::fmt;
 use std::sync::Arc;

@@ -37,8 +37,13 @@ impl Name {
     /// Checks that the name is valid for a sale or an item.
     ///
     /// # Errors
-    /// If it has a character other than a letter, digit, dot, dash or underscore.
+    /// If it has a character other than a letter, digit, dot, dash or underscore, or if it is `.` or `..`.
     pub fn plain(&self) -> Result<(), String> {
+        if matches!(self.as_str(), "." | "..") {
+            return Err(format!(
+                "\"{self}\" cannot name a sale or an item, because HTTP clients remove it from a path"
+            ));
+        }
         if self.0.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte)) {
             return Ok(());
         }

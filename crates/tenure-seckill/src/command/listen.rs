@@ -1,15 +1,18 @@
-//! Accepts connections. An incomplete request times out, and idle clients can block neither new ones nor the shutdown.
+//! Accepts connections. An incomplete request times out, and idle or stalled clients can block neither new ones nor
+//! the shutdown.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use axum::body::Body;
+use axum::body::{Body, Bytes, HttpBody};
 use axum::http::Request;
 use axum::serve::Listener;
-use hyper::body::Incoming;
+use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
@@ -26,6 +29,8 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(75);
 const BACKLOG: u32 = 4096;
 /// How long a node at its connection limit waits for a free slot before it closes its idle connections.
 const EVICTION_DELAY: Duration = Duration::from_millis(100);
+/// How long a connection that is being closed may take to send the rest of its request.
+const STALL_TIMEOUT: Duration = Duration::from_millis(500);
 const LIMIT_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(super) fn bind(address: SocketAddr) -> std::io::Result<TcpListener> {
@@ -65,7 +70,7 @@ struct Connections {
     max_connections: usize,
     /// The limit keeps file descriptors free for the database and the cache.
     slots: Arc<Semaphore>,
-    /// Cancelling it closes each current connection as soon as that has no request in flight.
+    /// Cancelling it closes each current connection as soon as that has no complete request in flight.
     closing: CancellationToken,
     last_warning: Option<Instant>,
 }
@@ -94,7 +99,8 @@ impl Connections {
         if self.last_warning.is_none_or(|warned| warned.elapsed() > LIMIT_WARNING_INTERVAL) {
             self.last_warning = Some(Instant::now());
             tracing::warn!(
-                "this node is at its limit of {} connections, and closes idle ones; raise its hard limit on open files",
+                "this node is at its limit of {} connections, and closes idle and stalled ones; raise its hard limit \
+                 on open files",
                 self.max_connections
             );
         }
@@ -107,9 +113,13 @@ impl Connections {
 
     fn spawn(&self, stream: TcpStream, peer: SocketAddr, slot: OwnedSemaphorePermit) {
         let api = self.api.clone();
+        let awaits_client = Arc::new(AtomicBool::new(true));
+        let flag = awaits_client.clone();
         let service = service_fn(move |request: Request<Incoming>| {
             let api = api.clone();
-            async move { Ok::<_, Infallible>(api.handle(peer, request.map(Body::new)).await) }
+            flag.store(false, Ordering::Relaxed);
+            let request = request.map(|body| Body::new(WatchedBody { body, awaits_client: flag.clone() }));
+            async move { Ok::<_, Infallible>(api.handle(peer, request).await) }
         });
         let connection = self.http.serve_connection(TokioIo::new(stream), service).into_owned();
         // With a child token, polling one connection does not contend with the others.
@@ -122,8 +132,45 @@ impl Connections {
                 _ = connection.as_mut() => return,
                 () = closing.cancelled() => connection.as_mut().graceful_shutdown(),
             }
-            // There is nobody to tell about an error of the connection.
-            let _ = connection.await;
+            // A graceful shutdown also waits for a request that has only begun. No handler acts before it has read
+            // its body, so dropping such a connection interrupts nothing.
+            loop {
+                let was_waiting = awaits_client.load(Ordering::Relaxed);
+                // There is nobody to tell about an error of the connection.
+                let has_ended = timeout(STALL_TIMEOUT, connection.as_mut()).await.is_ok();
+                if has_ended || (was_waiting && awaits_client.load(Ordering::Relaxed)) {
+                    return;
+                }
+            }
         });
+    }
+}
+
+/// A request body that tells its connection whether the handler is waiting for the client.
+struct WatchedBody {
+    body: Incoming,
+    /// Also true until the first headers are complete. Between requests, hyper itself treats the connection as idle.
+    awaits_client: Arc<AtomicBool>,
+}
+
+impl HttpBody for WatchedBody {
+    type Data = Bytes;
+    type Error = hyper::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
+        let frame = Pin::new(&mut self.body).poll_frame(context);
+        self.awaits_client.store(frame.is_pending(), Ordering::Relaxed);
+        frame
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
     }
 }

@@ -5,8 +5,10 @@ mod address;
 use std::collections::HashSet;
 use std::net::IpAddr;
 use std::num::NonZeroU32;
+use std::sync::Arc;
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use governor::clock::{Clock, DefaultClock};
 use governor::{DefaultKeyedRateLimiter, Quota, RateLimiter};
 
@@ -43,8 +45,8 @@ pub enum Rejected {
 /// Applies the [`Rules`] to each request.
 #[derive(Debug)]
 pub struct Admission {
-    /// In lower case.
-    denied: HashSet<String>,
+    /// In lower case. Every order reads it, so readers must not share a lock.
+    denied: ArcSwap<HashSet<String>>,
     buyers: Option<DefaultKeyedRateLimiter<Name>>,
     orders_by_address: Option<DefaultKeyedRateLimiter<IpAddr>>,
     /// Reads have their own limit, so that a polling countdown does not use up the order that follows it.
@@ -58,7 +60,7 @@ impl Admission {
     pub fn new(rules: Rules) -> Admission {
         let read_quota = |rate: NonZeroU32| Quota::per_second(rate).allow_burst(rate.max(MIN_READ_BURST));
         Admission {
-            denied: rules.denied.iter().map(|buyer| buyer.as_str().to_ascii_lowercase()).collect(),
+            denied: ArcSwap::from_pointee(in_lower_case(rules.denied)),
             buyers: rules.per_buyer.map(|rate| RateLimiter::keyed(Quota::per_second(rate))),
             orders_by_address: rules.per_address.map(|rate| RateLimiter::keyed(Quota::per_second(rate))),
             reads_by_address: rules.per_address.map(|rate| RateLimiter::keyed(read_quota(rate))),
@@ -70,6 +72,21 @@ impl Admission {
     #[must_use]
     pub fn behind(self, proxies: Vec<Network>) -> Admission {
         Admission { proxies: Proxies::new(proxies), ..self }
+    }
+
+    /// Replaces the blocklist. This takes long for a large list, so it must not run on an asynchronous runtime.
+    #[doc(hidden)]
+    pub fn replace_denied(&self, buyers: HashSet<Name>) {
+        let previous = self.denied.swap(Arc::new(in_lower_case(buyers)));
+        // The last owner frees the list, and that must not be a request.
+        while Arc::strong_count(&previous) > 1 {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+
+    fn is_denied(&self, buyer: &Name) -> bool {
+        let denied = self.denied.load();
+        !denied.is_empty() && denied.contains(&buyer.as_str().to_ascii_lowercase())
     }
 
     /// Returns the client's address: the last one in the header `X-Forwarded-For` that is not a trusted proxy. The
@@ -101,7 +118,7 @@ impl Admission {
     /// # Errors
     /// If the buyer is blocked, or a rate limit is exceeded.
     pub fn check(&self, buyer: &Name, address: IpAddr) -> Result<(), Rejected> {
-        if !self.denied.is_empty() && self.denied.contains(&buyer.as_str().to_ascii_lowercase()) {
+        if self.is_denied(buyer) {
             return Err(Rejected::Denied);
         }
         check_rate(self.orders_by_address.as_ref(), &address::subscriber(address))?;
@@ -112,6 +129,10 @@ impl Admission {
     pub(crate) fn check_read(&self, address: IpAddr) -> Result<(), Rejected> {
         check_rate(self.reads_by_address.as_ref(), &address::subscriber(address))
     }
+}
+
+fn in_lower_case(buyers: HashSet<Name>) -> HashSet<String> {
+    buyers.into_iter().map(|buyer| buyer.as_str().to_ascii_lowercase()).collect()
 }
 
 fn check_rate<K: Clone + std::hash::Hash + Eq>(

@@ -1,20 +1,61 @@
 //! Reads the file of `--denied`: one buyer per line, or a table as a spreadsheet exports it.
 
+mod columns;
+
 use std::collections::HashSet;
 use std::fs::File;
 use std::io::Read;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use csv::StringRecord;
 use tenure_seckill::sale::Name;
+use tenure_seckill::service::Service;
+use tokio::signal::unix::Signal;
+use tokio::sync::oneshot;
+
+use self::columns::{Layout, is_heading, is_number};
 
 const MAX_FILE_MIB: u64 = 256;
-/// The headings of columns that identify a buyer, in lower case without punctuation. The first group that occurs
-/// counts.
-const HEADINGS: [&[&str]; 3] = [
-    &["buyer", "buyers", "buyerid"],
-    &["email", "emailaddress", "username", "userid", "user", "id"],
-    &["name"],
-];
+/// The rows from which the columns are chosen.
+const SAMPLE_ROWS: usize = 1000;
+/// The digits that a spreadsheet keeps of a number.
+const MAX_EXACT_DIGITS: usize = 15;
+const DELIMITERS: [char; 3] = [',', ';', '\t'];
+
+/// Reloads the blocklist after each signal. Reloads run one at a time, so an older list never replaces a newer one.
+pub(super) async fn reload_on(mut signals: Signal, path: Option<PathBuf>, service: Service) {
+    while signals.recv().await.is_some() {
+        let Some(path) = path.clone() else {
+            tracing::warn!("SIGHUP is ignored, because this node has no --denied file to reload");
+            continue;
+        };
+        let service = service.clone();
+        let (sender, receiver) = oneshot::channel();
+        // Unlike a blocking task, a thread that hangs on its file does not delay the shutdown.
+        let thread = std::thread::Builder::new().spawn(move || {
+            let _ = sender.send(reload(&path, &service));
+        });
+        let outcome = match thread {
+            Ok(_) => receiver.await.unwrap_or_else(|_| Err("the reload panicked".to_owned())),
+            Err(error) => Err(error.to_string()),
+        };
+        match outcome {
+            Ok(()) => tracing::info!("the new blocklist is in effect"),
+            Err(error) => {
+                tracing::error!(%error, "the blocklist was not reloaded, so the previous one stays in effect")
+            }
+        }
+    }
+}
+
+fn reload(path: &Path, service: &Service) -> Result<(), String> {
+    // A pipe is empty the second time, which would unblock everybody.
+    if path.metadata().is_ok_and(|metadata| !metadata.is_file()) {
+        return Err(format!("--denied {}: only a regular file can be read again", path.display()));
+    }
+    service.admission().replace_denied(read(path)?);
+    Ok(())
+}
 
 pub(super) fn read(path: &Path) -> Result<HashSet<Name>, String> {
     let file = path.display();
@@ -28,7 +69,8 @@ pub(super) fn read(path: &Path) -> Result<HashSet<Name>, String> {
     if list.buyers.is_empty() {
         tracing::warn!(%file, "the blocklist is empty, so no buyer is blocked");
     } else {
-        tracing::info!(%file, buyers = list.buyers.len(), columns = ?list.columns, "read the blocklist");
+        let columns: Vec<usize> = list.columns.iter().map(|column| column + 1).collect();
+        tracing::info!(%file, buyers = list.buyers.len(), ?columns, "read the blocklist");
     }
     Ok(list.buyers)
 }
@@ -36,51 +78,138 @@ pub(super) fn read(path: &Path) -> Result<HashSet<Name>, String> {
 #[derive(Debug)]
 struct Blocklist {
     buyers: HashSet<Name>,
-    /// The columns whose values are blocked, counted from one.
+    /// The columns whose values are blocked, counted from zero.
     columns: Vec<usize>,
+}
+
+/// A record with at least one value.
+struct Row(StringRecord);
+
+impl Row {
+    fn line(&self) -> u64 {
+        self.0.position().map_or(0, csv::Position::line)
+    }
+
+    fn cell(&self, column: usize) -> &str {
+        self.0.get(column).map_or("", unquote)
+    }
+
+    /// Returns the cells that are not empty, with their columns.
+    fn values(&self) -> impl Iterator<Item = (usize, &str)> {
+        self.0.iter().map(unquote).enumerate().filter(|(_, cell)| !cell.is_empty())
+    }
 }
 
 fn parse(bytes: &[u8]) -> Result<Blocklist, String> {
     let text = decode(bytes)?.replace("\r\n", "\n").replace('\r', "\n");
     let text = text.trim_start_matches('\u{feff}');
-    // No buyer's name contains any of these, so the first one in the file separates its columns.
-    let delimiter = text.bytes().find(|byte| b",;\t".contains(byte)).unwrap_or(b',');
-    let mut builder = csv::ReaderBuilder::new();
-    let mut reader =
-        builder.has_headers(false).flexible(true).delimiter(delimiter).from_reader(text.as_bytes());
+    let declared = declared_delimiter(text);
+    let mut reader = csv::ReaderBuilder::new()
+        .has_headers(false)
+        .flexible(true)
+        .delimiter(declared.unwrap_or_else(|| detect_delimiter(text)))
+        .from_reader(text.as_bytes());
+    // Reading valid UTF-8 from memory into records of any length cannot fail.
+    let records = reader.records().flatten().skip(usize::from(declared.is_some()));
+    let mut rows = records.map(Row).filter(|row| row.values().next().is_some());
+    let sample: Vec<Row> = rows.by_ref().take(SAMPLE_ROWS).collect();
+    let layout = Layout::of(&sample).map_err(|cause| {
+        format!("the buyers' column is unclear: {cause}; start the file with one row of headings, and give that column the \
+                 heading \"buyer\"")
+    })?;
+    let has_odd_quotes = text.bytes().filter(|byte| *byte == b'"').count() % 2 == 1;
     let mut buyers = HashSet::new();
-    let mut columns = Vec::new();
-    for record in reader.records() {
-        let record = record.map_err(|error| error.to_string())?;
-        let cells: Vec<&str> = record.iter().map(unquote).collect();
-        if cells.iter().all(|cell| cell.is_empty()) {
-            continue;
-        }
-        let headings = if columns.is_empty() { columns_by_heading(&cells) } else { None };
-        if columns.is_empty() {
-            columns = headings.clone().unwrap_or_else(|| columns_by_content(&cells));
-        }
-        let cell = |column: &usize| cells.get(column - 1).copied().unwrap_or_default();
-        // A line with a single cell names a buyer, whatever the other lines look like.
-        let candidates: Vec<&str> =
-            if cells.len() == 1 { cells.clone() } else { columns.iter().map(cell).collect() };
-        // A first line such as "user" may be a buyer instead of a heading, and blocking it does no harm.
-        let names: Vec<Name> = candidates.iter().filter_map(|candidate| candidate.parse().ok()).collect();
-        if names.is_empty()
-            && headings.is_none()
-            && let Err(error) = candidates[0].parse::<Name>()
-        {
-            let line = record.position().map_or(0, csv::Position::line);
-            let shown: String = candidates[0].chars().take(80).flat_map(char::escape_debug).collect();
+    for row in sample.into_iter().chain(rows).skip(layout.rows_before_data) {
+        if has_odd_quotes && row.0.iter().any(|cell| cell.contains('\n')) {
             return Err(format!(
-                "line {line}, column {}: \"{shown}\" is not a buyer: {error}; correct the line, or give the buyers' \
-                 column the heading \"buyer\"",
-                columns[0]
+                "line {} or a later one has a quotation mark that is not closed; close it",
+                row.line()
             ));
         }
-        buyers.extend(names);
+        if !layout.is_repeated_heading(&row) {
+            layout.check_width(&row)?;
+            add_buyers(&row, &layout.columns, &mut buyers)?;
+        }
     }
-    Ok(Blocklist { buyers, columns })
+    Ok(Blocklist { buyers, columns: layout.columns })
+}
+
+/// Reads Excel's first line `sep=;`.
+fn declared_delimiter(text: &str) -> Option<u8> {
+    match text.lines().next()?.trim_matches(['"', ' ']).as_bytes() {
+        [b's' | b'S', b'e' | b'E', b'p' | b'P', b'=', delimiter, ..] if delimiter.is_ascii() => {
+            Some(*delimiter)
+        }
+        _ => None,
+    }
+}
+
+/// No buyer's name contains a delimiter, so the first one counts. A title may contain one, so headings take precedence.
+fn detect_delimiter(text: &str) -> u8 {
+    let next_to_heading = |line: &str| {
+        let fits = |delimiter: &char| {
+            line.contains(*delimiter) && line.split(*delimiter).map(unquote).any(is_heading)
+        };
+        DELIMITERS.into_iter().find(fits)
+    };
+    let first = || text.chars().find(|character| DELIMITERS.contains(character));
+    let delimiter = text.lines().take(columns::MAX_HEADING_ROWS).find_map(next_to_heading).or_else(first);
+    delimiter.and_then(|delimiter| u8::try_from(delimiter).ok()).unwrap_or(b',')
+}
+
+/// Blocks the names in the `columns` of a row, which must have at least one.
+fn add_buyers(row: &Row, columns: &[usize], buyers: &mut HashSet<Name>) -> Result<(), String> {
+    // A line with a single cell names a buyer, whatever the other lines look like.
+    let columns = if row.0.len() == 1 { &[0] } else { columns };
+    let describe = |column: usize, cause: &str| {
+        let shown: String = row.cell(column).chars().take(80).flat_map(char::escape_debug).collect();
+        format!("line {}, column {}: \"{shown}\" is not a buyer: {cause}", row.line(), column + 1)
+    };
+    let mut errors = Vec::new();
+    for &column in columns {
+        let cell = row.cell(column);
+        match cell.parse::<Name>() {
+            Ok(name) => {
+                if let Some(cause) = damage(cell) {
+                    return Err(describe(column, cause));
+                }
+                buyers.insert(name);
+                buyers.extend(whole_number(cell).and_then(|digits| digits.parse().ok()));
+            }
+            Err(error) => errors.push(error),
+        }
+    }
+    if errors.len() < columns.len() {
+        return Ok(());
+    }
+    let remedy = "correct the line, or give the buyers' column the heading \"buyer\"";
+    Err(describe(columns[0], &format!("{}; {remedy}", errors[0])))
+}
+
+/// Returns the id that an export has written as `100123.0`.
+fn whole_number(cell: &str) -> Option<&str> {
+    let (digits, fraction) = cell.split_once('.')?;
+    (is_number(digits) && !fraction.is_empty() && fraction.bytes().all(|byte| byte == b'0')).then_some(digits)
+}
+
+/// Explains why a valid name cannot be the one that was meant.
+fn damage(cell: &str) -> Option<&'static str> {
+    let is_scientific = cell
+        .split_once("E+")
+        .or_else(|| cell.split_once("e+"))
+        .is_some_and(|(mantissa, exponent)| mantissa.split('.').all(is_number) && is_number(exponent));
+    if is_scientific || whole_number(cell).is_some_and(|digits| digits.len() > MAX_EXACT_DIGITS) {
+        return Some("the export has rounded the number; export the column as text");
+    }
+    if cell.starts_with("mailto:")
+        || cell.split_once('@').is_some_and(|(_, domain)| domain.contains(['|', '>']))
+    {
+        return Some("the cell has text besides the address; remove it, or separate it with a comma");
+    }
+    if cell.strip_prefix('\'').is_some_and(is_number) {
+        return Some("the apostrophe is a spreadsheet's mark for text; remove it");
+    }
+    None
 }
 
 /// Decodes UTF-16 if the file starts with its byte order mark, and otherwise UTF-8. Invalid UTF-8 can only be in
@@ -100,34 +229,6 @@ fn decode(bytes: &[u8]) -> Result<String, String> {
 fn unquote(cell: &str) -> &str {
     let cell = cell.trim().trim_matches('"').trim();
     cell.strip_prefix('\'').and_then(|inner| inner.strip_suffix('\'')).map_or(cell, str::trim)
-}
-
-fn is_email(cell: &str) -> bool {
-    cell.contains('@') && cell.parse::<Name>().is_ok()
-}
-
-/// Returns the columns that identify a buyer, if the cells are headings. The shop may sign user ids or email addresses,
-/// so a table that has both blocks both.
-fn columns_by_heading(cells: &[&str]) -> Option<Vec<usize>> {
-    if cells.iter().any(|cell| is_email(cell)) {
-        return None;
-    }
-    let simplify = |cell: &str| cell.to_ascii_lowercase().replace([' ', '_', '-'], "");
-    let columns_of = |group: &[&str]| columns_where(cells, |cell| group.contains(&simplify(cell).as_str()));
-    HEADINGS.into_iter().map(columns_of).find(|columns| !columns.is_empty())
-}
-
-/// Returns the first column that is not empty, and each column with an email address.
-fn columns_by_content(cells: &[&str]) -> Vec<usize> {
-    let mut columns = columns_where(cells, |cell| !cell.is_empty());
-    columns.truncate(1);
-    columns.extend(columns_where(cells, is_email));
-    columns.dedup();
-    columns
-}
-
-fn columns_where(cells: &[&str], matches: impl Fn(&str) -> bool) -> Vec<usize> {
-    (1..).zip(cells).filter(|(_, cell)| matches(cell)).map(|(column, _)| column).collect()
 }
 
 #[cfg(test)]
@@ -168,6 +269,65 @@ mod tests {
             assert!(error.starts_with(start), "{error}");
         }
         assert!(parse(b"\xff\xfea").unwrap_err().contains("UTF-8"));
+    }
+
+    #[test]
+    fn only_the_buyers_of_a_table_are_blocked() {
+        for (list, expected) in [
+            ("Order,Customer Email,Reason\n1001,ann@x.org,spam\n", "ann@x.org"),
+            ("sep=;\nnote, if any;buyer\nspam;ann\n", "ann"),
+            ("Blocked, as of May\n\nOrder;E-Mail\n1001;ann@x.org\n", "ann@x.org"),
+            ("id,user_id,reason\n1,700,spam\n2,800,spam\n", "700 800"),
+            ("id,customer_id\n5,700\n", "700"),
+            ("id,email\n17,ann@x.org\n23,bob@x.org\n", "17 23 ann@x.org bob@x.org"),
+            ("user_id,blocked_by\n17,admin@x.org\n", "17"),
+            ("username,role\nann,user\nbob,user\n", "ann bob"),
+            ("email,reason\nann@x.org,spam\nemail,reason\nbob@x.org,spam\n", "ann@x.org bob@x.org"),
+            ("100123.0\n", "100123 100123.0"),
+            ("100123,spam\n100456,fraud\n", "100123 100456"),
+            ("2026-05-01,ann@x.org\n", "ann@x.org"),
+            ("ann,spam\nbob,email\ncid,spam\n", "ann bob cid"),
+            ("ann\nuser\nauth0|5f7c\n", "ann auth0|5f7c user"),
+            ("buyer,reason\n", ""),
+        ] {
+            let buyers = parse(list.as_bytes()).unwrap_or_else(|error| panic!("{list:?}: {error}")).buyers;
+            let mut buyers: Vec<&str> = buyers.iter().map(Name::as_str).collect();
+            buyers.sort_unstable();
+            assert_eq!(buyers.join(" "), expected, "{list:?}");
+        }
+    }
+
+    #[test]
+    fn an_unclear_file_is_rejected_with_the_cause() {
+        for (list, cause) in [
+            ("Customer,,Details\nOrder,Email,Reason\n1001,ann@x.org,spam\n", "second row of headings"),
+            ("Shop,Details\norder,user_id\n1001,700\n", "second row of headings"),
+            ("Bestellung,Kunde\nA-1,ann@x.org\n", "email addresses"),
+            ("User,Details\nNo,Address\n1001,ann@x.org\n", "email addresses"),
+            ("email,reason\n1001,ann@x.org\n", "email addresses"),
+            ("name,contact\nAnn,ann@x.org\n", "email addresses"),
+            ("id,email\n1,ann@x.org\n2,bob@x.org\n", "number the rows"),
+            ("1,ann\n2,bob\n", "number the rows"),
+            ("1001,ann@x.org\n1007,bob@x.org\n", "columns 1 and 2"),
+            ("Bestellung,Kunde\n1001,ann\n1007,bob\n", "columns 1 and 2"),
+            ("100,123\n200,456\n", "columns 1 and 2"),
+            ("spam,ann\nspam,bob\n", "repeats"),
+            ("ann@x.org,admin@x.org\nbob@x.org,admin@x.org\n", "repeats"),
+            ("2026-05-01,ann\n", "dates"),
+            ("reason,who\nspam,ann\n", "no heading"),
+            ("ann,bob,cid\n", "one buyer per line"),
+            ("name,user_id\nLee, Ann,17\n", "more cells"),
+            ("buyer\n100,123\n", "more cells"),
+            ("1.00123E+11\n", "rounded"),
+            ("12345678901234568.0\n", "rounded"),
+            ("ann@x.org|spam\n", "besides the address"),
+            ("<ann@x.org>\n", "besides the address"),
+            ("user_id|reason\n17|spam\n", "commas"),
+            ("ann,\"spam\nbob,spam\n", "not closed"),
+        ] {
+            let error = parse(list.as_bytes()).expect_err(list);
+            assert!(error.contains(cause), "{list:?}: {error}");
+        }
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! The limits and signals of this process.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::Result;
 
@@ -21,6 +21,11 @@ pub(crate) fn raise_open_file_limit() {
 
 pub(super) fn open_file_limit() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
+}
+
+/// Catches SIGHUP, which would otherwise end the process. Signals that arrive between two reads count as one.
+pub(super) fn reload_signal() -> Result<Signal> {
+    Ok(signal(SignalKind::hangup())?)
 }
 
 /// Returns a future that completes on SIGTERM or SIGINT.

@@ -20,7 +20,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
 
-use super::process::{open_file_limit, shutdown_signal};
+use super::process::{open_file_limit, reload_signal, shutdown_signal};
 use super::threads::Frontend;
 use super::{blocklist, listen};
 use crate::Result;
@@ -64,7 +64,7 @@ pub(crate) struct Serve {
     #[arg(long, help_heading = "Stores", value_enum, default_value_t)]
     guard: Guard,
 
-    /// Reject the buyers that FILE lists, one per line or in a column of a CSV file.
+    /// Reject the buyers that FILE lists, one per line or in a column of a CSV file. SIGHUP reloads FILE.
     #[arg(long, help_heading = "Rules", value_name = "FILE")]
     denied: Option<PathBuf>,
 
@@ -103,6 +103,8 @@ pub(crate) struct Serve {
 
 impl Serve {
     pub(crate) async fn run(self) -> Result<()> {
+        // This comes first, because the start can take long and SIGHUP must not end it.
+        let reloads = reload_signal()?;
         if self.lock.is_some() && self.patience < MIN_PATIENCE_WITH_LOCK {
             return Err(format!(
                 "with --lock, --patience must be at least {MIN_PATIENCE_WITH_LOCK}, because it can take that long to \
@@ -129,6 +131,7 @@ impl Serve {
             patience: Duration::from_secs(self.patience),
         });
         service.run_on(Handle::current());
+        tokio::spawn(blocklist::reload_on(reloads, self.denied.clone(), service.clone()));
         // A node with its own cache or file can repair nothing for other nodes, nor they for it.
         let is_standalone = service.books().is_file() || ["memory", "none"].contains(&self.cache.as_str());
         let election = if is_standalone { Locks::connect("memory:").await? } else { locks.clone() };

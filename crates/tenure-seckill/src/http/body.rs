@@ -1,5 +1,7 @@
 //! Reads JSON bodies. An error names its field, and unknown fields are reported instead of being dropped silently.
 
+mod unused;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -14,6 +16,7 @@ use serde_json::Value;
 use tenure::unpoisoned::Mutex;
 use tokio::time::timeout;
 
+pub(super) use self::unused::{Call, UnusedBody};
 use super::extract::header_text;
 use super::{Answer, Problem};
 
@@ -65,7 +68,12 @@ impl Notes {
     }
 
     fn ignore(&mut self, path: &serde_ignored::Path<'_>) {
-        let serde_ignored::Path::Map { key, .. } = path else { return };
+        if let serde_ignored::Path::Map { key, .. } = path {
+            self.ignore_field(key);
+        }
+    }
+
+    fn ignore_field(&mut self, key: &str) {
         let field: String = key.chars().take(MAX_FIELD_CHARS).collect();
         if self.ignored_fields.len() < MAX_REPORTED_FIELDS && !self.ignored_fields.contains(&field) {
             log_ignored_field(&field);
@@ -85,17 +93,21 @@ fn log_ignored_field(field: &str) {
 impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
     type Rejection = Problem;
 
-    async fn from_request(request: Request, state: &S) -> Answer<Body<T>> {
+    async fn from_request(request: Request, _: &S) -> Answer<Body<T>> {
         if !is_json(header_text(request.headers(), header::CONTENT_TYPE)) {
             return Err(Problem::invalid("the request must have the header Content-Type: application/json"));
         }
-        let Ok(bytes) = timeout(BODY_TIMEOUT, Bytes::from_request(request, state)).await else {
-            let detail = format!("the request did not arrive within {} s", BODY_TIMEOUT.as_secs());
-            return Err(Problem::new(StatusCode::REQUEST_TIMEOUT, "too-slow", detail));
-        };
-        let bytes = bytes.map_err(|error| Problem::invalid(error.body_text()))?;
+        let bytes = receive(request).await?;
         Body::parse_exactly(&bytes).map_or_else(|| Body::parse_leniently(&bytes), Ok)
     }
+}
+
+async fn receive(request: Request) -> Answer<Bytes> {
+    let Ok(bytes) = timeout(BODY_TIMEOUT, Bytes::from_request(request, &())).await else {
+        let detail = format!("the request did not arrive within {} s", BODY_TIMEOUT.as_secs());
+        return Err(Problem::new(StatusCode::REQUEST_TIMEOUT, "too-slow", detail));
+    };
+    bytes.map_err(|error| Problem::invalid(error.body_text()))
 }
 
 impl<T: DeserializeOwned> Body<T> {

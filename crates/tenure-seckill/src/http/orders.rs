@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::auth::{Caller, Operator};
-use super::body::Body;
+use super::body::{Body, Call, Notes, UnusedBody};
 use super::extract::{OrderNumber, PageSize, Parameters, client_address, idempotency_key};
 use super::{Answer, Context, Problem, Shared};
 use crate::books::OrderFilter;
@@ -29,8 +29,6 @@ impl From<Order> for OrderView {
         OrderView { created_at: order.created_at(), order }
     }
 }
-
-type OneOrder = Answer<Json<OrderView>>;
 
 pub(super) async fn buy(
     State(context): State<Shared>,
@@ -109,7 +107,7 @@ pub(super) async fn show(
     State(context): State<Shared>,
     caller: Caller,
     OrderNumber(number): OrderNumber,
-) -> OneOrder {
+) -> Answer<Json<OrderView>> {
     let order = match caller {
         Caller::Buyer(buyer) => context.service.order(&number, &buyer).await?,
         Caller::Operator => context.service.books().order(&number).await?,
@@ -121,12 +119,14 @@ pub(super) async fn cancel(
     State(context): State<Shared>,
     caller: Caller,
     OrderNumber(number): OrderNumber,
-) -> OneOrder {
-    let order = match caller {
-        Caller::Buyer(buyer) => context.service.cancel(&number, &buyer).await?,
-        Caller::Operator => context.service.call_off(&number).await?,
+    body: UnusedBody,
+) -> Answer<Response> {
+    let notes = body.check(Call::Cancel)?;
+    let outcome = match caller {
+        Caller::Buyer(buyer) => context.service.cancel(&number, &buyer).await,
+        Caller::Operator => context.service.call_off(&number).await,
     };
-    Ok(Json(order.into()))
+    Ok(changed_order(&notes, outcome))
 }
 
 /// Only the operator reports a payment, because a buyer could claim one without paying.
@@ -134,22 +134,32 @@ pub(super) async fn pay(
     State(context): State<Shared>,
     _: Operator,
     OrderNumber(number): OrderNumber,
-) -> OneOrder {
-    Ok(Json(context.service.pay(&number).await?.into()))
+    body: UnusedBody,
+) -> Answer<Response> {
+    let notes = body.check(Call::Pay)?;
+    Ok(changed_order(&notes, context.service.pay(&number).await))
 }
 
 pub(super) async fn ship(
     State(context): State<Shared>,
     _: Operator,
     OrderNumber(number): OrderNumber,
-) -> OneOrder {
-    Ok(Json(context.service.settle(&number, sale::State::Shipped).await?.into()))
+    body: UnusedBody,
+) -> Answer<Response> {
+    let notes = body.check(Call::Ship)?;
+    Ok(changed_order(&notes, context.service.settle(&number, sale::State::Shipped).await))
 }
 
 pub(super) async fn refund(
     State(context): State<Shared>,
     _: Operator,
     OrderNumber(number): OrderNumber,
-) -> OneOrder {
-    Ok(Json(context.service.settle(&number, sale::State::Refunded).await?.into()))
+    body: UnusedBody,
+) -> Answer<Response> {
+    let notes = body.check(Call::Refund)?;
+    Ok(changed_order(&notes, context.service.settle(&number, sale::State::Refunded).await))
+}
+
+fn changed_order(notes: &Notes, outcome: Result<Order, impl Into<Problem>>) -> Response {
+    notes.respond(outcome.map(|order| (StatusCode::OK, OrderView::from(order))).map_err(Into::into))
 }

@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::auth::Operator;
-use super::body::{Body, Notes};
+use super::body::{Body, Call, Notes, UnusedBody};
 use super::extract::{PageSize, Parameters, Reader, idempotency_key};
 use super::{Answer, Problem, Shared};
 use crate::books::{BooksError, Restock};
@@ -120,15 +120,21 @@ pub(super) async fn close(
     State(context): State<Shared>,
     _: Operator,
     Path(sale): Path<Name>,
-) -> Answer<Json<Sale>> {
-    Ok(Json(context.service.close(&sale).await?))
+    body: UnusedBody,
+) -> Answer<Response> {
+    let notes = body.check(Call::Close)?;
+    let outcome = context.service.close(&sale).await;
+    Ok(notes.respond(outcome.map(|sale| (StatusCode::OK, sale)).map_err(Problem::from)))
 }
 
 pub(super) async fn remove(
     State(context): State<Shared>,
     _: Operator,
     Path(sale): Path<Name>,
+    body: UnusedBody,
 ) -> Answer<StatusCode> {
+    // A 204 has no body, so only the log names the ignored fields.
+    body.check(Call::Remove)?;
     context.service.remove(&sale).await?;
     Ok(StatusCode::NO_CONTENT)
 }

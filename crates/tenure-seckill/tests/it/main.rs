@@ -7,6 +7,7 @@ mod answers;
 mod batches;
 mod books;
 mod crashes;
+mod edges;
 mod fairness;
 mod faults;
 mod openapi;

@@ -103,13 +103,11 @@ impl<Request, Reply> Queue<Request, Reply> {
         &self.sale
     }
 
-    /// Keeps the worker alive while the queue is empty, for at most `limit`. It returns as soon as there is a job.
-    pub(crate) async fn linger(&self, limit: Duration) {
+    /// Keeps the worker alive while the queue is empty, for at most `limit`. Returns whether a job has arrived.
+    pub(crate) async fn linger(&self, limit: Duration) -> bool {
         let arrival = self.arrival.notified();
         let is_empty = self.queues.lock().get(&self.sale).is_none_or(|waiting| waiting.jobs.is_empty());
-        if is_empty {
-            let _ = timeout(limit, arrival).await;
-        }
+        !is_empty || timeout(limit, arrival).await.is_ok()
     }
 
     /// Takes the oldest jobs until their weights reach `limit`. Returns `None` when the worker must end.

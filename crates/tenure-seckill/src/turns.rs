@@ -29,7 +29,7 @@ impl Locks {
     /// # Errors
     /// On permanent errors: a wrong URL or login.
     pub async fn connect(url: &str) -> tenure::Result<Locks> {
-        match tenure::connect(url).await {
+        match connect(url).await {
             Err(error) if error.kind() == ErrorKind::Unavailable => {
                 tracing::warn!(%error, "orders are created without locks until the lock store is available");
                 let later = Arc::new(SetOnce::new());
@@ -38,7 +38,7 @@ impl Locks {
                 tokio::spawn(async move {
                     let tenure = loop {
                         tokio::time::sleep(RECONNECT_INTERVAL).await;
-                        if let Ok(tenure) = tenure::connect(&url).await {
+                        if let Ok(tenure) = connect(&url).await {
                             break tenure;
                         }
                     };
@@ -56,6 +56,11 @@ impl Locks {
     pub fn get(&self) -> Option<&Tenure> {
         self.0.get()
     }
+}
+
+/// Requests run on the caller's runtime, which saves each batch of orders several thread switches.
+async fn connect(url: &str) -> tenure::Result<Tenure> {
+    Tenure::builder().url(url).current_runtime().connect().await
 }
 
 impl From<Tenure> for Locks {
@@ -82,6 +87,10 @@ impl Turns {
     #[must_use]
     pub fn new(locks: impl Into<Locks>) -> Turns {
         Turns(locks.into())
+    }
+
+    pub(crate) fn locks(&self) -> &Locks {
+        &self.0
     }
 
     /// Waits for the buyer's lock.

@@ -4,7 +4,7 @@
 //! lock store.
 
 use std::fmt;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use sqlx::any::AnyConnectOptions;
@@ -17,6 +17,9 @@ use tenure::redact::Redactor;
 use url::{Url, form_urlencoded};
 
 use super::schema::Dialect;
+
+/// The timeout of an operation, unless the URL sets one.
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The servers of one database. One of them accepts writes.
 pub(super) struct Endpoints {
@@ -87,6 +90,16 @@ impl Endpoints {
         let pooler = pooler.map(|(_, value)| value == "true");
         let is_pooled = AtomicBool::new(dialect == Dialect::Postgres);
         Ok(Endpoints { dialect, servers, pooler, is_pooled, timeout, redactor })
+    }
+
+    /// Whether each statement needs a transaction. A statement with parameters takes two steps in one session, and a
+    /// transaction pooler keeps the session only within a transaction.
+    pub(super) fn is_pooled(&self) -> bool {
+        self.is_pooled.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn operation_timeout(&self) -> Duration {
+        self.timeout.unwrap_or(OPERATION_TIMEOUT)
     }
 
     /// The addresses, for messages.

@@ -47,18 +47,31 @@ pub enum BooksError {
 }
 
 impl BooksError {
-    /// Whether the error is transient: the database is unreachable, starting, stopping or out of connections.
+    /// Whether the error is transient: the database is unreachable, starting, stopping or out of connections, or
+    /// another transaction holds a lock.
     #[must_use]
     pub fn is_away(&self) -> bool {
         let (BooksError::Unopened { error, .. } | BooksError::Failed(error)) = self else { return false };
         let code = error.as_database_error().and_then(|error| error.code());
         matches!(error, sqlx::Error::Io(_) | sqlx::Error::PoolTimedOut)
             || matches!(code.as_deref(), Some("57P01" | "57P03" | "53300" | "08004"))
+            || is_lock_timeout(error)
     }
 
     /// Whether the database rejected one order of a batch because of that order's own values.
     pub(crate) fn concerns_one_order(&self) -> bool {
         matches!(self, BooksError::Failed(error) if may_concern_one_row(error))
+    }
+
+    /// Whether a constraint or a trigger has rejected an order, and will reject each of its retries too.
+    pub(crate) fn is_forbidden_order(&self) -> bool {
+        let BooksError::Failed(sqlx::Error::Database(error)) = self else { return false };
+        // The SQLSTATE classes of violated constraints and of raised exceptions, and SQLite's code for a trigger.
+        let is_by_rule = |code: &str| match code.len() {
+            5 => ["23", "45", "P0"].iter().any(|class| code.starts_with(class)),
+            _ => code == "1811",
+        };
+        error.is_check_violation() || error.code().is_some_and(|code| is_by_rule(&code))
     }
 
     /// Returns a `Failed` with the same message, for each order of a batch. The driver's errors cannot be cloned.

@@ -45,6 +45,10 @@ impl BuyerOrders {
         self.of_request(buyer, request).is_some_and(|order| order.state.has_units())
     }
 
+    pub(crate) fn has_any(&self, buyer: &Name) -> bool {
+        self.0.contains_key(buyer)
+    }
+
     /// Returns the outcome of a purchase, if the buyer's existing orders already decide it.
     pub(crate) fn decide(&self, wish: &Wish) -> Option<Result<Bought, BooksError>> {
         if let Some(order) = self.of_request(&wish.buyer, &wish.request) {
@@ -151,15 +155,6 @@ impl Books {
     pub(crate) async fn customers(&self, sale: &Name) -> Result<Vec<String>, BooksError> {
         let text = "select distinct buyer from seckill_orders where sale = ?";
         self.with_timeout(self.fetch(query!(self, text, sale.as_str()), read_text)).await
-    }
-
-    /// Returns the numbers of up to `most` orders whose payment deadline has passed, the oldest first.
-    pub async fn overdue(&self, most: i64) -> Result<Vec<String>, BooksError> {
-        // In a subquery the clock is read once, so that PostgreSQL can use it as a bound of the index.
-        let text =
-            "select number from seckill_orders where state = 'reserved' and pay_until <= (select {now})
-                    order by pay_until limit ?";
-        self.with_timeout(self.fetch(query!(self, text, most), read_text)).await
     }
 
     /// Runs a query that returns the lines of each order in adjacent rows.

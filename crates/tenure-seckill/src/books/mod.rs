@@ -1,7 +1,7 @@
 //! The database, which alone decides which buyer gets a unit. The layers in front of it only reduce its load.
 //!
-//! Stock, orders and ledger change together in one transaction, or not at all. A transaction locks the fencing
-//! tokens first, then the orders, and last the stock rows in the byte order of their items.
+//! Stock, orders, ledger and events change together in one transaction, or not at all. A transaction locks the
+//! fencing tokens first, then the orders, and last the stock rows in the byte order of their items.
 
 /// Builds a statement in the database's dialect, with its parameters.
 macro_rules! query {
@@ -14,16 +14,21 @@ macro_rules! query {
 
 mod audit;
 mod endpoints;
+mod epochs;
 mod error;
+mod events;
 mod figures;
 mod identity;
 mod ledger;
 mod list;
 mod orders;
+mod overdue;
 mod pool;
 mod purchase;
+mod row_locks;
 mod sales;
 mod schema;
+mod session;
 mod startup;
 mod stock;
 mod tls;
@@ -36,14 +41,17 @@ use sqlx::{Any, AnyPool, Decode, Row, Type};
 
 pub use self::audit::{Finding, Totals};
 use self::endpoints::Endpoints;
+pub(crate) use self::epochs::Epoch;
 pub use self::error::BooksError;
+pub(crate) use self::events::Event;
 pub use self::figures::{Figures, Item};
 
 pub(crate) use self::figures::SaleStatus;
 pub use self::identity::ShopId;
 pub(crate) use self::list::{BuyerOrders, OrderFilter};
 pub use self::purchase::Bought;
-pub(crate) use self::purchase::{KeptConnection, OrderFailure, OrderOutcome, OrderRequest};
+pub(crate) use self::purchase::{OrderFailure, OrderOutcome, OrderRequest, SaleWriter};
+pub(crate) use self::row_locks::Items;
 pub(crate) use self::stock::{Restock, RestockError};
 pub use self::stock::{Tally, Truth};
 use crate::sale::Name;

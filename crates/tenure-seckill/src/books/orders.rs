@@ -7,6 +7,9 @@ use super::ledger::{Entry, NO_ITEM};
 use super::{Books, BooksError};
 use crate::sale::{Order, State};
 
+/// The condition for an order that has ended without a payment.
+const HAS_LAPSED: &str = "state in ('expired', 'cancelled')";
+
 impl Books {
     /// Ends an order and returns its units to the stock. Returns whether this call ended the order.
     ///
@@ -15,28 +18,29 @@ impl Books {
     /// # Errors
     /// `Contended`.
     pub async fn end(&self, order: &Order, state: State) -> Result<bool, BooksError> {
-        self.retry_conflicts(|| self.try_to_end(order, state)).await
+        let largest_order = match self.sale(&order.sale).await {
+            // The sale was removed with all of its orders.
+            Err(BooksError::Unknown) => return Ok(false),
+            sale => i64::from(sale?.most_per_order),
+        };
+        self.retry_conflicts(|| self.try_to_end(order, state, largest_order)).await
     }
 
-    async fn try_to_end(&self, order: &Order, state: State) -> Result<bool, BooksError> {
+    async fn try_to_end(&self, order: &Order, state: State, largest_order: i64) -> Result<bool, BooksError> {
         // An order that was paid late can end a second time, so a paid order has its own kind of ledger entry.
         let (condition, kind) = match state {
             State::Expired => ("state = 'reserved' and pay_until <= {now}", "RESTORE"),
             State::RefundDue => ("state = 'paid'", "RETURN"),
             _ => ("state = 'reserved'", "RESTORE"),
         };
-        let text =
-            format!("update seckill_orders set state = ?, live = null where number = ? and {condition}");
         let mut tx = self.begin().await?;
-        if query!(self, &text, state.name(), order.number.as_str()).execute(&mut *tx).await?.rows_affected()
-            == 0
-        {
+        if !self.enter_state(&mut tx, order, state, condition).await? {
             return Ok(false);
         }
         let entries = Entry::for_order(order, kind, 1, state.name());
         self.record(&mut tx, &entries).await?;
         for entry in &entries {
-            self.add_units(&mut tx, entry.sale, entry.item, entry.delta).await?;
+            self.add_units(&mut tx, entry, largest_order).await?;
         }
         tx.commit().await?;
         Ok(true)
@@ -82,9 +86,12 @@ impl Books {
     /// # Errors
     /// `Unknown` or `Contended`.
     pub async fn pay(&self, number: &str) -> Result<Order, BooksError> {
-        let text = "update seckill_orders set state = 'paid'
-                    where number = ? and state = 'reserved' and pay_until > {now}";
-        self.update_order(text, number).await?;
+        self.change_state(
+            &self.order(number).await?,
+            State::Paid,
+            "state = 'reserved' and pay_until > {now}",
+        )
+        .await?;
         let mut order = self.order(number).await?;
         if order.state == State::Reserved {
             self.end(&order, State::Expired).await?;
@@ -94,9 +101,7 @@ impl Books {
             return Ok(order);
         }
         if !self.retry_conflicts(|| self.try_to_revive(&order)).await? {
-            let text = "update seckill_orders set state = 'refund-due'
-                        where number = ? and state in ('expired', 'cancelled')";
-            self.update_order(text, number).await?;
+            self.change_state(&order, State::RefundDue, HAS_LAPSED).await?;
         }
         self.order(number).await
     }
@@ -104,20 +109,18 @@ impl Books {
     /// Marks an ended order as paid and deducts its units again. Returns false if that is not possible.
     async fn try_to_revive(&self, order: &Order) -> Result<bool, BooksError> {
         let mut tx = self.begin().await?;
-        let text = "update seckill_orders set state = 'paid', live = buyer
-                    where number = ? and state in ('expired', 'cancelled')";
-        let revived = match query!(self, text, order.number.as_str()).execute(&mut *tx).await {
+        let is_revived = match self.enter_state(&mut tx, order, State::Paid, HAS_LAPSED).await {
             // The buyer has another live order by now.
             Err(error) if is_unique_violation(&error) => return Ok(false),
             result => result?,
         };
-        if revived.rows_affected() == 0 || self.is_void(&mut tx, order).await? {
+        if !is_revived || self.is_void(&mut tx, order).await? {
             return Ok(false);
         }
         let entries = Entry::for_order(order, "DEDUCT-LATE", -1, "bought");
         self.record(&mut tx, &entries).await?;
         for entry in &entries {
-            if !self.add_units(&mut tx, entry.sale, entry.item, entry.delta).await? {
+            if !self.add_units(&mut tx, entry, 0).await? {
                 return Ok(false);
             }
         }
@@ -131,19 +134,40 @@ impl Books {
     /// # Errors
     /// `Unknown` or `Contended`.
     pub async fn settle(&self, number: &str, state: State) -> Result<Order, BooksError> {
-        let text = match state {
-            State::Shipped => {
-                "update seckill_orders set state = 'shipped' where number = ? and state = 'paid'"
-            }
-            _ => "update seckill_orders set state = 'refunded' where number = ? and state = 'refund-due'",
+        let (state, condition) = match state {
+            State::Shipped => (State::Shipped, "state = 'paid'"),
+            _ => (State::Refunded, "state = 'refund-due'"),
         };
-        self.update_order(text, number).await?;
+        self.change_state(&self.order(number).await?, state, condition).await?;
         self.order(number).await
     }
 
-    /// Runs a statement that changes only the state of an order.
-    async fn update_order(&self, text: &str, number: &str) -> Result<(), BooksError> {
-        self.retry_conflicts(|| self.execute(query!(self, text, number))).await?;
-        Ok(())
+    /// Like [`enter_state`](Books::enter_state), for a change that moves no units.
+    async fn change_state(&self, order: &Order, state: State, condition: &str) -> Result<(), BooksError> {
+        self.retry_conflicts(|| async {
+            let mut tx = self.begin().await?;
+            self.enter_state(&mut tx, order, state, condition).await?;
+            Ok(tx.commit().await?)
+        })
+        .await
+    }
+
+    /// Changes the state of an order if it meets `condition`, and stores the event. Returns whether it did.
+    async fn enter_state(
+        &self,
+        connection: &mut AnyConnection,
+        order: &Order,
+        state: State,
+        condition: &str,
+    ) -> Result<bool, sqlx::Error> {
+        let live = if state.has_units() { "buyer" } else { "null" };
+        let text =
+            format!("update seckill_orders set state = ?, live = {live} where number = ? and {condition}");
+        let update = query!(self, &text, state.name(), order.number.as_str());
+        if update.execute(&mut *connection).await?.rows_affected() == 0 {
+            return Ok(false);
+        }
+        self.record_events(connection, std::slice::from_ref(order), state).await?;
+        Ok(true)
     }
 }

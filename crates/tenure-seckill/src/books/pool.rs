@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
 use std::time::Duration;
 
 use sqlx::any::{AnyPoolOptions, AnyRow};
@@ -10,15 +10,14 @@ use sqlx::{Any, AnyConnection, AssertSqlSafe, Connection, Decode, Row, Type};
 use tokio::sync::MutexGuard;
 use tokio::time::{sleep, timeout};
 
+use super::endpoints::Endpoints;
 use super::error::{is_conflict, timed_out};
 use super::schema::Dialect;
-use super::{Books, BooksError, Query, read_pair};
+use super::{Books, BooksError, Query, read_pair, session};
 use crate::sale::Name;
 
 /// How long to wait for a connection, unless the URL sets a timeout.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout of an operation, unless the URL sets one.
-const OPERATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout of an operation that reads or writes all rows of a sale.
 pub(super) const SCAN_TIMEOUT: Duration = Duration::from_secs(60);
 /// A connection that was idle for longer than this is pinged before it is used.
@@ -59,14 +58,12 @@ impl Books {
         self.endpoints.dialect == Dialect::Sqlite
     }
 
-    /// Whether each statement needs a transaction. A statement with parameters takes two steps in one session, and a
-    /// transaction pooler keeps the session only within a transaction.
     pub(super) fn is_pooled(&self) -> bool {
-        self.endpoints.is_pooled.load(Ordering::SeqCst)
+        self.endpoints.is_pooled()
     }
 
     pub(crate) fn operation_timeout(&self) -> Duration {
-        self.endpoints.timeout.unwrap_or(OPERATION_TIMEOUT)
+        self.endpoints.operation_timeout()
     }
 
     pub(super) async fn with_timeout<T, E: From<sqlx::Error>>(
@@ -77,14 +74,22 @@ impl Books {
     }
 
     pub(super) async fn begin(&self) -> Result<Transaction<'_>, sqlx::Error> {
-        // A SQLite transaction that starts as a reader fails at its first write if another process wrote in between.
-        self.begin_with(if self.is_file() { "BEGIN IMMEDIATE" } else { "BEGIN" }).await
+        self.begin_with_lock_timeout(self.operation_timeout()).await
     }
 
-    pub(super) async fn begin_with(&self, statement: &str) -> Result<Transaction<'_>, sqlx::Error> {
+    pub(super) async fn begin_with_lock_timeout(
+        &self,
+        limit: Duration,
+    ) -> Result<Transaction<'_>, sqlx::Error> {
         let file_lock = if self.is_file() { Some(self.file_lock.lock().await) } else { None };
-        let inner = self.pool.begin_with(AssertSqlSafe(statement)).await?;
+        let inner =
+            self.pool.begin_with(AssertSqlSafe(session::begin(self.endpoints.dialect, limit))).await?;
         Ok(Transaction { inner, _file_lock: file_lock })
+    }
+
+    /// Returns the time by the database's clock, in milliseconds since 1970.
+    pub(super) async fn clock(&self, connection: &mut AnyConnection) -> Result<i64, sqlx::Error> {
+        query!(self, "select {now}").fetch_one(connection).await?.try_get(0)
     }
 
     /// Builds a statement whose text depends on a number of rows. Only the form for one row stays prepared, because the
@@ -123,11 +128,8 @@ impl Books {
         Ok(pairs.into_iter().collect())
     }
 
-    /// Runs a statement on its own. Returns the number of rows that it changed.
+    /// Runs a statement in a transaction of its own. Returns the number of rows that it changed.
     pub(super) async fn execute(&self, query: Query<'_>) -> Result<u64, BooksError> {
-        if !self.is_pooled() && !self.is_file() {
-            return Ok(query.execute(&self.pool).await?.rows_affected());
-        }
         let mut tx = self.begin().await?;
         let result = query.execute(&mut *tx).await?;
         tx.commit().await?;
@@ -166,11 +168,16 @@ pub(super) async fn within<T, E: From<sqlx::Error>>(
 }
 
 /// Configures a pool that keeps all of its connections open, because a sale starts with its peak load.
-pub(super) fn options(connections: u32, dialect: Dialect) -> AnyPoolOptions {
+pub(super) fn options(connections: u32, endpoints: Arc<Endpoints>) -> AnyPoolOptions {
+    let dialect = endpoints.dialect;
     AnyPoolOptions::new()
         .max_connections(connections)
         .min_connections(connections)
         .test_before_acquire(false)
+        .after_connect(move |connection, _| {
+            let endpoints = endpoints.clone();
+            Box::pin(async move { session::configure(connection, &endpoints).await })
+        })
         .before_acquire(|connection, metadata| {
             Box::pin(async move {
                 if metadata.idle_for > PING_AFTER_IDLE {
@@ -180,37 +187,6 @@ pub(super) fn options(connections: u32, dialect: Dialect) -> AnyPoolOptions {
             })
         })
         .after_release(move |connection, _| {
-            Box::pin(within(CONNECT_TIMEOUT, is_reusable(connection, dialect)))
+            Box::pin(within(CONNECT_TIMEOUT, session::is_reusable(connection, dialect)))
         })
-}
-
-/// An SQL condition that is true if the server accepts writes.
-pub(super) fn accepts_writes(dialect: Dialect) -> &'static str {
-    match dialect {
-        Dialect::Postgres => "not pg_is_in_recovery()",
-        Dialect::Mysql => "cast(@@read_only as binary) in ('0', 'OFF')",
-        Dialect::Sqlite => "true",
-    }
-}
-
-/// Whether a connection leads to a primary and has no state left from its last user, who may have been cancelled.
-///
-/// The server echoes the random number only after all earlier replies. sqlx 0.9 also forgets a transaction that was
-/// cancelled while it began (its issues 4385 and 4393), so the next user would read a stale snapshot or keep its locks
-/// forever. PostgreSQL warns about a rollback outside a transaction, so it is asked for the transaction's age instead.
-async fn is_reusable(connection: &mut AnyConnection, dialect: Dialect) -> Result<bool, sqlx::Error> {
-    let number = i64::from(rand::random::<u32>());
-    let is_primary = accepts_writes(dialect);
-    let echo = match dialect {
-        Dialect::Sqlite => return connection.ping().await.map(|()| true),
-        Dialect::Mysql => format!(
-            "rollback; set innodb_lock_wait_timeout = default;
-             select cast(case when {is_primary} then {number} else -1 end as signed)"
-        ),
-        Dialect::Postgres => format!(
-            "select case when now() = statement_timestamp() and {is_primary} then {number}::bigint else -1 end"
-        ),
-    };
-    let row = sqlx::raw_sql(AssertSqlSafe(echo)).fetch_one(connection).await?;
-    Ok(row.try_get::<i64, _>(0)? == number)
 }

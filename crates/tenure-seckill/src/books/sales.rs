@@ -85,7 +85,9 @@ impl Books {
     }
 
     async fn try_to_remove(&self, sale: &Name) -> Result<(), BooksError> {
-        const ENDED: &str = "sale = ? and state in ('cancelled', 'expired', 'refunded')";
+        // The payment for an expired order may still be on its way, and must find the order for a day.
+        const ENDED: &str = "sale = ? and (state in ('cancelled', 'refunded')
+                                          or state = 'expired' and pay_until + 86400000 < {now})";
         let id = sale.as_str();
         let mut tx = self.begin().await?;
         self.lock_sale(&mut tx, sale).await?;
@@ -102,7 +104,7 @@ impl Books {
         if remaining.fetch_optional(&mut *tx).await?.is_some() {
             return Err(BooksError::InUse);
         }
-        for table in ["seckill_ledger", "seckill_turns"] {
+        for table in ["seckill_ledger", "seckill_turns", "seckill_epochs"] {
             query!(self, &format!("delete from {table} where sale = ?"), id).execute(&mut *tx).await?;
         }
         let removed = query!(self, "delete from seckill_sales where id = ?", id).execute(&mut *tx).await?;

@@ -9,7 +9,7 @@ pub(super) enum Dialect {
     Sqlite,
 }
 
-/// `{text}` stands for the table options that make names compare byte by byte.
+/// The tables of format 1. `{text}` stands for the table options that make names compare byte by byte.
 const TABLES: [&str; 6] = [
     "create table if not exists seckill_sales (
         id varchar(64) not null primary key, opens_at bigint not null, closes_at bigint not null,
@@ -38,6 +38,26 @@ const TABLES: [&str; 6] = [
         primary key (sale, buyer)){text}",
 ];
 
+/// The tables that format 2 adds. Nodes that know only format 1 ignore them.
+const ADDED_TABLES: [&str; 4] = [
+    // `bypass_until` is null until a node writes orders without the cache in this epoch.
+    "create table if not exists seckill_epochs (
+        sale varchar(64) not null primary key, epoch bigint not null, opened_at bigint not null,
+        bypass_until bigint){text}",
+    "create table if not exists seckill_new_events (
+        id {serial}, number varchar(36) not null, sale varchar(64) not null, buyer varchar(64) not null,
+        state varchar(16) not null, at bigint not null){text}",
+    // `place` is the event's position, which is a keyword of SQL.
+    "create table if not exists seckill_events (
+        place bigint not null primary key, number varchar(36) not null, sale varchar(64) not null,
+        buyer varchar(64) not null, state varchar(16) not null, at bigint not null){text}",
+    // One row with the position of the last event.
+    "create table if not exists seckill_feed (slot bigint not null primary key, last_place bigint not null){text}",
+];
+
+/// The columns that format 2 adds to `seckill_stock`. `purchase/mod.rs` explains how they reject late writes.
+pub(super) const ADDED_STOCK_COLUMNS: [&str; 2] = ["epoch", "barrier"];
+
 /// One row with a random id. The table holds no data of the shop, and is created again if it is missing.
 const IDENTITY_TABLE: &str = "create table if not exists seckill_identity (slot bigint not null primary key, id varchar(36) not null){text}";
 
@@ -54,7 +74,7 @@ impl Dialect {
     }
 
     pub(super) fn tables(self) -> Vec<String> {
-        TABLES.iter().map(|table| self.with_table_options(table)).collect()
+        TABLES.iter().chain(&ADDED_TABLES).map(|table| self.with_table_options(table)).collect()
     }
 
     pub(super) fn identity_table(self) -> String {
@@ -66,7 +86,12 @@ impl Dialect {
             Dialect::Mysql => " engine=InnoDB default charset=ascii collate=ascii_bin",
             Dialect::Postgres | Dialect::Sqlite => "",
         };
-        table.replace("{text}", options)
+        let serial = match self {
+            Dialect::Postgres => "bigint generated always as identity primary key",
+            Dialect::Mysql => "bigint not null auto_increment primary key",
+            Dialect::Sqlite => "integer primary key",
+        };
+        table.replace("{text}", options).replace("{serial}", serial)
     }
 
     /// MySQL has no `create index if not exists`.

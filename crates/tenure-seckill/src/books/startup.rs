@@ -12,12 +12,14 @@ use tokio::time::sleep;
 use super::endpoints::Endpoints;
 use super::error::timed_out;
 use super::pool::{self, CONNECT_TIMEOUT, within};
-use super::schema::Dialect;
-use super::{Books, BooksError, Guard, ShopId};
+use super::schema::{ADDED_STOCK_COLUMNS, Dialect};
+use super::{Books, BooksError, Guard, ShopId, session};
 
 /// If two nodes create the same table concurrently, PostgreSQL fails one of them in spite of `if not exists`.
 const MAX_CREATE_RETRIES: u32 = 10;
 const CREATE_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The orders of running nodes queue behind a change of a table while that waits for its lock.
+const MIGRATION_LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 const PRIMARY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Books {
@@ -38,13 +40,13 @@ impl Books {
     #[doc(alias = "lazy")]
     pub fn later(url: &str, guard: Guard, connections: u32) -> Result<Books, BooksError> {
         sqlx::any::install_default_drivers();
-        let endpoints = Endpoints::of(url)?;
-        let pool = pool::options(connections, endpoints.dialect)
+        let endpoints = Arc::new(Endpoints::of(url)?);
+        let pool = pool::options(connections, endpoints.clone())
             .acquire_timeout(endpoints.timeout.unwrap_or(CONNECT_TIMEOUT))
             .connect_lazy_with(endpoints.servers[0].clone());
         Ok(Books {
             pool,
-            endpoints: Arc::new(endpoints),
+            endpoints,
             guard,
             is_prepared: Arc::default(),
             shop: ShopId::default(),
@@ -52,13 +54,13 @@ impl Books {
         })
     }
 
-    /// Connects, and creates any missing tables.
+    /// Connects, and creates any missing tables and columns.
     ///
     /// # Errors
     /// `Unopened` or `Failed`.
     pub async fn prepare(&self) -> Result<(), BooksError> {
         self.find().await?;
-        self.open_connections().await;
+        self.open_connections().await?;
         retry_creation(|| self.create_tables()).await?;
         match retry_creation(|| self.create_identity()).await {
             Err(error) if error.is_away() => return Err(error),
@@ -74,23 +76,56 @@ impl Books {
     }
 
     /// Gives each connection its own timeout, because a busy server would not open all of them within one.
-    async fn open_connections(&self) {
+    async fn open_connections(&self) -> Result<(), BooksError> {
         let wanted = self.pool.options().get_max_connections();
         let mut connections = Vec::new();
         for opened in 0..wanted {
-            let Ok(connection) = self.pool.acquire().await else {
+            let Ok(mut connection) = self.pool.acquire().await else {
                 tracing::warn!(
                     "the database accepted {opened} of {wanted} connections: lower --writers, or raise its max_connections"
                 );
                 break;
             };
+            // The pool may have opened it before it was known whether there is a pooler.
+            self.with_timeout(session::configure(&mut connection, &self.endpoints)).await?;
             connections.push(connection);
         }
+        Ok(())
     }
 
-    /// Whether the database has its tables, replies and accepts writes.
+    /// Whether the database has its tables, replies, and accepts the writes of an order.
     pub async fn is_ready(&self) -> bool {
-        self.is_prepared.load(Ordering::SeqCst) && self.is_primary().await
+        if !self.is_prepared.load(Ordering::SeqCst) || !self.is_primary().await {
+            return false;
+        }
+        let result = self.with_timeout(self.write_nothing()).await;
+        result.inspect_err(|error| tracing::warn!(%error, "the database would not accept an order")).is_ok()
+    }
+
+    /// Sends each kind of write of an order without any row, so that the server checks permissions and table locks.
+    async fn write_nothing(&self) -> Result<(), sqlx::Error> {
+        let mut tx = self.begin_with_lock_timeout(self.operation_timeout() / 4).await?;
+        for (table, column) in [
+            ("seckill_turns", "token"),
+            ("seckill_orders", "pay_until"),
+            ("seckill_lines", "quantity"),
+            ("seckill_ledger", "delta"),
+            ("seckill_new_events", "at"),
+        ] {
+            // Without `ignore`, MariaDB demands a value for each column even though there is no row.
+            let text = format!(
+                "insert {{ignore}} into {table} ({column}) select opens_at from seckill_sales where 1 = 0"
+            );
+            query!(self, &text).execute(&mut *tx).await?;
+        }
+        for (table, column) in
+            [("seckill_turns", "token"), ("seckill_stock", "version"), ("seckill_epochs", "epoch")]
+        {
+            query!(self, &format!("update {table} set {column} = {column} where 1 = 0"))
+                .execute(&mut *tx)
+                .await?;
+        }
+        tx.commit().await
     }
 
     /// Checks that the database replies.
@@ -104,8 +139,10 @@ impl Books {
 
     async fn is_primary(&self) -> bool {
         let dialect = self.endpoints.dialect;
-        let text =
-            format!("select cast(case when {} then 1 else 0 end as {{int}})", pool::accepts_writes(dialect));
+        let text = format!(
+            "select cast(case when {} then 1 else 0 end as {{int}})",
+            session::accepts_writes(dialect)
+        );
         let query = sqlx::raw_sql(AssertSqlSafe(dialect.sql(&text)));
         let row = self.with_timeout(query.fetch_one(&self.pool)).await;
         matches!(row.and_then(|row| row.try_get::<i64, _>(0)), Ok(1))
@@ -153,11 +190,29 @@ impl Books {
         for table in dialect.tables() {
             self.run_script(table).await?;
         }
+        for column in ADDED_STOCK_COLUMNS {
+            self.add_stock_column(column).await?;
+        }
+        if self.fetch(query!(self, "select slot from seckill_feed"), |_| Ok(())).await?.is_empty() {
+            let text = "insert {ignore} into seckill_feed (slot, last_place) values (1, 0) {nothing}";
+            self.execute(query!(self, text)).await?;
+        }
         match self.run_script(dialect.index()).await {
             // On MySQL the statement fails if the index already exists.
             Err(_) if dialect == Dialect::Mysql => Ok(()),
             result => result,
         }
+    }
+
+    /// Adds a column unless it exists. Its default keeps the statements of released nodes valid.
+    async fn add_stock_column(&self, column: &str) -> Result<(), BooksError> {
+        if self.run_script(format!("select {column} from seckill_stock where 1 = 0")).await.is_ok() {
+            return Ok(());
+        }
+        let mut tx = self.begin_with_lock_timeout(MIGRATION_LOCK_TIMEOUT).await?;
+        let text = format!("alter table seckill_stock add column {column} bigint not null default 0");
+        sqlx::raw_sql(AssertSqlSafe(text)).execute(&mut *tx).await?;
+        Ok(tx.commit().await?)
     }
 
     pub(super) async fn run_script(&self, sql: String) -> Result<(), BooksError> {

@@ -2,12 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use sqlx::any::AnyRow;
 use sqlx::{AnyConnection, Row};
 
 use super::ledger::Entry;
-use super::schema::placeholders;
-use super::{Books, BooksError, read_pair, read_text};
+use super::{Books, BooksError, read_pair};
 use crate::sale::{MAX_ITEMS, Name};
 
 /// The state of a sale in the database, from which the cache is loaded.
@@ -35,16 +33,6 @@ pub struct Tally {
     /// The number of buyers with a live order.
     pub buyers: usize,
 }
-
-/// The stock of an item as it was read.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct StockRow {
-    pub(super) available: i64,
-    pub(super) version: i64,
-}
-
-/// The stock rows of several items, by item.
-pub(super) type StockRows = BTreeMap<String, StockRow>;
 
 /// An operator's request to add or remove units. One idempotency key stands for one item and quantity.
 pub(crate) struct Restock<'a> {
@@ -211,7 +199,10 @@ impl Books {
             reason: "restocked",
         };
         self.record(connection, std::slice::from_ref(&entry)).await?;
-        if self.add_units(connection, entry.sale, entry.item, entry.delta).await? {
+        let text = "select most_per_order from seckill_sales where id = ?";
+        let terms = query!(self, text, entry.sale).fetch_optional(&mut *connection).await?;
+        let largest_order = terms.ok_or(BooksError::Unknown)?.try_get(0)?;
+        if self.add_units(connection, &entry, largest_order).await? {
             return Ok(());
         }
         let text = "select item from seckill_stock where sale = ? and item = ?";
@@ -235,32 +226,22 @@ impl Books {
     }
 
     /// Adds `delta`, which may be negative. Returns false if the item is unknown or too few units are available.
+    ///
+    /// An addition raises the barrier if fewer than `scarce_below` units were available, because a buyer may have
+    /// been told that the item is sold out.
     pub(super) async fn add_units(
         &self,
         connection: &mut AnyConnection,
-        sale: &str,
-        item: &str,
-        delta: i64,
+        entry: &Entry<'_>,
+        scarce_below: i64,
     ) -> Result<bool, sqlx::Error> {
-        let text = "update seckill_stock set available = available + ?, version = version + 1
+        // MySQL evaluates the assignments in order, so `barrier` must come before `available`.
+        let text = "update seckill_stock
+                    set barrier = barrier + case when available < ? then 1 else 0 end,
+                        available = available + ?, version = version + 1
                     where sale = ? and item = ? and available + ? >= 0";
-        let result = query!(self, text, delta, sale, item, delta).execute(connection).await?;
-        Ok(result.rows_affected() == 1)
-    }
-
-    /// Reads stock rows outside a transaction, because within one MySQL would return those of its snapshot.
-    pub(super) async fn stock_rows(&self, sale: &Name, items: &[&str]) -> Result<StockRows, BooksError> {
-        let text = format!(
-            "select item, available, version from seckill_stock where sale = ? and item in ({})",
-            placeholders(items.len())
-        );
-        let mut query = self.query_for_rows(&text, items.len()).bind(sale.as_str());
-        for item in items {
-            query = query.bind(*item);
-        }
-        let read = |row: &AnyRow| {
-            Ok((read_text(row)?, StockRow { available: row.try_get(1)?, version: row.try_get(2)? }))
-        };
-        Ok(self.with_timeout(self.fetch(query, read)).await?.into_iter().collect())
+        let scarce_below = if entry.delta > 0 { scarce_below } else { 0 };
+        let update = query!(self, text, scarce_below, entry.delta, entry.sale, entry.item, entry.delta);
+        Ok(update.execute(connection).await?.rows_affected() == 1)
     }
 }

@@ -1,36 +1,53 @@
 //! The cache within this process, for a shop with one node. It makes the same decisions as the Redis scripts.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use tenure::unpoisoned::Mutex;
 use tokio::time::Instant;
 
 use super::{
-    Cache, CacheError, Correction, Decision, Known, MAX_RENEWAL_MS, Open, Reservation, Snapshot, Stock, Taken,
+    Cache, CacheError, Contents, Correction, Decision, KeyCheck, Known, LeaseRequest, MAX_RENEWAL_MS, Open,
+    RejectionLease, Reservation, Snapshot, Stock, Taken,
 };
 use crate::books::Truth;
-use crate::sale::{Basket, Line, Name, Sale, Wish};
+use crate::sale::{Basket, Line, Name, Sale, Shortage, Wish};
 use crate::{millis, now_ms};
 
 /// A cache whose data ends with the process.
 #[derive(Debug, Default)]
 pub struct MemoryCache(Mutex<HashMap<Name, CachedSale>>);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct CachedSale {
     opens_at: i64,
     closes_at: i64,
     changes: i64,
     /// The value of `changes` at the last load or correction.
     filled: i64,
-    /// The value of `changes` when units last came back.
+    /// The value of `changes` when units last came back, or the hours changed.
     generation: i64,
     available: BTreeMap<String, i64>,
     buyers: BTreeMap<String, String>,
     former_buyers: HashSet<String>,
     /// By buyer and idempotency key.
     reservations: HashMap<(Name, Name), Reserved>,
+    /// By item. The lease for the hours has none.
+    leases: HashMap<Option<Name>, Lease>,
+}
+
+/// Until when nodes may reject orders for more than `ceiling` units by themselves.
+#[derive(Clone, Copy, Debug)]
+struct Lease {
+    until: Instant,
+    ceiling: i64,
+}
+
+impl Lease {
+    fn remaining(&self) -> Duration {
+        self.until.saturating_duration_since(Instant::now())
+    }
 }
 
 #[derive(Debug)]
@@ -50,6 +67,12 @@ impl Reserved {
         millis(self.created.elapsed()) - self.moved_ms
     }
 
+    /// Renews the reservation for a new request. Returns its age if it is too old for that.
+    fn restart(&mut self) -> Duration {
+        self.renew(0);
+        Duration::from_millis(u64::try_from(self.age_ms()).unwrap_or(0))
+    }
+
     fn renew(&mut self, shift_ms: i64) {
         // The other request needs the reservation for its whole timeout.
         let shift_ms = if self.is_joined { shift_ms.max(0) } else { shift_ms };
@@ -61,20 +84,22 @@ impl Reserved {
 }
 
 impl CachedSale {
-    fn reserve(&mut self, wish: &Wish) -> Decision {
-        let is_open = (self.opens_at..self.closes_at).contains(&now_ms());
+    fn reserve(&mut self, wish: &Wish, key_check: KeyCheck) -> Decision {
+        let closed = self.closed();
         let stored_key = self.buyers.get(wish.buyer.as_str()).and_then(|key| key.parse::<Name>().ok());
+        let is_former = self.former_buyers.contains(wish.buyer.as_str());
+        let may_have_order = is_former || (stored_key.is_some() && closed.is_some());
+        // A repeat of an order that has ended must reserve nothing, and only the database knows its key.
+        if may_have_order && key_check == KeyCheck::Required && stored_key.as_ref() != Some(&wish.request) {
+            return Decision { must_check_key: true, ..Decision::new(Taken::Already) };
+        }
         if let Some(stored_key) = stored_key
-            && (is_open || stored_key == wish.request)
+            && (closed.is_none() || stored_key == wish.request)
         {
             return self.reserve_again(wish, stored_key);
         }
-        let rejection = if is_open { self.deduct(&wish.basket) } else { Some(Decision::new(Taken::Closed)) };
-        if let Some(rejection) = rejection {
-            return Decision {
-                may_have_order: self.former_buyers.contains(wish.buyer.as_str()),
-                ..rejection
-            };
+        if let Some(rejection) = closed.or_else(|| self.deduct(&wish.basket)) {
+            return Decision { may_have_order, ..rejection };
         }
         self.store(
             wish,
@@ -88,6 +113,71 @@ impl CachedSale {
         )
     }
 
+    /// Returns the rejection for every request while the sale is closed, or while a node may still believe that it is.
+    fn closed(&self) -> Option<Decision> {
+        let now = now_ms();
+        let closed = |opens_at, wait| Decision {
+            hours: Some((opens_at, self.closes_at)),
+            wait,
+            ..Decision::new(Taken::Closed)
+        };
+        if !(self.opens_at..self.closes_at).contains(&now) {
+            return Some(closed(self.opens_at, None));
+        }
+        let wait = self.current_lease(None)?.remaining();
+        Some(closed(now + millis(wait), Some(wait)))
+    }
+
+    fn current_lease(&self, item: Option<&Name>) -> Option<Lease> {
+        self.leases.get(&item.cloned()).copied().filter(|lease| !lease.remaining().is_zero())
+    }
+
+    fn lease(&mut self, request: &LeaseRequest<'_>) -> Option<RejectionLease> {
+        let now = now_ms();
+        let current = self.current_lease(request.item);
+        let available =
+            request.item.and_then(|item| self.available.get(item.as_str())).map_or(0, |units| 0.max(*units));
+        let mut duration = request.duration;
+        let mut ceiling = available;
+        let mut opens_at = self.opens_at;
+        // If units have come back or the sale has opened, the current lease runs out, and nobody can extend it.
+        match (request.item, current) {
+            (Some(_), Some(lease)) if available > lease.ceiling => {
+                duration = duration.min(lease.remaining());
+                ceiling = lease.ceiling;
+            }
+            (None, _) if now < opens_at => {
+                duration = duration.min(Duration::from_millis((opens_at - now).unsigned_abs()))
+            }
+            (None, _) if now < self.closes_at => {
+                duration = duration.min(current?.remaining());
+                opens_at = now + millis(duration);
+            }
+            _ => {}
+        }
+        let phase = (now < self.opens_at, now < self.closes_at);
+        let version = format!("{} {} {available} {phase:?}", self.generation, self.former_buyers.len());
+        let needs_names = version != request.known_version;
+        if needs_names && self.buyers.len() + self.former_buyers.len() > request.max_names {
+            return None;
+        }
+        let until = Instant::now() + duration.max(current.map_or(Duration::ZERO, |lease| lease.remaining()));
+        self.leases.insert(request.item.cloned(), Lease { until, ceiling });
+        let customers = needs_names.then(|| self.customers());
+        Some(RejectionLease {
+            duration,
+            epoch: None,
+            ceiling,
+            hours: (opens_at, self.closes_at),
+            version,
+            customers,
+        })
+    }
+
+    fn customers(&self) -> HashSet<String> {
+        self.buyers.keys().chain(&self.former_buyers).cloned().collect()
+    }
+
     fn reserve_again(&mut self, wish: &Wish, stored_key: Name) -> Decision {
         let is_same_key = stored_key == wish.request;
         let decision = Decision::new(if is_same_key { Taken::Again } else { Taken::Already });
@@ -96,13 +186,14 @@ impl CachedSale {
         if !reserved.is_parked {
             // Only an identical request may use a reservation that is in flight.
             let is_identical = is_same_key && reserved.basket == wish.basket;
+            let mut age = Duration::ZERO;
             if is_identical {
                 reserved.is_joined = true;
-                reserved.renew(0);
+                age = reserved.restart();
             }
             self.reservations.insert(id, reserved);
             let taken = if is_identical { Taken::Again } else { Taken::Already };
-            return Decision { is_in_flight: true, ..Decision::new(taken) };
+            return Decision { is_in_flight: true, age, ..Decision::new(taken) };
         }
         // A buyer who was told to retry keeps the place, even with another key or basket.
         if reserved.basket != wish.basket {
@@ -113,10 +204,10 @@ impl CachedSale {
                 return Decision { may_have_order: true, ..rejection };
             }
         }
-        reserved.renew(0);
+        let age = reserved.restart();
         let resumed =
             Reserved { basket: wish.basket.clone(), is_parked: false, is_joined: false, ..reserved };
-        Decision { is_taken_over: !is_same_key, ..self.store(wish, resumed) }
+        Decision { is_taken_over: !is_same_key, age, ..self.store(wish, resumed) }
     }
 
     /// Deducts a basket, or returns the rejection that names its first short item.
@@ -124,6 +215,19 @@ impl CachedSale {
         let shortage = basket.shortage(|item| self.available.get(item.as_str()).copied().unwrap_or(0));
         if shortage.is_some() {
             return Some(Decision { shortage, ..Decision::new(Taken::SoldOut) });
+        }
+        // Units that have come back wait until no node rejects their new buyer's repeat.
+        for line in basket.lines() {
+            if let Some(lease) = self.current_lease(Some(&line.item))
+                && lease.ceiling < i64::from(line.quantity)
+            {
+                let shortage = Some(Shortage { item: line.item.clone(), available: lease.ceiling });
+                return Some(Decision {
+                    shortage,
+                    wait: Some(lease.remaining()),
+                    ..Decision::new(Taken::SoldOut)
+                });
+            }
         }
         self.add(basket.lines(), -1);
         None
@@ -152,8 +256,16 @@ impl CachedSale {
         }
         let reserved = self.reservations.remove(&id)?;
         self.add(reserved.basket.lines(), 1);
-        self.buyers.remove(open.buyer.as_str());
+        self.remove_buyer(&open.buyer, |key| key == &open.request);
         Some(())
+    }
+
+    /// Lets a buyer order again, if the buyer's current idempotency key meets `condition` and has no reservation.
+    fn remove_buyer(&mut self, buyer: &Name, condition: impl FnOnce(&Name) -> bool) {
+        let key = self.buyers.get(buyer.as_str()).and_then(|key| key.parse::<Name>().ok());
+        if key.is_some_and(|key| condition(&key) && !self.reservations.contains_key(&(buyer.clone(), key))) {
+            self.buyers.remove(buyer.as_str());
+        }
     }
 
     fn correct(&mut self, generation: i64, corrections: &[Correction]) -> bool {
@@ -178,6 +290,7 @@ impl CachedSale {
             buyers: self.buyers.len(),
             changes: self.changes,
             generation: Some(self.generation),
+            epoch: None,
         }
     }
 }
@@ -191,6 +304,30 @@ impl MemoryCache {
     fn with_sale<T>(&self, sale: &Name, work: impl FnOnce(&mut CachedSale) -> T) -> Option<T> {
         self.0.lock().get_mut(sale).map(work)
     }
+
+    fn decide(&self, wish: &Wish, key_check: KeyCheck) -> Decision {
+        self.with_sale(&wish.sale, |sale| sale.reserve(wish, key_check))
+            .unwrap_or(Decision::new(Taken::Unknown))
+    }
+
+    /// Replaces a sale unless it has changed. Its leases and former buyers stay.
+    fn replace(&self, sale: &Sale, truth: &Truth, customers: &[String], changes: Option<i64>) -> bool {
+        let mut sales = self.0.lock();
+        if sales.get(&sale.id).map(|cached| cached.changes) != changes {
+            return false;
+        }
+        let cached = sales.entry(sale.id.clone()).or_default();
+        cached.opens_at = sale.opens_at;
+        cached.closes_at = sale.closes_at;
+        cached.changes += 1;
+        cached.filled = cached.changes;
+        cached.generation = cached.changes;
+        cached.available = truth.available.clone();
+        cached.buyers = truth.buyers.clone();
+        cached.former_buyers.extend(customers.iter().cloned());
+        cached.reservations.clear();
+        true
+    }
 }
 
 #[async_trait]
@@ -200,7 +337,19 @@ impl Cache for MemoryCache {
     }
 
     async fn reserve(&self, wish: &Wish) -> Result<Decision, CacheError> {
-        Ok(self.with_sale(&wish.sale, |sale| sale.reserve(wish)).unwrap_or(Decision::new(Taken::Unknown)))
+        Ok(self.decide(wish, KeyCheck::Done))
+    }
+
+    async fn reserve_unless_former(&self, wish: &Wish) -> Result<Decision, CacheError> {
+        Ok(self.decide(wish, KeyCheck::Required))
+    }
+
+    async fn lease(
+        &self,
+        sale: &Name,
+        request: &LeaseRequest<'_>,
+    ) -> Result<Option<RejectionLease>, CacheError> {
+        Ok(self.with_sale(sale, |sale| sale.lease(request)).flatten())
     }
 
     async fn settle(&self, sale: &Name, open: &Open) -> Result<(), CacheError> {
@@ -228,7 +377,7 @@ impl Cache for MemoryCache {
         self.with_sale(sale, |sale| {
             if let Some(reserved) = sale.reservations.get_mut(&reservation_id(open)) {
                 reserved.renew(shift_ms);
-                reserved.is_parked = true;
+                reserved.is_parked |= !reserved.is_joined;
             }
         });
         Ok(())
@@ -250,7 +399,7 @@ impl Cache for MemoryCache {
             if sale.filled == filled {
                 sale.add(lines, 1);
                 if let Some(buyer) = buyer {
-                    sale.buyers.remove(buyer.as_str());
+                    sale.remove_buyer(buyer, |_| true);
                 }
             }
         });
@@ -290,9 +439,7 @@ impl Cache for MemoryCache {
     }
 
     async fn customers(&self, sale: &Name) -> Result<HashSet<String>, CacheError> {
-        let customers =
-            |sale: &mut CachedSale| sale.buyers.keys().chain(&sale.former_buyers).cloned().collect();
-        Ok(self.with_sale(sale, customers).unwrap_or_default())
+        Ok(self.with_sale(sale, |sale| sale.customers()).unwrap_or_default())
     }
 
     async fn add_former_buyers(&self, sale: &Name, buyers: &[String]) -> Result<(), CacheError> {
@@ -301,24 +448,11 @@ impl Cache for MemoryCache {
     }
 
     async fn load(&self, sale: &Sale, truth: &Truth, changes: Option<i64>) -> Result<bool, CacheError> {
-        let mut sales = self.0.lock();
-        if sales.get(&sale.id).map(|cached| cached.changes) != changes {
-            return Ok(false);
-        }
-        let changes = changes.unwrap_or(0) + 1;
-        let loaded = CachedSale {
-            opens_at: sale.opens_at,
-            closes_at: sale.closes_at,
-            changes,
-            filled: changes,
-            generation: changes,
-            available: truth.available.clone(),
-            buyers: truth.buyers.clone(),
-            former_buyers: sales.remove(&sale.id).map(|cached| cached.former_buyers).unwrap_or_default(),
-            reservations: HashMap::new(),
-        };
-        sales.insert(sale.id.clone(), loaded);
-        Ok(true)
+        Ok(self.replace(sale, truth, &[], changes))
+    }
+
+    async fn install(&self, contents: &Contents, changes: Option<i64>) -> Result<bool, CacheError> {
+        Ok(self.replace(&contents.sale, &contents.truth, &contents.customers, changes))
     }
 
     async fn correct(
@@ -335,11 +469,21 @@ impl Cache for MemoryCache {
     }
 
     async fn keep(&self, sale: &Sale) -> Result<(), CacheError> {
-        self.with_sale(&sale.id, |cached| {
+        self.replace_hours(sale, None).await.map(drop)
+    }
+
+    async fn replace_hours(&self, sale: &Sale, generation: Option<i64>) -> Result<bool, CacheError> {
+        let replace = |cached: &mut CachedSale| {
+            if generation.is_some_and(|seen| seen != cached.generation) {
+                return false;
+            }
             cached.opens_at = sale.opens_at;
             cached.closes_at = sale.closes_at;
-        });
-        Ok(())
+            cached.changes += 1;
+            cached.generation = cached.changes;
+            true
+        };
+        Ok(self.with_sale(&sale.id, replace).unwrap_or(false))
     }
 
     async fn forget(&self, sale: &Name) -> Result<(), CacheError> {

@@ -20,12 +20,23 @@ use async_trait::async_trait;
 
 pub use self::memory::MemoryCache;
 pub use self::redis::RedisCache;
+#[doc(hidden)]
+pub use self::state::{Contents, LeaseRequest, RejectionLease};
 pub use self::state::{Correction, Decision, Known, Open, Reservation, Snapshot, Stock, Taken};
 use crate::books::{Books, BooksError, ShopId, Truth};
 use crate::sale::{Line, Name, Sale, Wish};
 
 /// Retries renew a reservation for this long after it was made, so that no buyer can hold units forever.
 const MAX_RENEWAL_MS: i64 = 60_000;
+/// The most names in one call of [`Cache::add_former_buyers`].
+pub(crate) const FORMER_BUYERS_PER_CALL: usize = 1000;
+
+/// Whether a former buyer's idempotency key must be looked up in the database before units are reserved for it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum KeyCheck {
+    Required,
+    Done,
+}
 
 /// Compares a cache with the database, including the buyers. Returns `None` if the cache fails. The result is
 /// meaningful only while nobody buys.
@@ -69,6 +80,28 @@ pub trait Cache: Send + Sync {
     /// Like [`take`](Cache::take), with the details of a rejection.
     async fn reserve(&self, wish: &Wish) -> Result<Decision, CacheError> {
         Ok(Decision { is_in_flight: true, ..Decision::new(self.take(wish).await?) })
+    }
+
+    /// Like [`reserve`](Cache::reserve), but decides nothing if the buyer may have an order that has ended.
+    #[doc(hidden)]
+    async fn reserve_unless_former(&self, wish: &Wish) -> Result<Decision, CacheError> {
+        self.reserve(wish).await
+    }
+
+    /// Lets a node reject orders by itself for a moment. By default, nodes ask the cache every time.
+    #[doc(hidden)]
+    async fn lease(
+        &self,
+        _sale: &Name,
+        _request: &LeaseRequest<'_>,
+    ) -> Result<Option<RejectionLease>, CacheError> {
+        Ok(None)
+    }
+
+    /// Whether the cache stores epochs, which it needs if several nodes share it or if it can lose data.
+    #[doc(hidden)]
+    fn has_epochs(&self) -> bool {
+        false
     }
 
     /// Ends a reservation whose order has been committed.
@@ -140,6 +173,17 @@ pub trait Cache: Send + Sync {
     /// Returns whether it did.
     async fn load(&self, sale: &Sale, truth: &Truth, changes: Option<i64>) -> Result<bool, CacheError>;
 
+    /// Like [`load`](Cache::load). A cache with epochs takes over the customers and the epoch even if the
+    /// sale has changed.
+    #[doc(hidden)]
+    async fn install(&self, contents: &Contents, changes: Option<i64>) -> Result<bool, CacheError> {
+        let is_loaded = self.load(&contents.sale, &contents.truth, changes).await?;
+        for names in contents.customers.chunks(FORMER_BUYERS_PER_CALL) {
+            self.add_former_buyers(&contents.sale.id, names).await?;
+        }
+        Ok(is_loaded)
+    }
+
     /// Corrects counts and keeps the reservations, if the [`Stock::generation`] is unchanged. Returns whether it
     /// corrected any, which by default it does not.
     async fn correct(
@@ -162,6 +206,12 @@ pub trait Cache: Send + Sync {
         let Some(known) = self.known(&sale.id).await? else { return Ok(()) };
         let truth = Truth { available: known.available, buyers: self.buyers(&sale.id).await? };
         self.load(sale, &truth, Some(known.changes)).await.map(drop)
+    }
+
+    /// Like [`keep`](Cache::keep), if the [`Stock::generation`] is unchanged. Returns whether it was.
+    #[doc(hidden)]
+    async fn replace_hours(&self, sale: &Sale, _generation: Option<i64>) -> Result<bool, CacheError> {
+        self.keep(sale).await.map(|()| true)
     }
 
     /// Removes all data of a sale. By default the data stays until a later sale of the same name replaces it.

@@ -1,9 +1,10 @@
-//! The values that a [`Cache`](super::Cache) returns.
+//! The values that a [`Cache`](super::Cache) takes and returns.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
+use std::time::Duration;
 
-use crate::books::Tally;
-use crate::sale::{Line, Name, Shortage, Wish};
+use crate::books::{Tally, Truth};
+use crate::sale::{Line, Name, Sale, Shortage, Wish};
 
 /// The outcome of [`Cache::take`](super::Cache::take).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,13 +37,39 @@ pub struct Decision {
     pub is_taken_over: bool,
     /// With `SoldOut` or `Closed`, whether this request may be the repetition of one that has an order.
     pub may_have_order: bool,
+    /// With `Already`, whether the cache has decided nothing, because the key may belong to an order that has ended.
+    pub(crate) must_check_key: bool,
+    /// With `Closed`, when the sale opens and closes.
+    pub(crate) hours: Option<(i64, i64)>,
+    /// With a rejection, the time after which the request would succeed, because only a lease is in its way.
+    pub(crate) wait: Option<Duration>,
+    /// The age of a reservation that is too old to be renewed.
+    pub(crate) age: Duration,
+    /// The cache's epoch, if it has epochs. It is 0 if the sale was loaded without one.
+    pub(crate) epoch: Option<i64>,
 }
 
 impl Decision {
     /// Creates a decision without details.
     #[must_use]
     pub fn new(taken: Taken) -> Decision {
-        Decision { taken, shortage: None, is_in_flight: false, is_taken_over: false, may_have_order: false }
+        Decision {
+            taken,
+            shortage: None,
+            is_in_flight: false,
+            is_taken_over: false,
+            may_have_order: false,
+            must_check_key: false,
+            hours: None,
+            wait: None,
+            age: Duration::ZERO,
+            epoch: None,
+        }
+    }
+
+    /// Whether the cache lacks the sale or its epoch.
+    pub(crate) fn needs_load(&self) -> bool {
+        (self.taken == Taken::Unknown && self.wait.is_none()) || self.epoch == Some(0)
     }
 }
 
@@ -98,6 +125,8 @@ pub struct Stock {
     pub changes: i64,
     /// A number that changes whenever units may have come back, if the cache tracks that.
     pub generation: Option<i64>,
+    /// As in a [`Decision`].
+    pub(crate) epoch: Option<i64>,
 }
 
 /// A reservation with its units.
@@ -130,7 +159,7 @@ impl From<Snapshot> for Known {
 impl From<Known> for Snapshot {
     fn from(Known { changes, available, buyers, open }: Known) -> Snapshot {
         Snapshot {
-            stock: Stock { available, buyers, changes, generation: None },
+            stock: Stock { available, buyers, changes, generation: None, epoch: None },
             reservations: open.into_iter().map(|open| Reservation { open, lines: Vec::new() }).collect(),
         }
     }
@@ -146,4 +175,43 @@ pub struct Correction {
     pub seen: i64,
     /// The count to store.
     pub correct: i64,
+}
+
+/// Everything that a cache must know of a sale, which it receives in one step.
+#[doc(hidden)]
+pub struct Contents {
+    pub(crate) sale: Sale,
+    pub(crate) truth: Truth,
+    /// The buyers who have any order.
+    pub(crate) customers: Vec<String>,
+    /// The epoch that was opened before the other fields were read, if one was.
+    pub(crate) epoch: Option<i64>,
+    /// For how long a cache that did not know the sale must reserve nothing.
+    pub(crate) hold: Duration,
+}
+
+/// A node's request to reject orders by itself.
+#[doc(hidden)]
+pub struct LeaseRequest<'a> {
+    /// The item that is short, or `None` if the sale is closed.
+    pub(crate) item: Option<&'a Name>,
+    pub(crate) duration: Duration,
+    /// The version of the customers' names that the node has.
+    pub(crate) known_version: &'a str,
+    /// If the node would need more names than this, it gets no lease.
+    pub(crate) max_names: usize,
+}
+
+/// The cache's promise to reserve nothing that the node would reject.
+#[doc(hidden)]
+pub struct RejectionLease {
+    /// It counts from before the request was sent.
+    pub(crate) duration: Duration,
+    pub(crate) epoch: Option<i64>,
+    /// The most units of the item that an order can get.
+    pub(crate) ceiling: i64,
+    pub(crate) hours: (i64, i64),
+    pub(crate) version: String,
+    /// The buyers who have a reservation or any order. It is `None` if the node has this version.
+    pub(crate) customers: Option<HashSet<String>>,
 }

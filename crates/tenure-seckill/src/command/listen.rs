@@ -81,6 +81,8 @@ impl Connections {
             usize::try_from(max_connections).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS);
         let mut http = Builder::new(TokioExecutor::new()).http1_only();
         http.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
+        // Responses are small, so copying one costs less than a vectored write.
+        http.http1().writev(false);
         Connections {
             api,
             http,

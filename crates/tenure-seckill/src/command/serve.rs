@@ -81,7 +81,8 @@ pub(crate) struct Serve {
     #[arg(long, help_heading = "Rules", value_name = "ADDRESS")]
     trusted_proxy: Vec<Network>,
 
-    /// Remember for MS milliseconds that an item is sold out. 0 asks the cache every time.
+    /// Remember for MS milliseconds, at most 500, that an item is sold out or a sale is closed. 0 asks the cache every
+    /// time.
     #[arg(long, help_heading = "Capacity", value_name = "MS", default_value_t = 300)]
     sold_out_for: u64,
 

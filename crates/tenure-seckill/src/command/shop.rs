@@ -62,8 +62,19 @@ impl Shop {
 
     /// Creates a sale that is open for an hour.
     pub(super) async fn create_sale(&self, id: &str, most_per_order: u32, stock: Value) -> Result<()> {
+        self.create_sale_opening_at(id, now_ms() - 60_000, most_per_order, stock).await
+    }
+
+    /// Creates a sale that closes an hour after it opens, or in an hour if it is open already.
+    pub(super) async fn create_sale_opening_at(
+        &self,
+        id: &str,
+        opens_at: i64,
+        most_per_order: u32,
+        stock: Value,
+    ) -> Result<()> {
         let sale = json!({
-            "id": id, "opens_at": now_ms() - 60_000, "closes_at": now_ms() + HOUR_MS,
+            "id": id, "opens_at": opens_at, "closes_at": opens_at.max(now_ms()) + HOUR_MS,
             "most_per_order": most_per_order, "pay_within_ms": HOUR_MS, "stock": stock,
         });
         self.as_operator(Method::POST, "/sales", "", &sale).await.map(drop)

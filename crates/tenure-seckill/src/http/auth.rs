@@ -93,6 +93,10 @@ impl Verifier {
     /// Whether the request carries the operator's token. It is false if no token is configured.
     pub(super) fn has_operator_token(&self, headers: &HeaderMap) -> bool {
         let presented = credentials(headers, "Bearer").unwrap_or_default();
+        if presented.is_empty() {
+            // A crowd of anonymous readers must not cost two digests each.
+            return self.operator_tokens.iter().flatten().any(String::is_empty);
+        }
         let digest = |token: &str, text: &str| key(token).chain_update(text).finalize();
         self.operator_tokens.iter().flatten().any(|token| digest(token, presented) == digest(token, token))
     }
@@ -148,8 +152,9 @@ fn decode_signature(hex: &str) -> Option<[u8; 32]> {
     if hex.len() != bytes.len() * 2 {
         return None;
     }
-    for (index, byte) in bytes.iter_mut().enumerate() {
-        *byte = u8::from_str_radix(hex.get(2 * index..2 * index + 2)?, 16).ok()?;
+    let digit = |character: u8| char::from(character).to_digit(16);
+    for (byte, pair) in bytes.iter_mut().zip(hex.as_bytes().chunks_exact(2)) {
+        *byte = u8::try_from(digit(pair[0])? * 16 + digit(pair[1])?).ok()?;
     }
     Some(bytes)
 }

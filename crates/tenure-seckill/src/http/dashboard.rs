@@ -7,21 +7,23 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS};
 use axum::response::{Html, IntoResponse, Response};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::Shared;
 use super::auth::Operator;
+use super::extract::Parameters;
 use crate::books::SaleStatus;
 use crate::now_ms;
 use crate::sale::Name;
-use crate::service::ActivityReport;
+use crate::service::{ActivityReport, Probes};
 
 /// The page is one document, so that it also works below a proxy's path prefix.
 static PAGE: LazyLock<String> = LazyLock::new(|| {
     let script = concat!(
         include_str!("dashboard/charts.js"),
         include_str!("dashboard/sale.js"),
+        include_str!("dashboard/nodes.js"),
         include_str!("dashboard/session.js")
     );
     let page = include_str!("dashboard/page.html");
@@ -48,27 +50,46 @@ pub(super) async fn page() -> Response {
     (headers, Html(PAGE.replace("{{nonce}}", &nonce))).into_response()
 }
 
+#[derive(Deserialize)]
+pub(super) struct FiguresQuery {
+    /// `false` leaves out the sales, so that the answer does not wait for a database that is slow to read them.
+    sales: Option<bool>,
+}
+
 #[derive(Serialize)]
 pub(super) struct Figures {
-    /// `None` while the database fails. The node's own figures are available even then.
+    /// `None` while the database fails, or on request. The node's own figures are available even then.
     sales: Option<Vec<SaleStatus>>,
     node: &'static str,
     now: i64,
     counted: Counters,
     activity: BTreeMap<Name, ActivityReport>,
+    #[serde(flatten)]
+    probes: Probes,
 }
 
 /// Counters by metric and label.
 type Counters = BTreeMap<String, BTreeMap<String, u64>>;
 
-pub(super) async fn figures(State(context): State<Shared>, _: Operator) -> Json<Figures> {
-    let sales = context.service.books().sale_statuses().await.ok();
-    let mut activity = context.service.activity_reports();
+pub(super) async fn figures(
+    State(context): State<Shared>,
+    _: Operator,
+    Parameters(query): Parameters<FiguresQuery>,
+) -> Json<Figures> {
+    let service = &context.service;
+    let sales = if query.sales == Some(false) { None } else { service.books().sale_statuses().await.ok() };
+    let ids = match &sales {
+        Some(sales) => sales.iter().map(|status| status.sale.id.clone()).collect(),
+        None => service.activity_reports().into_keys().collect(),
+    };
+    let probes = service.probe_stores(ids).await;
+    // The node's own figures are read last, so that they are current however long the stores have taken.
+    let mut activity = service.activity_reports();
     if let Some(sales) = &sales {
         activity.retain(|id, _| sales.iter().any(|status| status.sale.id == *id));
     }
     let counted = parse_counters(&context.metrics.render());
-    Json(Figures { sales, node: &NODE_ID, now: now_ms(), counted, activity })
+    Json(Figures { sales, node: &NODE_ID, now: now_ms(), counted, activity, probes })
 }
 
 /// Extracts the service's counters, which all have one label, from the Prometheus text format.

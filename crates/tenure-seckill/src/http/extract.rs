@@ -58,19 +58,26 @@ pub(super) enum Reader {
     Public,
 }
 
+impl Reader {
+    pub(super) fn admit(context: &Context, peer: Option<IpAddr>, headers: &HeaderMap) -> Answer<Reader> {
+        if context.verifier.has_operator_token(headers) {
+            return Ok(Reader::Operator);
+        }
+        if let Some(peer) = peer {
+            let address = client_address(context, peer, headers);
+            context.service.admission().check_read(address).map_err(Refusal::from)?;
+        }
+        Ok(Reader::Public)
+    }
+}
+
 impl FromRequestParts<Shared> for Reader {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, context: &Shared) -> Answer<Reader> {
-        if context.verifier.has_operator_token(&parts.headers) {
-            return Ok(Reader::Operator);
-        }
         // A server that takes no orders need not provide the peer's address.
-        if let Ok(ConnectInfo(peer)) = ConnectInfo::<SocketAddr>::from_request_parts(parts, context).await {
-            let address = client_address(context, peer.ip(), &parts.headers);
-            context.service.admission().check_read(address).map_err(Refusal::from)?;
-        }
-        Ok(Reader::Public)
+        let peer = ConnectInfo::<SocketAddr>::from_request_parts(parts, context).await.ok();
+        Reader::admit(context, peer.map(|ConnectInfo(peer)| peer.ip()), &parts.headers)
     }
 }
 

@@ -3,6 +3,7 @@
 mod auth;
 mod body;
 mod dashboard;
+mod events;
 mod extract;
 mod orders;
 mod problem;
@@ -24,6 +25,7 @@ use uuid::{Builder, Uuid};
 
 use self::auth::Verifier;
 pub use self::auth::{Secrets, signed};
+use self::extract::Reader;
 use self::problem::Problem;
 use crate::now_ms;
 use crate::sale::Name;
@@ -54,8 +56,8 @@ type Answer<T> = Result<T, Problem>;
 
 /// The whole API, for a server that handles its connections itself.
 ///
-/// It gives the same answers as the [`router`], but recognizes an order without it. Routing and middleware would
-/// otherwise cost as much as rejecting the order.
+/// It gives the same answers as the [`router`], but recognizes orders and reads of the stock without it. Routing and
+/// middleware would otherwise cost as much as answering them.
 #[derive(Clone)]
 pub struct Api {
     context: Shared,
@@ -74,24 +76,42 @@ impl Api {
 
     /// Answers a request that came from `peer`.
     pub async fn handle(&self, peer: SocketAddr, mut request: Request) -> Response {
-        let Some(sale) = sale_of_order(&request) else {
+        let Some((crowd, sale)) = Crowd::of(&request) else {
             request.extensions_mut().insert(ConnectInfo(peer));
             let Ok(response) = self.router.clone().call(request).await;
             return response;
         };
+        let context = &self.context;
         let request_id = request_id(&request);
-        let response = orders::place(&self.context, peer.ip(), sale, request).await.into_response();
-        with_request_id(response, request_id)
+        let answer = match crowd {
+            Crowd::Order => orders::place(context, peer.ip(), sale, request).await,
+            Crowd::Stock => match Reader::admit(context, Some(peer.ip()), request.headers()) {
+                Ok(reader) => sales::read_stock(context, reader, &sale).await,
+                Err(problem) => Err(problem),
+            },
+        };
+        with_request_id(answer.into_response(), request_id)
     }
 }
 
-/// Returns the sale if the request is an order whose path needs no decoding.
-fn sale_of_order(request: &Request) -> Option<Name> {
-    if request.method() != Method::POST {
-        return None;
+/// The requests that come in crowds.
+enum Crowd {
+    Order,
+    Stock,
+}
+
+impl Crowd {
+    /// Recognizes a request whose path needs no decoding, and returns its sale too.
+    fn of(request: &Request) -> Option<(Crowd, Name)> {
+        let (sale, resource) = request.uri().path().strip_prefix("/sales/")?.split_once('/')?;
+        let crowd = match (request.method(), resource) {
+            (&Method::POST, "orders") => Crowd::Order,
+            (&Method::GET, "stock") => Crowd::Stock,
+            _ => return None,
+        };
+        let sale: Name = sale.parse().ok()?;
+        sale.plain().is_ok().then_some((crowd, sale))
     }
-    let sale: Name = request.uri().path().strip_prefix("/sales/")?.strip_suffix("/orders")?.parse().ok()?;
-    sale.plain().is_ok().then_some(sale)
 }
 
 /// Returns all routes. The server must provide `ConnectInfo<SocketAddr>`.
@@ -104,13 +124,14 @@ fn routes(context: Shared) -> Router {
         .route("/sales", get(sales::list).post(sales::create))
         .route("/sales/{sale}", patch(sales::change).delete(sales::remove))
         .route("/sales/{sale}/close", post(sales::close))
-        .route("/sales/{sale}/stock", get(sales::stock).post(sales::restock))
+        .route("/sales/{sale}/stock", post(sales::restock))
         .route("/sales/{sale}/audit", get(sales::audit))
         .route("/sales/{sale}/orders", get(orders::list))
         .route("/orders/{number}", get(orders::show).delete(orders::cancel))
         .route("/orders/{number}/payment", post(orders::pay))
         .route("/orders/{number}/shipment", post(orders::ship))
         .route("/orders/{number}/refund", post(orders::refund))
+        .route("/events", get(events::list))
         .route("/operator/figures", get(dashboard::figures))
         .route("/ready", get(ready))
         .route_layer(middleware::from_fn_with_state(context.clone(), run_on_backend));
@@ -118,6 +139,7 @@ fn routes(context: Shared) -> Router {
     Router::new()
         .route("/sales/{sale}", get(sales::show))
         .route("/sales/{sale}/orders", post(orders::buy))
+        .route("/sales/{sale}/stock", get(sales::stock))
         .route("/operator", get(dashboard::page))
         .route("/health", get(|| async { "ok\n" }))
         .route("/metrics", get(|State(context): State<Shared>| async move { context.metrics.render() }))
@@ -161,7 +183,7 @@ fn request_id(request: &Request) -> Option<HeaderValue> {
     if let Some(id) = request.headers().get(REQUEST_ID) {
         return Some(id.clone());
     }
-    // `Uuid::now_v7` would cost every request a system call and a global lock.
+    // `Uuid::now_v7` would cost every request a global lock.
     let id = Builder::from_unix_timestamp_millis(now_ms().unsigned_abs(), &rand::random()).into_uuid();
     HeaderValue::from_str(id.hyphenated().encode_lower(&mut Uuid::encode_buffer())).ok()
 }

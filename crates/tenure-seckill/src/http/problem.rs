@@ -7,7 +7,7 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
 use crate::books::BooksError;
-use crate::sale::{Name, Sale};
+use crate::sale::{Name, Sale, Shortage};
 use crate::service::{Evidence, Refusal, Rejection, retry_after_seconds};
 use crate::{now_ms, utc};
 
@@ -122,21 +122,25 @@ impl From<BooksError> for Problem {
 }
 
 impl From<Rejection> for Problem {
-    fn from(rejection: Rejection) -> Problem {
-        let mut problem = Problem::from(rejection.refusal);
-        match rejection.evidence {
-            Some(Evidence::Shortage(shortage)) => {
-                problem.detail = match shortage.available {
-                    0 => format!("\"{}\" is sold out", shortage.item),
-                    units => format!("only {units} of \"{}\" left; order fewer", shortage.item),
+    fn from(Rejection { refusal, evidence, .. }: Rejection) -> Problem {
+        match evidence {
+            Some(Evidence::Shortage(Shortage { item, available })) => {
+                let detail = match available {
+                    0 => format!("\"{item}\" is sold out"),
+                    units => format!("only {units} of \"{item}\" left; order fewer"),
                 };
-                problem.extensions.item = Some(shortage.item);
-                problem.extensions.left = Some(shortage.available);
+                let mut problem = Problem::new(status_of(&refusal), refusal.code(), detail);
+                problem.extensions.item = Some(item);
+                problem.extensions.left = Some(available);
+                problem
             }
-            Some(Evidence::Hours { opens_at, closes_at }) => problem.describe_hours(opens_at, closes_at),
-            None => {}
+            Some(Evidence::Hours { opens_at, closes_at }) => {
+                let mut problem = Problem::from(refusal);
+                problem.describe_hours(opens_at, closes_at);
+                problem
+            }
+            None => refusal.into(),
         }
-        problem
     }
 }
 

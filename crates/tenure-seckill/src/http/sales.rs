@@ -1,18 +1,16 @@
 //! The routes for sales and their stock.
 
-use std::collections::BTreeMap;
-
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::auth::Operator;
 use super::body::{Body, Call, Notes, UnusedBody};
 use super::extract::{PageSize, Parameters, Reader, idempotency_key};
-use super::{Answer, Problem, Shared};
+use super::{Answer, Context, Problem, Shared};
 use crate::books::{BooksError, Restock};
 use crate::sale::{Basket, Line, Name, Sale, Terms};
 use crate::service::{Refusal, Service};
@@ -141,10 +139,19 @@ pub(super) async fn remove(
 
 pub(super) async fn stock(
     State(context): State<Shared>,
-    _: Reader,
+    reader: Reader,
     Path(sale): Path<Name>,
-) -> Answer<Json<BTreeMap<String, i64>>> {
-    Ok(Json(context.service.available(&sale).await?))
+) -> Answer<Response> {
+    read_stock(&context, reader, &sale).await
+}
+
+/// Handles a read of the stock, whether or not it came through the router.
+pub(super) async fn read_stock(context: &Context, reader: Reader, sale: &Name) -> Answer<Response> {
+    let counts = match reader {
+        Reader::Operator => Box::pin(context.service.current_stock(sale)).await?,
+        Reader::Public => context.service.recent_stock(sale).await?,
+    };
+    Ok(Json(&*counts).into_response())
 }
 
 #[derive(Deserialize)]

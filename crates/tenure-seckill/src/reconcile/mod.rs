@@ -1,15 +1,15 @@
-//! The reconciler: expires unpaid orders, releases abandoned reservations, and repairs the cache.
+//! The reconciler: expires unpaid orders, releases abandoned reservations, repairs the cache, and deletes old events.
 //!
 //! One elected node does this for its whole shop. Every step checks for concurrent changes, so several reconcilers
 //! only duplicate work. That is why every node reconciles while the lock store is unavailable.
 
 mod election;
+mod expiry;
 mod repair;
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::time::sleep;
 
 use self::repair::{Comparison, Observation, SaleRepair};
@@ -22,16 +22,15 @@ use crate::turns::Locks;
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 /// Every so many rounds compare the buyers' names. That needs large replies and rarely finds a difference.
 const ROUNDS_PER_NAME_COMPARISON: u64 = 20;
-const MAX_EXPIRIES_PER_ROUND: i64 = 200;
-/// The reconciler shares the spare connections with the operator.
-const CONCURRENT_EXPIRIES: usize = 2;
+/// The most steps in which one round deletes old events.
+const MAX_PRUNE_STEPS: u32 = 5;
 /// After repairing a sale, the reconciler leaves it alone for this many times as long, up to `MAX_REST`. A sale with
 /// very many reservations is expensive to check, and it has them because the servers are overloaded.
 const REST_FACTOR: u32 = 20;
 const MAX_REST: Duration = Duration::from_secs(3);
 
 #[derive(Debug, thiserror::Error)]
-enum RepairError {
+pub(crate) enum RepairError {
     #[error(transparent)]
     Books(#[from] BooksError),
     #[error(transparent)]
@@ -96,7 +95,10 @@ impl<'a> Reconciler<'a> {
 
     /// A failure of one step does not skip the others. Returns the first error.
     async fn run_round(&mut self, comparison: Comparison) -> Result<(), RepairError> {
-        let mut result = self.expire_overdue_orders().await;
+        let mut result = expiry::expire_overdue_orders(self.service).await;
+        if comparison == Comparison::Names {
+            result = result.and(self.prune_events().await);
+        }
         let Some(cache) = self.service.cache() else { return result };
         let sales = self.service.books().sales().await?;
         let mut last_visits = std::mem::take(&mut self.visits);
@@ -115,6 +117,8 @@ impl<'a> Reconciler<'a> {
                     };
                     let observation = match repair.run().await {
                         Ok(observation) => observation,
+                        // The sale has been removed since this round began.
+                        Err(RepairError::Books(BooksError::Unknown)) => None,
                         // An outage of the cache would cost one timeout for each sale.
                         Err(error @ RepairError::Cache(_)) => return result.and(Err(error)),
                         Err(error) => {
@@ -130,10 +134,12 @@ impl<'a> Reconciler<'a> {
         result
     }
 
-    async fn expire_overdue_orders(&self) -> Result<(), RepairError> {
-        let service = self.service;
-        let overdue = service.books().overdue(MAX_EXPIRIES_PER_ROUND).await?;
-        let expire = |number: String| async move { service.expire(&number).await };
-        Ok(stream::iter(overdue).map(Ok).try_for_each_concurrent(CONCURRENT_EXPIRIES, expire).await?)
+    async fn prune_events(&self) -> Result<(), RepairError> {
+        for _ in 0..MAX_PRUNE_STEPS {
+            if !self.service.books().prune_events().await? {
+                break;
+            }
+        }
+        Ok(())
     }
 }

@@ -12,6 +12,7 @@ use metrics::counter;
 use uuid::Uuid;
 
 use super::RepairError;
+use crate::books::Items;
 use crate::cache::{self, Cache, Correction, Known, Open, Reservation, Snapshot, Stock};
 use crate::millis;
 use crate::sale::{Name, Sale};
@@ -57,20 +58,32 @@ impl SaleRepair<'_> {
         };
         if self.cache.hours(id).await?.is_some_and(|hours| hours != (self.sale.opens_at, self.sale.closes_at))
         {
-            self.cache.keep(self.sale).await?;
+            self.service.copy_hours(self.cache, id).await?;
         }
-        let reservations = snapshot.reservations.iter().map(|reservation| &reservation.open);
-        let abandoned: Vec<&Open> =
-            reservations.filter(|open| open.age_ms >= millis(self.abandoned_after)).collect();
+        if let Some(epoch) = snapshot.stock.epoch.filter(|_| self.cache.has_epochs())
+            && self.service.is_outdated(id, epoch).await?
+        {
+            // One stuck item prevents a new epoch, but must not keep the other items' reservations from ending.
+            if let Err(error) = self.reload(None).await {
+                tracing::warn!(%error, sale = %id, "the cache could not get a new epoch");
+            }
+            let Some(after) = self.cache.snapshot(id).await? else { return Ok(None) };
+            snapshot = after;
+        }
+        let is_abandoned =
+            |reservation: &&Reservation| reservation.open.age_ms >= millis(self.abandoned_after);
+        let abandoned: Vec<&Reservation> = snapshot.reservations.iter().filter(is_abandoned).collect();
         if !abandoned.is_empty() {
-            for step in abandoned.chunks(RESERVATIONS_PER_STEP) {
+            for step in self.settled(abandoned).await?.chunks(RESERVATIONS_PER_STEP) {
                 self.end_abandoned(step).await?;
             }
             let Some(after) = self.cache.snapshot(id).await? else { return Ok(None) };
             snapshot = after;
         }
         let stock = snapshot.stock.clone();
-        let is_quiet = self.previous.as_ref().is_none_or(|previous| previous.stock.changes == stock.changes);
+        let is_quiet = self.previous.as_ref().is_none_or(|previous| {
+            (previous.stock.changes, previous.stock.buyers) == (stock.changes, stock.buyers)
+        });
         if !is_quiet || !snapshot.reservations.is_empty() {
             self.correct_idle_items(&snapshot).await?;
             return Ok(Some(Observation { stock, compared: None }));
@@ -84,11 +97,40 @@ impl SaleRepair<'_> {
         Ok(Some(Observation { stock, compared }))
     }
 
+    /// Returns the reservations for which no write can commit any more. Their deadlines have passed, but a write that
+    /// met its deadline holds its stock rows until its commit has ended.
+    async fn settled<'r>(&self, abandoned: Vec<&'r Reservation>) -> Result<Vec<&'r Open>, RepairError> {
+        let books = self.service.books();
+        let id = &self.sale.id;
+        let items: Items = if abandoned.iter().any(|reservation| reservation.lines.is_empty()) {
+            books.available(id).await?.into_keys().collect()
+        } else {
+            abandoned
+                .iter()
+                .flat_map(|reservation| &reservation.lines)
+                .map(|line| line.item.to_string())
+                .collect()
+        };
+        let stuck = books.stuck_items(id, &items).await?;
+        let is_settled = |reservation: &&Reservation| match reservation.lines.as_slice() {
+            // The cache does not report the items, so any row may be the one.
+            [] => stuck.is_empty(),
+            lines => lines.iter().all(|line| !stuck.contains(line.item.as_str())),
+        };
+        Ok(abandoned.into_iter().filter(is_settled).map(|reservation| &reservation.open).collect())
+    }
+
     /// Settles the reservations that have an order, and releases the others.
     async fn end_abandoned(&self, abandoned: &[&Open]) -> Result<(), RepairError> {
         let id = &self.sale.id;
         let buyers: Vec<&Name> = abandoned.iter().map(|open| &open.buyer).collect();
         let orders = self.service.books().orders_of_buyers(id, &buyers).await?;
+        // The cache must not forget a buyer who has an order, even one that has ended.
+        let customers: Vec<String> =
+            buyers.iter().filter(|buyer| orders.has_any(buyer)).map(ToString::to_string).collect();
+        if !customers.is_empty() {
+            self.cache.add_former_buyers(id, &customers).await?;
+        }
         let mut endings = Vec::new();
         for open in abandoned {
             let has_order = orders.has_deducted(&open.buyer, &open.request);
@@ -126,7 +168,7 @@ impl SaleRepair<'_> {
     /// Loads the sale from the database, unless the cache has changed since `known` was read.
     async fn reload(&self, known: Option<Known>) -> Result<(), RepairError> {
         let changes = known.as_ref().map(|known| known.changes);
-        let Some(truth) = self.service.load_cache(self.cache, self.sale, changes).await? else {
+        let Some(truth) = self.service.load_cache(self.cache, &self.sale.id, changes).await? else {
             return Ok(());
         };
         let kind = if known.is_some() { "ADJUST" } else { "REBUILD" };
@@ -203,10 +245,10 @@ impl SaleRepair<'_> {
         self.record(kind, 1, &format!("{} became {}", cache::words(before), cache::words(after))).await
     }
 
-    /// Clears the sold-out flags after a repair, and records it in the metrics, the log and the ledger.
+    /// Clears the flags after a repair, and records it in the metrics, the log and the ledger.
     async fn record(&self, kind: &'static str, repairs: usize, reason: &str) -> Result<(), RepairError> {
         let sale = &self.sale.id;
-        self.service.clear_sold_out_flags(sale);
+        self.service.clear_flags(sale);
         counter!("seckill_repairs_total", "kind" => kind).increment(repairs as u64);
         let reason: String = reason.chars().filter(char::is_ascii).take(MAX_REASON_CHARS).collect();
         tracing::info!(%sale, kind, reason, "the cache was repaired");

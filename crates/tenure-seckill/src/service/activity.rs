@@ -72,6 +72,8 @@ struct Second {
 #[derive(Debug, Serialize)]
 pub(crate) struct ActivityReport {
     backlog: usize,
+    /// For how long the oldest order of the backlog has waited. The latencies show only the orders that have ended.
+    oldest_waiting_ms: Option<u64>,
     outcomes: BTreeMap<&'static str, u64>,
     rejected_by: BTreeMap<&'static str, u64>,
     history: VecDeque<Second>,
@@ -113,6 +115,11 @@ impl Activity {
         state.current_latencies.push(latency);
     }
 
+    /// Counts a repeated request that got its existing order. It is neither a new order nor a rejection.
+    pub(super) fn record_repeated(&self) {
+        *self.state().outcomes.entry("repeated").or_default() += 1;
+    }
+
     pub(super) fn record_rejected(&self, rejection: &Rejection) {
         let mut state = self.state();
         *state.outcomes.entry(rejection.refusal.code()).or_default() += 1;
@@ -125,8 +132,10 @@ impl Activity {
 
     pub(super) fn report(&self) -> ActivityReport {
         let state = self.state();
+        let oldest_wait = state.backlog.values().next().map(Instant::elapsed);
         ActivityReport {
             backlog: state.backlog.len(),
+            oldest_waiting_ms: oldest_wait.map(|wait| u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)),
             outcomes: state.outcomes.clone(),
             rejected_by: state.rejected_by.clone(),
             history: state.history.clone(),
@@ -208,5 +217,19 @@ mod tests {
         tickets.truncate(1);
         sleep(MAX_WAIT * 10).await;
         assert!(activity.admit(MAX_WAIT).is_some(), "one stuck order is no overload");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_report_has_the_age_of_the_oldest_waiting_order() {
+        let activity = Activity::default();
+        let first = activity.admit(MAX_WAIT);
+        sleep(Duration::from_secs(3)).await;
+        let second = activity.admit(MAX_WAIT);
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(activity.report().oldest_waiting_ms, Some(4000));
+        drop(first);
+        assert_eq!(activity.report().oldest_waiting_ms, Some(1000));
+        drop(second);
+        assert_eq!(activity.report().oldest_waiting_ms, None);
     }
 }

@@ -1,12 +1,16 @@
 //! Repeats changes of the database in the cache. The reconciler makes up for any that fail.
 
+use std::time::{Duration, Instant};
+
+use super::epoch::MAX_LEASE;
 use super::{Refusal, Service};
 use crate::books::{BooksError, Truth};
-use crate::cache::{Cache, CacheError};
-use crate::sale::{Line, Name, Sale};
+use crate::cache::{Cache, CacheError, Contents, FORMER_BUYERS_PER_CALL};
+use crate::reconcile::RepairError;
+use crate::sale::{Line, Name};
 
-/// The most names in one request to the cache.
-const FORMER_BUYERS_PER_REQUEST: usize = 1000;
+/// How often the hours are copied while the cache keeps changing.
+const MAX_HOURS_ATTEMPTS: u32 = 5;
 
 /// The database has the truth, so a failed update of the cache fails no request.
 pub(super) fn log_cache_failure(result: Result<(), CacheError>) {
@@ -32,7 +36,7 @@ impl Service {
         if let Some((cache, filled)) = self.cache().zip(filled) {
             log_cache_failure(cache.add(sale, lines, buyer, filled).await);
         }
-        self.clear_sold_out_flags(sale);
+        self.clear_flags(sale);
     }
 
     /// Applies a restock, whose `delta` is negative if it removed units.
@@ -47,43 +51,94 @@ impl Service {
         }
     }
 
-    pub(crate) fn clear_sold_out_flags(&self, sale: &Name) {
-        self.0.sold_out.clear_sale(sale);
+    pub(crate) fn clear_flags(&self, sale: &Name) {
+        if let Some(offer) = self.0.catalog.peek(sale) {
+            offer.runtime.flags.clear();
+        }
     }
 
     /// Invalidates this node's copy of a sale, and updates its hours in the cache.
-    pub(super) async fn publish_terms(&self, sale: &Sale) {
-        self.0.catalog.invalidate(&sale.id);
+    pub(super) async fn publish_terms(&self, sale: &Name) {
+        self.0.catalog.invalidate(sale);
         if let Some(cache) = self.cache() {
-            log_cache_failure(cache.keep(sale).await);
+            // The conversion logs the error.
+            let _ = self.copy_hours(cache, sale).await.map_err(Refusal::from);
         }
+    }
+
+    /// Copies the hours from the database to the cache. The cache rejects the copy if it has received another one since
+    /// this one was read, so an old copy never replaces a newer one.
+    pub(crate) async fn copy_hours(&self, cache: &dyn Cache, id: &Name) -> Result<(), BooksError> {
+        for _ in 0..MAX_HOURS_ATTEMPTS {
+            let Ok(Some(stock)) = cache.stock(id).await else { break };
+            let sale = self.books().sale(id).await?;
+            if !matches!(cache.replace_hours(&sale, stock.generation).await, Ok(false)) {
+                break;
+            }
+        }
+        self.clear_flags(id);
+        Ok(())
     }
 
     /// Loads a sale from the database, as [`Cache::load`] does. Returns what was loaded, if anything was.
+    ///
+    /// Without `changes`, the cache may have missed orders, so it also gets a new epoch.
     pub(crate) async fn load_cache(
         &self,
         cache: &dyn Cache,
-        sale: &Sale,
+        id: &Name,
         changes: Option<i64>,
-    ) -> Result<Option<Truth>, BooksError> {
-        let truth = self.books().truth(&sale.id).await?;
-        // A sale without items was removed a moment ago.
-        if truth.available.is_empty() {
+    ) -> Result<Option<Truth>, RepairError> {
+        let books = self.books();
+        let offer = self.0.catalog.peek(id);
+        let start = Instant::now();
+        let mut epoch = None;
+        let mut hold = Duration::ZERO;
+        if changes.is_none() && cache.has_epochs() {
+            let new = books.open_epoch(id).await?;
+            epoch = Some(new.number);
+            if !new.is_first {
+                hold = MAX_LEASE;
+            }
+            if let Some(offer) = &offer {
+                offer.runtime.epoch.invalidate();
+            }
+        } else if changes.is_none() {
+            // A write of this node's previous process may still be in flight.
+            books.raise_barrier(id, None).await?;
+        }
+        let truth = books.truth(id).await?;
+        // These are read after the live orders, so they include every order that has ended or was revived in between.
+        let customers = books.customers(id).await?;
+        let contents = Contents { sale: books.sale(id).await?, truth, customers, epoch, hold };
+        let is_replaced = cache.install(&contents, changes).await?;
+        if let Some(offer) = offer.filter(|_| epoch.is_some()) {
+            offer.runtime.epoch.record_load(start.elapsed());
+        }
+        if !is_replaced {
             return Ok(None);
         }
-        let loaded = cache.load(sale, &truth, changes).await;
-        if !matches!(loaded, Ok(true)) {
-            log_cache_failure(loaded.map(drop));
-            return Ok(None);
+        // A change of the hours has had no effect on a cache that did not know the sale yet.
+        if books.sale(id).await? != contents.sale {
+            self.copy_hours(cache, id).await?;
         }
-        self.load_former_buyers(cache, &sale.id).await?;
-        Ok(Some(truth))
+        Ok(Some(contents.truth))
     }
 
-    /// Like [`load_cache`](Service::load_cache). After a failure, the next purchase tries again.
-    pub(super) async fn load_cache_or_log(&self, cache: &dyn Cache, sale: &Sale, changes: Option<i64>) {
-        // The conversion logs the error.
-        let _ = self.load_cache(cache, sale, changes).await.map_err(Refusal::from);
+    /// Like [`load_cache`](Service::load_cache). Returns false if a store has failed.
+    pub(super) async fn load_cache_or_log(
+        &self,
+        cache: &dyn Cache,
+        sale: &Name,
+        changes: Option<i64>,
+    ) -> bool {
+        match self.load_cache(cache, sale, changes).await {
+            Ok(_) | Err(RepairError::Books(BooksError::Unknown)) => true,
+            Err(error) => {
+                tracing::warn!(%error, %sale, "the sale could not be loaded into the cache");
+                false
+            }
+        }
     }
 
     pub(crate) async fn load_former_buyers(&self, cache: &dyn Cache, sale: &Name) -> Result<(), BooksError> {
@@ -102,7 +157,7 @@ impl Service {
 }
 
 async fn add_former_buyers(cache: &dyn Cache, sale: &Name, buyers: &[String]) {
-    for chunk in buyers.chunks(FORMER_BUYERS_PER_REQUEST) {
+    for chunk in buyers.chunks(FORMER_BUYERS_PER_CALL) {
         log_cache_failure(cache.add_former_buyers(sale, chunk).await);
     }
 }

@@ -11,6 +11,10 @@ use std::time::{Duration, Instant};
 use tenure::unpoisoned::Mutex;
 
 use super::activity::{Activity, ActivityReport};
+use super::epoch::EpochView;
+use super::flags::Flags;
+use super::intake::Intake;
+use super::stock_copy::StockCopy;
 use super::{Refusal, Service};
 use crate::books::BooksError;
 use crate::sale::{Name, Sale};
@@ -33,10 +37,15 @@ pub(super) struct Offer {
 #[derive(Default)]
 pub(super) struct SaleRuntime {
     pub(super) activity: Activity,
-    /// When this node last finished loading the sale into the cache. It is locked during a load.
-    pub(super) last_cache_load: tokio::sync::Mutex<Option<Instant>>,
-    /// The same for the names of the sale's customers.
-    pub(super) last_customers_load: tokio::sync::Mutex<Option<Instant>>,
+    pub(super) flags: Flags,
+    pub(super) epoch: EpochView,
+    pub(super) intake: Intake,
+    pub(super) stock: StockCopy,
+    /// When this node last finished loading the sale into the cache, and whether that has succeeded. It is locked during
+    /// a load.
+    pub(super) last_cache_load: tokio::sync::Mutex<Option<(tokio::time::Instant, bool)>>,
+    /// When this node last finished loading the names of the sale's customers. It is locked during a load.
+    pub(super) last_customers_load: tokio::sync::Mutex<Option<tokio::time::Instant>>,
 }
 
 #[derive(Default)]

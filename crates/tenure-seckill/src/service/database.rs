@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use super::{Refusal, Service};
 use crate::batcher::{Batcher, Queue};
-use crate::books::{BuyerOrders, KeptConnection, OrderOutcome, OrderRequest};
+use crate::books::{BuyerOrders, OrderOutcome, OrderRequest, SaleWriter};
 use crate::sale::{Name, Wish};
 
 /// The connections for all requests of buyers other than new orders.
@@ -20,6 +20,8 @@ const INITIAL_BATCH_LINES: usize = 64;
 const MAX_BATCH_LINES: usize = 256;
 /// How long an idle sale keeps its connection.
 const KEEP_CONNECTION_FOR: Duration = Duration::from_millis(20);
+/// How long an idle sale remembers its stock rows, and which of them are stuck.
+const KEEP_WRITER_FOR: Duration = Duration::from_secs(10);
 
 type Lookup = Result<Arc<BuyerOrders>, Refusal>;
 
@@ -43,30 +45,32 @@ impl DatabaseQueues {
 
 impl Service {
     /// Writes an order in its sale's next batch. Returns `None` if the outcome is unknown.
-    pub(super) async fn write_in_batch(&self, wish: &Arc<Wish>, token: Option<i64>) -> Option<OrderOutcome> {
-        let request = OrderRequest { wish: wish.clone(), token };
+    pub(super) async fn write_in_batch(&self, request: OrderRequest) -> Option<OrderOutcome> {
+        let wish = request.wish.clone();
         self.0.database.writes.submit(&wish.sale, request, |queue| self.clone().write_batches(queue)).await
     }
 
     async fn write_batches(self, mut queue: Queue<OrderRequest, OrderOutcome>) {
         let connections = &self.0.database.write_connections;
         let mut limit = INITIAL_BATCH_LINES;
-        while let Ok(_permit) = connections.acquire().await {
-            let mut connection = KeptConnection::default();
-            // The sale keeps its permit and its connection for as long as no other sale needs them.
+        let mut writer = SaleWriter::default();
+        while let Ok(permit) = connections.acquire().await {
+            // The sale keeps its permit and its connection while it is busy and no other sale needs them.
             loop {
                 let weight = |request: &OrderRequest| request.wish.basket.lines().len();
                 let Some(batch) = queue.next_batch(limit, weight) else { return };
                 let lines = batch.iter().map(|job| weight(&job.request)).sum();
                 histogram!("seckill_batch_orders").record(batch.len() as f64);
                 let start = Instant::now();
-                self.books().write_batch(queue.sale(), batch, &mut connection).await;
+                self.books().write_batch(queue.sale(), batch, &mut writer).await;
                 limit = self.next_batch_limit(limit, lines, start.elapsed());
-                if connections.available_permits() == 0 {
+                if connections.available_permits() == 0 || !queue.linger(KEEP_CONNECTION_FOR).await {
                     break;
                 }
-                queue.linger(KEEP_CONNECTION_FOR).await;
             }
+            writer.release_connection();
+            drop(permit);
+            queue.linger(KEEP_WRITER_FOR).await;
         }
     }
 

@@ -1,6 +1,6 @@
 //! Combines the layers of the flash sale.
 //!
-//! `purchase` is the path of an order, `orders` changes existing orders, and `sales` holds the operator's operations.
+//! `purchase` is where an order starts, `orders` changes existing orders, and `sales` holds the operator's operations.
 //!
 //! Buyers cannot use up the database's connections. Batches of orders take at most [`Layers::writers`] of them, and
 //! all other requests of buyers take at most four. The rest are left to the operator and the reconciler.
@@ -9,33 +9,46 @@ mod activity;
 mod cache_updates;
 mod catalog;
 mod database;
+mod decision;
+mod epoch;
+mod flags;
+mod health;
+mod intake;
 mod orders;
 mod purchase;
 mod refusal;
 mod reservation;
 mod sales;
-mod sold_out;
+mod settlements;
+mod stock_copy;
+mod write;
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
-use tokio::sync::{RwLock, Semaphore};
+use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
 pub(crate) use self::activity::ActivityReport;
 use self::catalog::Catalog;
 use self::database::DatabaseQueues;
+pub(crate) use self::health::Probes;
 pub use self::refusal::Refusal;
 pub(crate) use self::refusal::{Evidence, Rejection, retry_after_seconds};
-use self::sold_out::SoldOutFlags;
+use self::settlements::Settlements;
 use crate::admission::Admission;
 use crate::books::Books;
 use crate::breaker::Breaker;
 use crate::cache::Cache;
 use crate::turns::Turns;
+
+/// The most requests that wait for the leases of flags to expire. Further ones get the answer that those flags give.
+const MAX_LEASE_WAITERS: usize = 1024;
+/// The most rate-limited requests whose reservations are renewed concurrently.
+const MAX_PLACE_RENEWALS: usize = 256;
 
 /// The configuration of the layers.
 pub struct Layers {
@@ -43,7 +56,8 @@ pub struct Layers {
     pub admission: Admission,
     /// The cache in front of the database, if there is one.
     pub cache: Option<Arc<dyn Cache>>,
-    /// How long this node trusts the cache's answer that an item is sold out. Zero disables the flag.
+    /// How long this node trusts the cache's answer that an item is sold out or the sale is closed, up to 500 ms. Zero
+    /// disables these flags.
     pub sold_out_for: Duration,
     /// The locks of buyers, if they are used.
     pub turns: Option<Turns>,
@@ -66,17 +80,17 @@ pub struct Service(Arc<Inner>);
 struct Inner {
     layers: Layers,
     catalog: Catalog,
-    sold_out: SoldOutFlags,
     cache_breaker: Breaker,
     database_breaker: Breaker,
     /// One permit for each order between admission and its answer, over all sales.
     backlog_slots: Semaphore,
+    lease_waiters: Semaphore,
+    place_renewals: Arc<Semaphore>,
     database: DatabaseQueues,
     /// The requests that continue even if their callers disconnect.
     in_flight: TaskTracker,
     runtime: OnceLock<Handle>,
-    /// Each settlement that runs in the background holds this for reading.
-    settlements: Arc<RwLock<()>>,
+    settlements: Settlements,
     /// Whether the lock store was unavailable at the last order, so that an outage is logged once.
     is_lock_store_down: AtomicBool,
 }
@@ -91,14 +105,15 @@ impl Service {
         }
         Service(Arc::new(Inner {
             catalog: Catalog::default(),
-            sold_out: SoldOutFlags::new(layers.sold_out_for),
             cache_breaker: Breaker::default(),
             database_breaker: Breaker::default(),
             backlog_slots: Semaphore::new(writers.saturating_add(waiting).min(Semaphore::MAX_PERMITS)),
+            lease_waiters: Semaphore::new(MAX_LEASE_WAITERS),
+            place_renewals: Arc::new(Semaphore::new(MAX_PLACE_RENEWALS)),
             database: DatabaseQueues::new(if layers.books.is_file() { 1 } else { writers }),
             in_flight: TaskTracker::new(),
             runtime: OnceLock::new(),
-            settlements: Arc::default(),
+            settlements: Settlements::default(),
             is_lock_store_down: AtomicBool::new(false),
             layers,
         }))

@@ -75,6 +75,8 @@ impl Service {
 
     /// Ends an order unless it has already ended, and puts its units back on sale.
     async fn end(&self, order: &Order, state: State) -> Result<(), Refusal> {
+        // The cache lets the buyer order again only once the order's reservation has ended.
+        self.wait_for_settlements().await;
         let filled = self.cache_filled(&order.sale).await;
         if self.books().end(order, state).await? {
             self.add_to_cache(&order.sale, &order.lines, Some(&order.buyer), filled).await;

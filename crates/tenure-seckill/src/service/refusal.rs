@@ -85,6 +85,11 @@ impl Refusal {
         }
     }
 
+    /// Whether the service has not decided the request, and its buyer should repeat it.
+    pub(super) fn is_transient(&self) -> bool {
+        matches!(self, Refusal::Overloaded(_) | Refusal::Away(_) | Refusal::Busy(_))
+    }
+
     pub(super) fn overloaded() -> Refusal {
         Refusal::Overloaded(retry_delay())
     }
@@ -156,7 +161,7 @@ impl From<BooksError> for Refusal {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Layer {
     Rules,
-    SoldOutFlag,
+    Flag,
     Cache,
     Admission,
     Lock,
@@ -168,7 +173,7 @@ impl Layer {
     pub(super) fn label(self) -> &'static str {
         match self {
             Layer::Rules => "rules",
-            Layer::SoldOutFlag => "flag",
+            Layer::Flag => "flag",
             Layer::Cache => "cache",
             Layer::Admission => "queue",
             Layer::Lock => "turns",
@@ -200,12 +205,20 @@ impl Rejection {
     pub(super) fn sold_out(layer: Layer, shortage: Option<Shortage>) -> Rejection {
         Rejection { refusal: Refusal::SoldOut, evidence: shortage.map(Evidence::Shortage), layer }
     }
+
+    pub(super) fn closed(layer: Layer, hours: Option<(i64, i64)>) -> Rejection {
+        let evidence = hours.map(|(opens_at, closes_at)| Evidence::Hours { opens_at, closes_at });
+        Rejection { refusal: Refusal::Closed, evidence, layer }
+    }
 }
 
 impl From<OrderFailure> for Rejection {
     fn from(failure: OrderFailure) -> Rejection {
         match failure {
             OrderFailure::Shortage(shortage) => Rejection::sold_out(Layer::Database, Some(shortage)),
+            OrderFailure::Fenced => Layer::Database.rejects(Refusal::unavailable()),
+            OrderFailure::Books(error) if error.is_forbidden_order() => Layer::Database
+                .rejects(Refusal::Invalid("a rule in the shop's database forbids this order".to_owned())),
             OrderFailure::Books(error) => Layer::Database.rejects(Refusal::from_logged(error)),
         }
     }

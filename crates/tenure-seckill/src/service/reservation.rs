@@ -1,14 +1,23 @@
-//! Decides what becomes of a reservation in the cache once its request has an outcome.
+//! Places the order for a reservation, and decides what becomes of the reservation.
+//!
+//! A reservation outlasts the deadline of every request that uses it. Only the reconciler ends one whose outcome is
+//! unknown, after it has waited for the writes in progress.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use super::cache_updates::log_cache_failure;
 use super::catalog::Offer;
 use super::purchase::Outcome;
 use super::refusal::{Evidence, Rejection, retry_after_seconds};
+use super::settlements::Settlement;
+use super::write::Entitlement;
 use super::{Refusal, Service};
+use crate::books::Bought;
 use crate::cache::{Cache, CacheError, Decision, Open, Taken};
+use crate::crash_points::reached;
 use crate::millis;
 use crate::sale::{Line, Shortage, Wish};
 
@@ -18,73 +27,116 @@ const RETRY_MARGIN: Duration = Duration::from_secs(3);
 const CUSTOMERS_LOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Service {
-    /// Ends the reservation of a committed order. Its buyer need not wait for that.
-    pub(super) async fn settle_in_background(&self, wish: Arc<Wish>) {
-        let pending = self.0.settlements.clone().read_owned().await;
+    /// Renews the reservation that a request may have, because a rate limit has told its buyer to retry.
+    pub(super) fn keep_place(&self, wish: &Wish, retry_delay: Duration) {
+        let Some(offer) = self.0.catalog.peek(&wish.sale) else { return };
+        // A flag rejects only buyers who have no reservation.
+        if self.cache().is_none() || self.reject_by_flag(&offer, wish).is_some() {
+            return;
+        }
+        // The limit must still protect the cache from a flood.
+        let Ok(slot) = self.0.place_renewals.clone().try_acquire_owned() else { return };
         let service = self.clone();
+        let sale = wish.sale.clone();
+        let open = Open::by(wish);
+        // An earlier request may be in flight, so the reservation must not get older.
+        let shift_ms = self.shift_ms(retry_lifetime(retry_delay)).max(0);
         self.spawn(async move {
             if let Some(cache) = service.cache() {
-                log_cache_failure(cache.settle(&wish.sale, &Open::by(&wish)).await);
+                log_cache_failure(cache.renew(&sale, &open, shift_ms).await);
             }
-            drop(pending);
+            drop(slot);
         });
     }
 
-    /// Waits until the cache has been told of every order that this node has confirmed so far.
-    pub(super) async fn wait_for_settlements(&self) {
-        drop(self.0.settlements.write().await);
+    /// Returns the shift after which a reservation is abandoned `lifetime` from now.
+    fn shift_ms(&self, lifetime: Duration) -> i64 {
+        millis(lifetime) - millis(self.abandoned_after())
     }
+}
+
+/// Returns how long a reservation waits for a retry.
+fn retry_lifetime(retry_delay: Duration) -> Duration {
+    Duration::from_secs(retry_after_seconds(retry_delay)) + RETRY_MARGIN
 }
 
 pub(super) struct Reservation<'a> {
     pub(super) service: &'a Service,
     pub(super) cache: &'a dyn Cache,
     pub(super) offer: &'a Offer,
-    pub(super) wish: &'a Wish,
+    pub(super) wish: &'a Arc<Wish>,
     /// `Held` if this request made the reservation, or `Again` if an identical one did that may still be in flight.
     pub(super) decision: &'a Decision,
+    /// When the decision arrived.
+    pub(super) received: Instant,
+    pub(super) deadline: Instant,
 }
 
 impl Reservation<'_> {
+    pub(super) async fn place_order(&self) -> Outcome {
+        reached("after-cache");
+        let entitlement = Entitlement::Reservation { epoch: self.decision.epoch };
+        let mut outcome = self.service.place_order(self.offer, self.wish, entitlement, self.deadline).await;
+        match &mut outcome {
+            Ok(Bought::New(order) | Bought::Before(order)) if order.state.has_units() => {
+                self.service.settle_later(Settlement::Reservation(self.wish.clone()));
+                return outcome;
+            }
+            // This request created no order, but the one that made the reservation still may.
+            Err(Rejection { refusal: refusal @ (Refusal::Overloaded(_) | Refusal::Away(_)), .. })
+                if self.decision.taken == Taken::Again =>
+            {
+                *refusal = Refusal::outcome_unknown();
+            }
+            _ => {}
+        }
+        log_cache_failure(Box::pin(self.resolve(&outcome)).await);
+        outcome
+    }
+
     /// Handles every outcome other than a live order.
-    pub(super) async fn resolve(&self, outcome: &Outcome) -> Result<(), CacheError> {
+    async fn resolve(&self, outcome: &Outcome) -> Result<(), CacheError> {
+        let service = self.service;
         let sale = &self.wish.sale;
         let open = Open::by(self.wish);
-        let is_own = self.decision.taken == Taken::Held;
         if let Err(Rejection { evidence: Some(Evidence::Shortage(shortage)), .. }) = outcome {
             return self.discard(shortage).await;
         }
         match outcome.as_ref().map_err(|rejection| &rejection.refusal) {
-            Err(Refusal::Overloaded(delay) | Refusal::Away(delay)) if is_own => {
-                self.cache.park(sale, &open, self.shift_ms(*delay)).await
+            Err(Refusal::Overloaded(delay) | Refusal::Away(delay)) => {
+                self.cache.park(sale, &open, service.shift_ms(retry_lifetime(*delay))).await
             }
-            Err(Refusal::Overloaded(delay) | Refusal::Away(delay) | Refusal::Busy(delay)) => {
-                self.cache.renew(sale, &open, self.shift_ms(*delay)).await
+            Err(Refusal::Busy(delay)) => {
+                let lifetime = retry_lifetime(*delay).max(self.time_until_write_is_rejected());
+                self.cache.renew(sale, &open, service.shift_ms(lifetime)).await
             }
             // This request repeated an old key. The buyer's newer request will come back for its reservation.
             Ok(_) | Err(Refusal::Reused) if self.decision.is_taken_over => {
-                self.cache.park(sale, &open, self.shift_ms(RETRY_MARGIN)).await
+                self.cache.park(sale, &open, service.shift_ms(retry_lifetime(RETRY_MARGIN))).await
             }
             // A cache that does not compare baskets lets this happen. The first request ends its own reservation.
-            Err(Refusal::Reused) if !is_own => Ok(()),
-            Err(Refusal::AlreadyBought(_)) => {
-                // The cache has missed this buyer's order, and must not reject a repetition of its request.
+            Err(Refusal::Reused) if self.decision.taken == Taken::Again => Ok(()),
+            Ok(_) | Err(Refusal::AlreadyBought(_) | Refusal::Reused) => {
+                // The cache has missed this buyer's order, and must not reject a repeat of its request.
                 self.cache.add_former_buyers(sale, &[self.wish.buyer.to_string()]).await?;
-                self.release().await
+                self.release(open).await
             }
-            _ => self.release().await,
+            // With its age, the release spares the reservation if it arrives after another request has renewed that.
+            Err(_) => self.release(Open { age_ms: millis(self.received.elapsed()) - 1, ..open }).await,
         }
     }
 
-    /// Returns the shift after which the reservation becomes abandoned one margin later than its retry is due.
-    fn shift_ms(&self, retry_delay: Duration) -> i64 {
-        let lifetime = Duration::from_secs(retry_after_seconds(retry_delay)) + RETRY_MARGIN;
-        millis(lifetime) - millis(self.service.abandoned_after())
+    /// Returns how long a write that is in flight can still pass its deadline, with the margin for the clocks.
+    fn time_until_write_is_rejected(&self) -> Duration {
+        let service = self.service;
+        let remaining = self.deadline.saturating_duration_since(Instant::now());
+        remaining.min(service.books().operation_timeout())
+            + (service.abandoned_after() - service.0.layers.patience)
     }
 
-    async fn release(&self) -> Result<(), CacheError> {
-        if self.cache.undo(&self.wish.sale, &Open::by(self.wish)).await? {
-            self.service.clear_sold_out_flags(&self.wish.sale);
+    async fn release(&self, open: Open) -> Result<(), CacheError> {
+        if self.cache.undo(&self.wish.sale, &open).await? {
+            self.offer.runtime.flags.clear();
         }
         Ok(())
     }

@@ -32,7 +32,7 @@ impl Service {
             log_cache_failure(cache.forget(&sale.id).await);
             // A cache that cannot forget is overwritten, unless a purchase is in flight.
             let stale = cache.known(&sale.id).await.ok().flatten().filter(|known| known.open.is_empty());
-            self.load_cache_or_log(cache, sale, stale.map(|known| known.changes)).await;
+            self.load_cache_or_log(cache, &sale.id, stale.map(|known| known.changes)).await;
         }
         Ok(true)
     }
@@ -47,7 +47,7 @@ impl Service {
             let new = terms.of(&seen);
             new.validate_change(&seen).map_err(Refusal::Invalid)?;
             if new == seen || self.books().change(&seen, &new).await? {
-                self.publish_terms(&new).await;
+                self.publish_terms(id).await;
                 return Ok(new);
             }
         }
@@ -60,9 +60,8 @@ impl Service {
     /// `Unknown`.
     pub async fn close(&self, id: &Name) -> Result<Sale, Refusal> {
         self.books().close(id).await?;
-        let sale = self.books().sale(id).await?;
-        self.publish_terms(&sale).await;
-        Ok(sale)
+        self.publish_terms(id).await;
+        Ok(self.books().sale(id).await?)
     }
 
     /// Removes a sale with its orders and ledger.
@@ -72,7 +71,6 @@ impl Service {
     pub async fn remove(&self, id: &Name) -> Result<(), Refusal> {
         self.books().remove(id).await?;
         self.0.catalog.remove(id);
-        self.clear_sold_out_flags(id);
         if let Some(cache) = self.cache() {
             log_cache_failure(cache.forget(id).await);
         }

@@ -99,6 +99,10 @@ fn answers_are_as_described() {
     buy("max", "r", "s", "last", 1);
     api.until(&["too-often"], |_| drop(buy("ned", "r", "s", "tea", 1)));
     api.until(&["already-bought"], |_| drop(buy("ann", "other", "s", "tea", 1)));
+    get("/events?limit=1");
+    database.run("delete from seckill_events where place <= 1");
+    get("/events?after=0");
+    get("/operator/figures?sales=false");
     database.pause();
     api.until(&["overloaded", "busy", "unavailable"], |round| {
         std::thread::scope(|scope| {

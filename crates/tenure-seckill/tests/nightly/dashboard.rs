@@ -1,11 +1,13 @@
 //! The operator's dashboard, in a browser.
 
+use rustix::process::Signal;
 use serde_json::json;
 use tenure_seckill::now_ms;
+use tenure_testkit::server::Data;
 
 use crate::browser::Browser;
-use crate::support::served::{FAR_FUTURE, OPERATOR, Served, buyer_header, new_sale};
-use crate::support::{Database, HOUR};
+use crate::support::served::{FAR_FUTURE, OPERATOR, Served, buyer_header, new_sale, serve};
+use crate::support::{Database, HOUR, redis, redis_url};
 
 const CARD: &str = "document.querySelector('[data-sale=s]')";
 
@@ -57,7 +59,7 @@ fn the_dashboard_follows_a_sale_and_controls_it() {
     node.send("POST", "/sales/a-closed/close", &[OPERATOR], "");
     node.open(3);
     let mut browser = log_in(&node);
-    browser.until("the stock is shown", &has_row(&["tea", "3", "0", "0"]));
+    browser.until("the stock is shown", &has_row(&["tea", "3", "0", "0", "0"]));
     browser.until("the sale is audited", &shows("Audit passed"));
     let order_of_sales = "[...document.querySelectorAll('h2')].map(name => name.textContent)";
     assert_eq!(browser.evaluate(order_of_sales), json!(["s", "b-upcoming", "a-closed"]));
@@ -68,7 +70,7 @@ fn the_dashboard_follows_a_sale_and_controls_it() {
         .map(|(buyer, units)| buy(buyer, units)["number"].as_str().unwrap().to_owned());
     assert_eq!(buy("eve", 1)["code"], "sold-out");
     pay(&bob);
-    browser.until("unpaid and paid units are told apart", &has_row(&["teaSold out", "0", "2", "1"]));
+    browser.until("unpaid and paid units are told apart", &has_row(&["teaSold out", "0", "0", "2", "1"]));
     browser.until("the funnel counts the rejection", &has_row(&["Cache", "3", "1"]));
     browser.until("the funnel counts the orders", &has_row(&["Accepted", "2"]));
     for chart in ["orders", "rejections", "latency", "backlog"] {
@@ -91,11 +93,118 @@ fn the_dashboard_follows_a_sale_and_controls_it() {
     let home = node.url.clone();
     drop(node);
     browser.until("the page reports the outage", &shows("does not answer"));
-    assert_eq!(browser.evaluate(&has_row(&["tea", "7", "0", "1"])), true, "the last figures stay");
+    assert_eq!(browser.evaluate(&has_row(&["tea", "7", "0", "0", "1"])), true, "the last figures stay");
     for url in &browser.urls {
         assert!(url.starts_with(&home) && !url.contains("boss") && !url.contains("wrong"), "{url}");
     }
     assert_eq!(browser.errors, [""; 0], "the script failed, or the page violates its own security policy");
+}
+
+/// Opens the dashboard of a node without authentication, on a large screen.
+fn watch(node: &Served) -> Browser {
+    let mut browser = Browser::start();
+    let screen = json!({ "width": 1280, "height": 800, "deviceScaleFactor": 1, "mobile": false });
+    browser.call("Emulation.setDeviceMetricsOverride", screen);
+    browser.call("Page.navigate", json!({ "url": format!("{}/operator", node.url) }));
+    browser.until("the sale is shown", &format!("{CARD} !== null"));
+    browser
+}
+
+fn is_marked_old(source: &str) -> String {
+    format!("{CARD}.classList.contains('old-{source}')")
+}
+
+fn reports_outage(store: &str) -> String {
+    format!("/{store}: (unavailable|not answering)/.test(document.body.innerText)")
+}
+
+const NO_ALERT: &str = "document.getElementById('alert').hidden";
+
+#[test]
+fn the_dashboard_shows_a_stalled_database() {
+    let database = Database::postgres();
+    let redis = redis();
+    let node = Served::start(&database.url(), &redis_url(&redis));
+    node.open(5);
+    assert_eq!(node.buy_until_decided("ann").0, 201);
+    let mut browser = watch(&node);
+    let audit_is_green = format!("{}.classList.contains('good')", part("audit"));
+    browser.until("the audit has passed", &audit_is_green);
+
+    std::thread::scope(|scope| {
+        let stall = database.stall();
+        for buyer in ["bob", "eve", "joe"] {
+            let node = &node;
+            scope.spawn(move || assert_eq!(node.buy_until_decided(buyer).0, 201));
+        }
+        browser.until("the reserved units are shown", &has_row(&["tea", "4", "3", "1", "0"]));
+        browser.until("the buyers' count is shown", &shows("buyers see 1"));
+        let is_stuck = format!("{} && !{audit_is_green}", shows("Orders are stuck"));
+        browser.until("the stuck orders are reported, and the audit is not green", &is_stuck);
+        drop(stall);
+    });
+    browser.until("the orders are shown", &has_row(&["tea", "1", "0", "4", "0"]));
+    browser.until("the stall is over", &format!("!{} && {audit_is_green}", shows("stuck")));
+
+    database.pause();
+    let figures = node.get("/operator/figures?sales=false").1;
+    assert_ne!(figures["stores"]["database"], "ok", "{figures}");
+    assert_eq!(figures["activity"]["s"]["backlog"], 0, "{figures}");
+    browser.until("the database is reported", &reports_outage("Database"));
+    let only_stock_is_old = format!("{} && !{}", is_marked_old("database"), is_marked_old("node"));
+    browser.until("the stock is marked as old, and the traffic is not", &only_stock_is_old);
+    database.resume();
+    browser.until("the page has recovered", &format!("{NO_ALERT} && !{}", is_marked_old("database")));
+
+    node.signal(Signal::STOP);
+    browser.until("a hanging poll marks all figures as old", &is_marked_old("node"));
+    browser.until("the stores are not shown as healthy", &shows("Database: unknown"));
+    node.signal(Signal::CONT);
+    browser.until("the page has recovered", &format!("{NO_ALERT} && !{}", is_marked_old("node")));
+    assert_eq!(browser.errors, [""; 0]);
+}
+
+#[test]
+fn the_dashboard_shows_outages_without_orders_and_counts_a_restarted_node_once() {
+    let database = Database::sqlite();
+    let cache = redis();
+    let locks = redis();
+    let command = || {
+        let mut command = serve(&database.url(), &format!("redis://{}", cache.address()));
+        command.args(["--dev", "--patience", "60", "--lock", &format!("redis://{}", locks.address())]);
+        command
+    };
+    let node = Served::ready(&mut command());
+    node.open(5);
+    let mut browser = watch(&node);
+    for store in ["Database", "Cache", "Lock store"] {
+        browser.until("the store is healthy", &shows(&format!("{store}: ok")));
+    }
+
+    cache.kill();
+    locks.kill();
+    browser.until("the cache is reported", &reports_outage("Cache"));
+    browser.until("the lock store is reported", &reports_outage("Lock store"));
+    assert_eq!(node.buy_until_decided("ann").0, 201);
+    browser.until("the degraded order is dated", &shows("the last before"));
+    cache.restart(Data::Kept).unwrap();
+    locks.restart(Data::Kept).unwrap();
+    browser.until("the alert is cleared", &format!("{NO_ALERT} && {}", shows("Cache: ok since")));
+
+    let port = node.port;
+    drop(node);
+    browser.until("the page reports the outage", &shows("The service does not answer"));
+    let _node = Served::spawn(&mut command(), port);
+    browser.until("the new node has answered", NO_ALERT);
+    assert_eq!(browser.evaluate(&shows("traffic of 1 node")), true);
+
+    // The page is given the figures directly, so that this holds however the service counts.
+    let funnel = "(() => { const card = cards.get('s'); \
+                  card.updateFunnel([{ outcomes: { accepted: 2, repeated: 100 }, rejected_by: {} }]); \
+                  return [card.part('funnel').lastChild.textContent, card.part('outcomes').textContent]; })()";
+    let expected = json!(["Accepted2", "Not counted above: 100 repeated, which got their existing order."]);
+    assert_eq!(browser.evaluate(funnel), expected);
+    assert_eq!(browser.errors, [""; 0]);
 }
 
 fn restock_and_close(browser: &mut Browser, node: &Served) {
@@ -105,7 +214,7 @@ fn restock_and_close(browser: &mut Browser, node: &Served) {
     browser.until("an impossible withdrawal is explained", &shows("fewer than 9 units"));
     browser.evaluate(&select_quantity);
     browser.submit("5");
-    browser.until("the restock is shown", &has_row(&["tea", "7", "0", "1"]));
+    browser.until("the restock is shown", &has_row(&["tea", "7", "0", "0", "1"]));
 
     browser.evaluate(&format!("window.confirm = () => false; {}.click()", part("close")));
     assert_eq!(browser.evaluate(&format!("{}.textContent", part("result"))), "Added 5 of tea.");

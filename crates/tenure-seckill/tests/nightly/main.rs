@@ -6,6 +6,8 @@ mod support;
 mod bench;
 mod browser;
 mod dashboard;
+mod dead_node;
 mod kills;
 mod programs;
 mod released;
+mod search;

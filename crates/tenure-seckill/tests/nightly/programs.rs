@@ -1,4 +1,4 @@
-//! Other builds of `seckill`: the optimized one, and that of the latest release.
+//! Other builds of `seckill`: the optimized one, and those of the releases.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -25,8 +25,8 @@ pub(crate) fn optimized() -> PathBuf {
     messages.lines().rev().find_map(executable).unwrap()
 }
 
-/// Builds version 0.1.0 from the history, unless it is cached.
-pub(crate) fn released() -> PathBuf {
-    let folder = output_of(Command::new(root().join("scripts/released.sh")).args(["build", "bd52f63"]));
+/// Builds a commit from the history, unless it is cached.
+pub(crate) fn released(commit: &str) -> PathBuf {
+    let folder = output_of(Command::new(root().join("scripts/released.sh")).args(["build", commit]));
     Path::new(folder.trim_end()).join("seckill")
 }

@@ -1,6 +1,6 @@
-//! A node of version 0.1.0 next to a node of this version.
+//! A node of a released version next to a node of this version.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use tenure_testkit::server::RedisServer;
@@ -8,6 +8,9 @@ use tenure_testkit::server::RedisServer;
 use crate::programs;
 use crate::support::served::{Log, Served, report, seckill, serve_with, wait_until};
 use crate::support::{Database, redis, redis_url};
+
+const VERSION_0_1_0: &str = "bd52f63";
+const VERSION_0_1_1: &str = "ec28f570";
 
 fn node(program: &Path, database: &Database, redis: &RedisServer) -> Command {
     let url = redis_url(redis);
@@ -18,6 +21,12 @@ fn node(program: &Path, database: &Database, redis: &RedisServer) -> Command {
 
 fn current() -> &'static Path {
     Path::new(env!("CARGO_BIN_EXE_seckill"))
+}
+
+/// Returns each release with this version, in both orders.
+fn mixed_pairs() -> Vec<[PathBuf; 2]> {
+    let both_orders = |old: PathBuf| [[old.clone(), current().into()], [current().into(), old]];
+    [VERSION_0_1_0, VERSION_0_1_1].map(programs::released).into_iter().flat_map(both_orders).collect()
 }
 
 fn until_a_reconciler_leads(redis: &RedisServer) {
@@ -34,9 +43,8 @@ fn repairs(node: &Served) -> u64 {
 
 #[test]
 fn released_and_current_nodes_share_their_keys_and_one_reconciler() {
-    let released = programs::released();
     for database in [Database::postgres, Database::mariadb] {
-        for [first, second] in [[&*released, current()], [current(), &*released]] {
+        for [first, second] in &mixed_pairs() {
             let database = database();
             let redis = redis();
             let leader = Served::ready(&mut node(first, &database, &redis));
@@ -73,9 +81,8 @@ fn park_a_reservation(database: &Database, redis: &RedisServer, observer: &Serve
 
 #[test]
 fn released_and_current_nodes_sell_each_unit_once_while_one_of_them_dies() {
-    let released = programs::released();
     for database in Database::all() {
-        for [survivor, victim] in [[&*released, current()], [current(), &*released]] {
+        for [survivor, victim] in &mixed_pairs() {
             let redis = redis();
             let survivor = Served::ready(&mut node(survivor, &database, &redis));
             let mut victim =
@@ -93,7 +100,7 @@ fn released_and_current_nodes_sell_each_unit_once_while_one_of_them_dies() {
 fn a_released_node_of_another_shop_does_not_keep_this_shops_orders_from_expiring() {
     let redis = redis();
     let [staging, production] = [Database::postgres(), Database::postgres()];
-    let _foreign_leader = Served::ready(&mut node(&programs::released(), &staging, &redis));
+    let _foreign_leader = Served::ready(&mut node(&programs::released(VERSION_0_1_0), &staging, &redis));
     until_a_reconciler_leads(&redis);
     let mut command = node(current(), &production, &redis);
     let log = Log::of(&mut command);

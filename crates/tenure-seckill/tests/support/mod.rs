@@ -2,8 +2,11 @@
 
 #![allow(dead_code)]
 
+pub(crate) mod retries;
+pub(crate) mod search;
 pub(crate) mod served;
 mod session;
+pub(crate) mod shop;
 
 use std::fmt::Display;
 use std::net::IpAddr;
@@ -120,6 +123,31 @@ impl Database {
         self.hold("update seckill_stock set version = version + 1")
     }
 
+    /// Locks the stock row of one item. On SQLite that locks the whole file.
+    pub(crate) fn lock_item(&self, sale: &str, item: &str) -> Session {
+        self.hold(&format!(
+            "update seckill_stock set version = version + 1 where sale = '{sale}' and item = '{item}'"
+        ))
+    }
+
+    /// Waits for all transactions that have written to the ledger, and keeps out new ones, as `create index` does.
+    pub(crate) fn lock_ledger(&self) -> Session {
+        match self {
+            Database::Postgres(_) => self.hold("lock table seckill_ledger in share mode"),
+            Database::Mariadb(_) => self.hold("lock tables seckill_ledger read"),
+            Database::Sqlite(_) => self.stall(),
+        }
+    }
+
+    /// Returns the name of the product, for the message of a failed assertion.
+    pub(crate) fn product(&self) -> &'static str {
+        match self {
+            Database::Postgres(_) => "PostgreSQL",
+            Database::Mariadb(_) => "MariaDB",
+            Database::Sqlite(_) => "SQLite",
+        }
+    }
+
     pub(crate) fn pause(&self) {
         server!(self, server => server.pause().unwrap())
     }
@@ -158,8 +186,12 @@ pub(crate) fn redis() -> RedisServer {
 
 /// Adds a long timeout to a URL. Without an injected fault, a timeout would show only that the machine is slow.
 pub(crate) fn with_long_timeout(url: impl Display) -> String {
+    with_parameter(url, "timeout=60s")
+}
+
+pub(crate) fn with_parameter(url: impl Display, parameter: &str) -> String {
     let url = url.to_string();
-    format!("{url}{}timeout=60s", if url.contains('?') { '&' } else { '?' })
+    format!("{url}{}{parameter}", if url.contains('?') { '&' } else { '?' })
 }
 
 pub(crate) fn redis_url(server: &RedisServer) -> String {

@@ -2,33 +2,49 @@
 //!
 //! A batch is decided in rounds. Each round writes a *group* of requests, which has one request per buyer.
 //!
-//! - The first round assumes that the stock suffices, because the cache has already counted it.
-//! - If the stock does not suffice, nothing is written. The next round reads the stock, rejects the requests that
-//!   cannot fit, and writes the longest prefix of the others that fits. The earliest requests therefore win.
-//!   [`Guard::Version`] reads the stock in every round.
+//! - A round assumes that the stock is as the [`SaleWriter`] remembers it, and that it suffices, because the cache has
+//!   already counted it.
+//! - Otherwise nothing is written. The next round reads the stock, rejects the requests that cannot fit, and writes the
+//!   longest prefix of the others that fits. The earliest requests therefore win.
 //! - A request that creates no order does not affect its group. Its buyer's existing orders explain why.
-//! - If the database rejects a group because of one row, or a row stays locked, the group is split in half until the
-//!   request that causes it is alone.
+//! - If the row of an item stays locked, the requests for that item fail, and the others continue.
+//! - If the database rejects a group because of one row, or another row stays locked, the group is split in half until
+//!   the request that causes it is alone.
 //! - Any other error ends the whole batch. Every request that was in flight then has an unknown outcome.
 //!
 //! A caller learns of its order only after the commit. Repeating a request is always safe, because the unique keys of
 //! `seckill_orders` allow one order per idempotency key and one live order per buyer.
+//!
+//! # Late writes
+//!
+//! A write can reach the database long after its node has given up on it. It must not create an order for a buyer who
+//! has since been told that the item is sold out. So it checks three things while it holds its stock rows:
+//!
+//! | check | rejects a write after |
+//! | --- | --- |
+//! | its deadline, by the database's clock | the reconciler has released its reservation |
+//! | the rows' `epoch` | the cache has lost its reservation |
+//! | the rows' `barrier` | the database may have rejected a repeat of its request: units have come back, or the sale was found closed |
+//!
+//! A batch does not retry a request for an item whose barrier has changed since the batch first read it. A request
+//! without a reservation is therefore never written before a read.
 
 mod statement;
 mod transaction;
+mod writer;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use uuid::Uuid;
 
-pub(crate) use self::statement::KeptConnection;
+pub(crate) use self::writer::SaleWriter;
+use self::writer::{ClockReading, StockRows};
 use super::error::{is_conflict, is_lock_timeout, may_concern_one_row};
 use super::pool::{MAX_ATTEMPTS, back_off};
 use super::schema::Dialect;
-use super::stock::StockRows;
-use super::{Books, BooksError, BuyerOrders, Guard};
+use super::{Books, BooksError, BuyerOrders, Guard, Items};
 use crate::batcher::Job;
 use crate::sale::{Name, Order, Shortage, State, Wish};
 
@@ -36,6 +52,8 @@ use crate::sale::{Name, Order, Shortage, State, Wish};
 const MAX_VERSION_ATTEMPTS: u32 = 20;
 /// The most order lines in one group. It keeps a statement below every database's limit on parameters.
 const MAX_GROUP_LINES: usize = 2000;
+/// How long a part of a group waits for a row lock, after the whole group has already waited in vain.
+const ISOLATION_LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The outcome of a successful purchase.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,16 +64,25 @@ pub enum Bought {
     Before(Order),
 }
 
-/// A purchase, with the fencing token of its buyer's lock if there is one.
+/// A purchase, with the conditions under which it may be written.
 pub(crate) struct OrderRequest {
     pub(crate) wish: Arc<Wish>,
+    /// The fencing token of the buyer's lock, if there is one.
     pub(crate) token: Option<i64>,
+    /// The epoch in which the request was admitted, if the sale's cache has epochs.
+    pub(crate) epoch: Option<i64>,
+    /// Whether the cache has reserved the request's units.
+    pub(crate) is_reserved: bool,
+    /// When the request's reservation stops protecting it.
+    pub(crate) deadline: Option<Instant>,
 }
 
 /// Why a request got no order.
 #[derive(Debug)]
 pub(crate) enum OrderFailure {
     Shortage(Shortage),
+    /// The request's epoch has ended.
+    Fenced,
     Books(BooksError),
 }
 
@@ -63,6 +90,7 @@ impl From<OrderFailure> for BooksError {
     fn from(failure: OrderFailure) -> BooksError {
         match failure {
             OrderFailure::Shortage(shortage) => BooksError::SoldOut(shortage.item),
+            OrderFailure::Fenced => BooksError::Stale,
             OrderFailure::Books(error) => error,
         }
     }
@@ -96,8 +124,13 @@ struct Group<'a> {
     sale: &'a Name,
     /// Sorted by buyer, so that concurrent groups lock their rows in the same order.
     drafts: Vec<Draft<'a>>,
-    /// The stock rows that must be unchanged, with [`Guard::Version`].
-    expected: Option<&'a StockRows>,
+    /// The stock rows as they were last seen.
+    expected: &'a StockRows,
+    guard: Guard,
+    /// The oldest epoch of the requests.
+    epoch: i64,
+    /// In milliseconds since 1970, by the database's clock.
+    deadline: i64,
     /// How long to wait for a row lock. It is shorter than the operation timeout, so that a stall has a known outcome.
     lock_timeout: Duration,
 }
@@ -105,13 +138,15 @@ struct Group<'a> {
 /// The result of writing a group.
 enum Written {
     Committed(Receipt),
-    /// Nothing was written, because too few units were available or the stock had another version.
+    /// Nothing was written, because the stock rows were not as expected, or the deadline had passed.
     StockChanged,
 }
 
 /// What a committed group did.
 #[derive(Default)]
 struct Receipt {
+    /// The database's clock, shortly before the commit.
+    clock: Option<ClockReading>,
     /// The payment deadline of the new orders. It is `None` if the sale was not open.
     pay_until: Option<i64>,
     /// The number of each new order, by buyer.
@@ -137,12 +172,18 @@ impl Books {
         let mut jobs_by_sale: BTreeMap<&Name, Vec<OrderJob>> = BTreeMap::new();
         let mut replies = Vec::new();
         for (wish, token) in requests {
-            let (job, reply) = Job::new(OrderRequest { wish: Arc::new(wish.clone()), token: *token });
+            let (job, reply) = Job::new(OrderRequest {
+                wish: Arc::new(wish.clone()),
+                token: *token,
+                epoch: None,
+                is_reserved: false,
+                deadline: None,
+            });
             jobs_by_sale.entry(&wish.sale).or_default().push(job);
             replies.push(reply);
         }
         for (sale, jobs) in jobs_by_sale {
-            self.write_batch(sale, jobs, &mut KeptConnection::default()).await;
+            self.write_batch(sale, jobs, &mut SaleWriter::default()).await;
         }
         let mut outcomes = Vec::new();
         for reply in replies {
@@ -153,19 +194,16 @@ impl Books {
     }
 
     /// Decides all jobs, and answers each as soon as its outcome is known.
-    pub(crate) async fn write_batch(
-        &self,
-        sale: &Name,
-        jobs: Vec<OrderJob>,
-        connection: &mut KeptConnection,
-    ) {
+    pub(crate) async fn write_batch(&self, sale: &Name, jobs: Vec<OrderJob>, writer: &mut SaleWriter) {
         let mut batch = Batch {
             books: self,
             sale,
-            connection,
+            writer,
             undecided: jobs,
             group_limit: usize::MAX,
-            must_read_stock: self.guard == Guard::Version,
+            must_read_stock: false,
+            barriers: HashMap::new(),
+            lock_timeout: self.operation_timeout() / 4,
             conflicts: 0,
         };
         while !batch.undecided.is_empty() {
@@ -184,37 +222,46 @@ impl Books {
 struct Batch<'a> {
     books: &'a Books,
     sale: &'a Name,
-    connection: &'a mut KeptConnection,
+    writer: &'a mut SaleWriter,
     /// In order of arrival.
     undecided: Vec<OrderJob>,
     /// The most requests in the next group. It shrinks while a bad request is being isolated.
     group_limit: usize,
     must_read_stock: bool,
+    /// The barrier of each item when this batch first read it.
+    barriers: HashMap<String, i64>,
+    lock_timeout: Duration,
     /// The number of consecutive rounds that lost against another transaction.
     conflicts: u32,
 }
 
 impl Batch<'_> {
     async fn run_round(&mut self) -> Result<(), BooksError> {
-        let mut stock = None;
-        if self.must_read_stock {
-            self.connection.release();
-            stock = Some(self.read_stock_and_reject_shortages().await?);
+        self.reject_stuck_items().await?;
+        let is_read = self.must_read_stock || !self.writer.can_predict(&self.undecided, self.books.guard);
+        if is_read {
+            self.read_stock_and_reject().await?;
         }
-        let members = self.choose_group(stock.as_ref());
+        let now = Instant::now();
+        self.answer(|request| request.deadline.is_some_and(|deadline| deadline <= now).then(contended));
+        let members = self.choose_group();
         if members.is_empty() {
             return Ok(());
         }
-        match self.write_group(&members, stock.as_ref()).await {
+        match self.write_group(&members).await {
             Ok(Written::Committed(receipt)) => {
                 self.conflicts = 0;
                 self.group_limit = self.group_limit.saturating_mul(2);
                 self.answer_group(&members, &receipt).await?;
             }
-            Ok(Written::StockChanged) if !self.must_read_stock => self.must_read_stock = true,
-            Ok(Written::StockChanged) => self.retry_later(&members, MAX_VERSION_ATTEMPTS).await,
+            Ok(Written::StockChanged) => {
+                self.must_read_stock = true;
+                if is_read {
+                    self.retry_later(&members, MAX_VERSION_ATTEMPTS).await;
+                }
+            }
             Err(BooksError::Failed(error)) if is_lock_timeout(&error) => {
-                self.isolate(&members, BooksError::Contended);
+                self.find_locked_row(&members).await?
             }
             Err(BooksError::Failed(error)) if is_conflict(&error) => {
                 self.retry_later(&members, MAX_ATTEMPTS).await
@@ -227,22 +274,66 @@ impl Batch<'_> {
         Ok(())
     }
 
-    async fn read_stock_and_reject_shortages(&mut self) -> Result<StockRows, BooksError> {
-        let lines = self.undecided.iter().flat_map(|job| job.request.wish.basket.lines());
-        let items: BTreeSet<&str> = lines.map(|line| line.item.as_str()).collect();
-        let stock = self.books.stock_rows(self.sale, &Vec::from_iter(items)).await?;
-        let shortage = |wish: &Wish| wish.basket.shortage(|item| available(&stock, item));
-        if self.undecided.iter().any(|job| shortage(&job.request.wish).is_some()) {
+    /// Finds out why a group has waited for a lock in vain.
+    async fn find_locked_row(&mut self, members: &[usize]) -> Result<(), BooksError> {
+        let items = items_of(members.iter().map(|position| &self.undecided[*position]));
+        self.writer.release_connection();
+        let stuck = self.books.stuck_items(self.sale, &items).await?;
+        if stuck.is_empty() {
+            self.lock_timeout = self.lock_timeout.min(ISOLATION_LOCK_TIMEOUT);
+            self.isolate(members, BooksError::Contended);
+        } else {
+            tracing::warn!(sale = %self.sale, items = ?stuck, "another transaction keeps the stock rows locked");
+            self.writer.stuck.extend(stuck);
+        }
+        Ok(())
+    }
+
+    /// Rejects the requests for items that are still stuck, so that the other requests need not wait for them again.
+    async fn reject_stuck_items(&mut self) -> Result<(), BooksError> {
+        if self.writer.stuck.is_empty() || self.writer.stuck.is_disjoint(&items_of(&self.undecided)) {
+            return Ok(());
+        }
+        self.writer.release_connection();
+        let stuck = self.books.locked_items(self.sale, &self.writer.stuck).await?;
+        let is_stuck =
+            |wish: &Wish| wish.basket.lines().iter().any(|line| stuck.contains(line.item.as_str()));
+        self.answer(|request| is_stuck(&request.wish).then(contended));
+        self.writer.stuck = stuck;
+        Ok(())
+    }
+
+    /// Reads the stock, and rejects the requests that it rules out.
+    async fn read_stock_and_reject(&mut self) -> Result<(), BooksError> {
+        let stock = self.writer.read_stock(self.books, self.sale, &items_of(&self.undecided)).await?;
+        let mut raised = Items::new();
+        for (item, row) in &stock {
+            if *self.barriers.entry(item.clone()).or_insert(row.barrier) != row.barrier {
+                raised.insert(item.clone());
+            }
+        }
+        let failure = |request: &OrderRequest| {
+            if request.wish.basket.lines().iter().any(|line| raised.contains(line.item.as_str())) {
+                return Some(OrderFailure::Books(BooksError::Contended));
+            }
+            let mut rows =
+                request.wish.basket.lines().iter().filter_map(|line| stock.get(line.item.as_str()));
+            if rows.any(|row| request.epoch.is_some_and(|epoch| epoch < row.epoch)) {
+                return Some(OrderFailure::Fenced);
+            }
+            request.wish.basket.shortage(|item| available(&stock, item)).map(OrderFailure::Shortage)
+        };
+        if self.undecided.iter().any(|job| failure(&job.request).is_some()) {
             // A repeated request must get its order even though its units are no longer available.
             let orders = self.existing_orders(&[]).await?;
             self.answer_from(&orders);
-            self.answer(|wish| Some(Err(OrderFailure::Shortage(shortage(wish)?))));
+            self.answer(|request| failure(request).map(Err));
         }
-        Ok(stock)
+        Ok(())
     }
 
     /// Returns the positions in `undecided` of the next group. A buyer's second request waits for a later round.
-    fn choose_group(&self, stock: Option<&StockRows>) -> Vec<usize> {
+    fn choose_group(&self) -> Vec<usize> {
         let mut members = Vec::new();
         let mut buyers = HashSet::new();
         let mut claimed: HashMap<&Name, i64> = HashMap::new();
@@ -256,45 +347,65 @@ impl Batch<'_> {
             if members.len() == self.group_limit || lines > MAX_GROUP_LINES {
                 break;
             }
-            if let Some(stock) = stock {
-                let unclaimed = |item: &Name| available(stock, item) - claimed.get(item).unwrap_or(&0);
-                if wish.basket.shortage(unclaimed).is_some() {
-                    break;
-                }
-                for line in wish.basket.lines() {
-                    *claimed.entry(&line.item).or_default() += i64::from(line.quantity);
-                }
+            let unclaimed =
+                |item: &Name| available(&self.writer.stock, item) - claimed.get(item).unwrap_or(&0);
+            if wish.basket.shortage(unclaimed).is_some() {
+                break;
+            }
+            for line in wish.basket.lines() {
+                *claimed.entry(&line.item).or_default() += i64::from(line.quantity);
             }
             members.push(position);
         }
         members
     }
 
-    async fn write_group(
-        &mut self,
-        members: &[usize],
-        stock: Option<&StockRows>,
-    ) -> Result<Written, BooksError> {
-        let draft = |position: &usize| {
-            let request = &self.undecided[*position].request;
-            // UUIDv7 values are time-ordered and unique across nodes.
-            Draft { number: Uuid::now_v7().to_string(), wish: &request.wish, token: request.token }
-        };
-        let mut drafts: Vec<Draft<'_>> = members.iter().map(draft).collect();
-        drafts.sort_by_key(|draft| &draft.wish.buyer);
+    async fn write_group(&mut self, members: &[usize]) -> Result<Written, BooksError> {
         let books = self.books;
-        let expected = match books.guard {
-            Guard::Version => stock,
-            Guard::Decrement => None,
+        let requests = || members.iter().map(|position| &self.undecided[*position].request);
+        // UUIDv7 values are time-ordered and unique across nodes.
+        let mut drafts: Vec<Draft<'_>> = requests()
+            .map(|request| Draft {
+                number: Uuid::now_v7().to_string(),
+                wish: &request.wish,
+                token: request.token,
+            })
+            .collect();
+        drafts.sort_by_key(|draft| &draft.wish.buyer);
+        let timeout = Instant::now() + books.operation_timeout();
+        let deadline = requests().filter_map(|request| request.deadline).fold(timeout, Instant::min);
+        let group = Group {
+            sale: self.sale,
+            drafts,
+            expected: &self.writer.stock,
+            guard: books.guard,
+            epoch: requests().filter_map(|request| request.epoch).min().unwrap_or(i64::MAX),
+            deadline: self.writer.database_time(deadline),
+            lock_timeout: self.lock_timeout,
         };
-        let group = Group { sale: self.sale, drafts, expected, lock_timeout: books.operation_timeout() / 4 };
-        match books.endpoints.dialect {
-            Dialect::Postgres => books.with_timeout(statement::write(books, &group, self.connection)).await,
+        let written = match books.endpoints.dialect {
+            Dialect::Postgres => {
+                books.with_timeout(statement::write(books, &group, &mut self.writer.connection)).await
+            }
             Dialect::Mysql | Dialect::Sqlite => books.with_timeout(transaction::write(books, &group)).await,
+        }?;
+        if let Written::Committed(receipt) = &written {
+            let wishes = requests().map(|request| &*request.wish);
+            let created: Vec<&Wish> =
+                wishes.filter(|wish| receipt.created.contains_key(wish.buyer.as_str())).collect();
+            self.writer.remember_commit(&created, receipt.clock);
         }
+        Ok(written)
     }
 
     async fn answer_group(&mut self, members: &[usize], receipt: &Receipt) -> Result<(), BooksError> {
+        if receipt.pay_until.is_none() {
+            // An earlier request with the same key may have found the sale open, and still be in flight.
+            let items = items_of(members.iter().map(|position| &self.undecided[*position]));
+            self.writer.release_connection();
+            self.books.raise_barrier(self.sale, Some(&items)).await?;
+            self.barriers.retain(|item, _| !items.contains(item));
+        }
         let mut without_order = Vec::new();
         for job in self.take(members) {
             let wish = &job.request.wish;
@@ -329,20 +440,20 @@ impl Batch<'_> {
 
     /// Reads the orders of the buyers of all undecided jobs and of `other_jobs`.
     async fn existing_orders(&mut self, other_jobs: &[OrderJob]) -> Result<BuyerOrders, BooksError> {
-        self.connection.release();
+        self.writer.release_connection();
         let jobs = self.undecided.iter().chain(other_jobs);
         let buyers: BTreeSet<&Name> = jobs.map(|job| &job.request.wish.buyer).collect();
         self.books.orders_of_buyers(self.sale, &Vec::from_iter(buyers)).await
     }
 
     fn answer_from(&mut self, orders: &BuyerOrders) {
-        self.answer(|wish| Some(orders.decide(wish)?.map_err(OrderFailure::Books)));
+        self.answer(|request| Some(orders.decide(&request.wish)?.map_err(OrderFailure::Books)));
     }
 
     /// Answers each undecided request for which `decide` returns an outcome.
-    fn answer(&mut self, decide: impl Fn(&Wish) -> Option<OrderOutcome>) {
+    fn answer(&mut self, decide: impl Fn(&OrderRequest) -> Option<OrderOutcome>) {
         for job in std::mem::take(&mut self.undecided) {
-            match decide(&job.request.wish) {
+            match decide(&job.request) {
                 Some(outcome) => job.finish(outcome),
                 None => self.undecided.push(job),
             }
@@ -369,7 +480,7 @@ impl Batch<'_> {
         }
         self.conflicts = 0;
         for job in self.take(members) {
-            job.finish(Err(OrderFailure::Books(BooksError::Contended)));
+            job.finish(contended());
         }
     }
 
@@ -397,6 +508,18 @@ impl Receipt {
             BooksError::Contended
         }
     }
+}
+
+/// The outcome of a request that certainly created no order, and may succeed later.
+fn contended() -> OrderOutcome {
+    Err(OrderFailure::Books(BooksError::Contended))
+}
+
+fn items_of<'a>(jobs: impl IntoIterator<Item = &'a OrderJob>) -> Items {
+    jobs.into_iter()
+        .flat_map(|job| job.request.wish.basket.lines())
+        .map(|line| line.item.to_string())
+        .collect()
 }
 
 fn available(stock: &StockRows, item: &Name) -> i64 {

@@ -1,14 +1,17 @@
 //! Writes a group of orders on PostgreSQL, with one statement that commits itself.
 
+use std::collections::BTreeSet;
 use std::fmt::{Display, Write};
 
 use sqlx::any::AnyRow;
 use sqlx::pool::PoolConnection;
 use sqlx::{Any, Row, query};
 
+use super::writer::ClockReading;
 use super::{Group, Receipt, Written};
 use crate::books::error::has_code;
-use crate::books::{Books, BooksError, Query};
+use crate::books::schema::Dialect;
+use crate::books::{Books, BooksError, Guard, Query};
 use crate::crash_points::reached;
 
 /// The SQLSTATE of the invalid cast with which the statement aborts itself.
@@ -19,17 +22,17 @@ const STOCK_CHANGED: &str = "22P02";
 ///
 /// It is kept only after a statement that ended normally, so a connection that failed or was cancelled is checked.
 #[derive(Default)]
-pub(crate) struct KeptConnection(Option<PoolConnection<Any>>);
+pub(super) struct KeptConnection(Option<PoolConnection<Any>>);
 
 impl KeptConnection {
-    /// Must precede any other use of the pool, so that a batch never needs two connections.
-    pub(super) fn release(&mut self) {
-        self.0 = None;
-    }
-
-    async fn fetch(&mut self, books: &Books, query: Query<'_>) -> Result<Vec<ResultRow>, BooksError> {
-        let read = |row: &AnyRow| Ok((row.try_get(0)?, row.try_get(1)?, row.try_get(2)?));
-        if books.is_pooled() {
+    /// Like [`Books::fetch`]. Only PostgreSQL writes with single statements, so no other connection is kept.
+    pub(super) async fn fetch<T>(
+        &mut self,
+        books: &Books,
+        query: Query<'_>,
+        read: impl Fn(&AnyRow) -> Result<T, sqlx::Error>,
+    ) -> Result<Vec<T>, BooksError> {
+        if books.is_pooled() || books.endpoints.dialect != Dialect::Postgres {
             return books.fetch(query, read).await;
         }
         let mut connection = match self.0.take() {
@@ -52,7 +55,8 @@ pub(super) async fn write(
 ) -> Result<Written, BooksError> {
     let query = bind(query(include_str!("statement.sql")).persistent(!books.is_pooled()), group);
     reached("before-commit");
-    let rows = match connection.fetch(books, query).await {
+    let read = |row: &AnyRow| Ok((row.try_get(0)?, row.try_get(1)?, row.try_get(2)?));
+    let rows: Vec<ResultRow> = match connection.fetch(books, query, read).await {
         Err(BooksError::Failed(error)) if has_code(&error, &[STOCK_CHANGED]) => {
             return Ok(Written::StockChanged);
         }
@@ -64,6 +68,7 @@ pub(super) async fn write(
         match kind.as_str() {
             "created" => drop(receipt.created.insert(buyer, value)),
             "stale" => drop(receipt.stale.insert(buyer)),
+            "clock" => receipt.clock = value.parse().ok().map(ClockReading::received),
             _ => receipt.pay_until = value.parse().ok(),
         }
     }
@@ -73,7 +78,8 @@ pub(super) async fn write(
 fn bind<'q>(query: Query<'q>, group: &Group<'_>) -> Query<'q> {
     let drafts = || group.drafts.iter();
     let lines = || drafts().flat_map(|draft| draft.wish.basket.lines().iter().map(move |line| (draft, line)));
-    let expected = || group.expected.into_iter().flatten();
+    let items: BTreeSet<&str> = lines().map(|(_, line)| line.item.as_str()).collect();
+    let expected = || items.iter().filter_map(|item| group.expected.get_key_value(*item));
     query
         .bind(group.sale.as_str())
         .bind(group.lock_timeout.as_millis().max(1).to_string())
@@ -88,6 +94,10 @@ fn bind<'q>(query: Query<'q>, group: &Group<'_>) -> Query<'q> {
         .bind(list(expected().map(|(item, _)| item)))
         .bind(list(expected().map(|(_, row)| row.available)))
         .bind(list(expected().map(|(_, row)| row.version)))
+        .bind(list(expected().map(|(_, row)| row.barrier)))
+        .bind(group.guard == Guard::Version)
+        .bind(group.epoch)
+        .bind(group.deadline)
 }
 
 /// Joins values with commas, because the driver for several databases cannot bind arrays.

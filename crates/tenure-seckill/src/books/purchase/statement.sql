@@ -3,7 +3,8 @@
 -- $1: the sale. $2: the lock timeout in milliseconds.
 -- $3 to $6: the number, buyer, idempotency key and fencing token of each order. An empty token means that there is no
 -- lock. $7 to $10: the order number, buyer, item and quantity of each line.
--- $11 to $13: the item, available units and version of each stock row that must be unchanged.
+-- $11 to $14: the item, available units, version and barrier of each stock row, as they were last seen.
+-- $15: whether the units and the version must be unchanged too. $16: the epoch. $17: the deadline.
 --
 -- `(x in (select …)) is true` makes the planner use a hash table. For a join it could choose a quadratic nested loop.
 with requested as (
@@ -11,7 +12,7 @@ with requested as (
         string_to_array($3::text, ','), string_to_array($4::text, ','), string_to_array($5::text, ','),
         string_to_array($6::text, ',', '')::bigint[]
     ) as r (number, buyer, request, token)
-    -- Every write depends on these rows, so the timeout is set before the first lock is requested.
+    -- Every write depends on these rows, so the timeout is set before the first row lock is requested.
     where (select set_config('lock_timeout', $2::text, true)) is not null
 ),
 -- One reading of the clock decides whether the sale is open, and until when its orders can be paid.
@@ -51,15 +52,20 @@ recorded as (
     select $1, item, number, 'DEDUCT', -quantity, number, buyer, 'bought', now from lines, open_sale
     returning 1
 ),
--- Reading the output of both inserts runs them first, so the contended stock rows are locked last.
+announced as (
+    insert into seckill_new_events (number, sale, buyer, state, at)
+    select number, $1, buyer, 'reserved', now from created, open_sale
+    returning 1
+),
+-- Reading the output of the inserts runs them first, so the contended stock rows are locked last.
 needed as (
-    select item, units, expected.available, expected.version
+    select item, units, expected.available, expected.version, expected.barrier
     from (select item, sum(quantity)::bigint as units from stored_lines group by item) as sums
     left join unnest(
         string_to_array($11::text, ','), string_to_array($12::text, ',')::bigint[],
-        string_to_array($13::text, ',')::bigint[]
-    ) as expected (item, available, version) using (item)
-    where (select count(*) from recorded) > 0
+        string_to_array($13::text, ',')::bigint[], string_to_array($14::text, ',')::bigint[]
+    ) as expected (item, available, version, barrier) using (item)
+    where (select count(*) from recorded) > 0 and (select count(*) from announced) > 0
 ),
 -- Locking in the order that all other transactions use prevents deadlocks.
 locked as (
@@ -70,10 +76,14 @@ deducted as (
     update seckill_stock as stock set available = stock.available - units, version = stock.version + 1
     from needed
     where stock.sale = $1 and stock.item = needed.item and (select count(*) from locked) > 0
-        and stock.available >= units
+        and stock.available >= units and stock.barrier = needed.barrier and stock.epoch <= $16::bigint
         -- The units are compared too, because a sale that is removed and created again restarts at version 0.
-        and (needed.version is null or (stock.version = needed.version and stock.available = needed.available))
+        and (not $15::boolean or (stock.version = needed.version and stock.available = needed.available))
     returning 1
+),
+-- The aggregate makes the statement read the clock only once it holds all of its locks.
+finished as (
+    select count(*) as items, (extract(epoch from clock_timestamp()) * 1000)::bigint as now from deducted
 )
 select 'created', buyer::text, number::text from created
 union all
@@ -81,7 +91,9 @@ select 'stale', buyer, '' from checked where not is_current
 union all
 select 'open', '', pay_until::text from open_sale
 union all
--- Plain SQL cannot raise an error, so an invalid cast rolls the statement back if a stock row was not deducted.
-select 'never', '', ('seckill: the stock has changed, so this batch is retried; rows: ' || missing)::int::text
-from (select (select count(*) from needed) - (select count(*) from deducted) as missing) as result
-where missing > 0
+select 'clock', '', now::text from finished
+union all
+-- Plain SQL cannot raise an error, so an invalid cast rolls the statement back if it is incomplete or late.
+select 'never', '', ('seckill: the stock has changed, so this batch is retried; rows: ' || items)::int::text
+from finished
+where items < (select count(*) from needed) or now > $17::bigint

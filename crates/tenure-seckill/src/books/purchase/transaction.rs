@@ -4,24 +4,16 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use sqlx::{AnyConnection, Row};
 
+use super::writer::ClockReading;
 use super::{Draft, Group, Receipt, Written};
 use crate::books::ledger::Entry;
 use crate::books::schema::placeholders;
-use crate::books::{Books, BooksError, read_pair};
+use crate::books::{Books, BooksError, Guard, read_pair};
 use crate::crash_points::reached;
-use crate::sale::Order;
+use crate::sale::{Order, State};
 
 pub(super) async fn write(books: &Books, group: &Group<'_>) -> Result<Written, BooksError> {
-    let mut tx = if books.is_file() {
-        books.begin().await?
-    } else {
-        // The pool restores the default timeout when it takes the connection back. Newer versions of MariaDB would
-        // reject the update of a stock row that has changed since the transaction's first read, which is normal here.
-        let seconds = group.lock_timeout.as_secs().max(1);
-        let settings =
-            format!("innodb_lock_wait_timeout = {seconds} /*M!110602 , innodb_snapshot_isolation = off */");
-        books.begin_with(&format!("set {settings}; begin")).await?
-    };
+    let mut tx = books.begin_with_lock_timeout(group.lock_timeout).await?;
     let mut writer = Writer { books, connection: &mut tx, group };
     let mut receipt = Receipt { stale: writer.fence().await?, ..Receipt::default() };
     receipt.pay_until = writer.payment_deadline().await?;
@@ -37,6 +29,12 @@ pub(super) async fn write(books: &Books, group: &Group<'_>) -> Result<Written, B
             return Ok(Written::StockChanged);
         }
     }
+    // The transaction holds all of its locks now.
+    let now = books.clock(&mut tx).await?;
+    if now > group.deadline {
+        return Ok(Written::StockChanged);
+    }
+    receipt.clock = Some(ClockReading::received(now));
     reached("before-commit");
     tx.commit().await?;
     reached("after-commit");
@@ -135,7 +133,8 @@ impl Writer<'_> {
         select.fetch_all(&mut *self.connection).await?.iter().map(read_pair).collect()
     }
 
-    /// Writes the lines and ledger entries of new orders, and deducts their units. Returns false if the stock changed.
+    /// Writes the lines, ledger entries and events of new orders, and deducts their units. Returns false if the stock
+    /// has changed.
     async fn deduct(&mut self, orders: &[Order]) -> Result<bool, sqlx::Error> {
         let entries: Vec<Entry<'_>> =
             orders.iter().flat_map(|order| Entry::for_order(order, "DEDUCT", -1, "bought")).collect();
@@ -149,6 +148,7 @@ impl Writer<'_> {
         }
         insert.execute(&mut *self.connection).await?;
         self.books.record(self.connection, &entries).await?;
+        self.books.record_events(self.connection, orders, State::Reserved).await?;
         // The contended stock rows come last, so that they are locked for the shortest time.
         for (item, delta) in deltas {
             if !self.update_stock(item, delta).await? {
@@ -159,14 +159,22 @@ impl Writer<'_> {
     }
 
     async fn update_stock(&mut self, item: &str, delta: i64) -> Result<bool, sqlx::Error> {
-        let sale = self.group.sale.as_str();
-        let Some(expected) = self.group.expected.and_then(|rows| rows.get(item)) else {
-            return self.books.add_units(self.connection, sale, item, delta).await;
+        let Some(expected) = self.group.expected.get(item) else { return Ok(false) };
+        let guard = match self.group.guard {
+            Guard::Decrement => "available >= ?",
+            // The units are compared too, because a sale that is removed and created again restarts at version 0.
+            Guard::Version => "available >= ? and version = ? and available = ?",
         };
-        // The units are compared too, because a sale that is removed and created again restarts at version 0.
-        let text = "update seckill_stock set available = available + ?, version = version + 1
-                    where sale = ? and item = ? and version = ? and available = ?";
-        let update = query!(self.books, text, delta, sale, item, expected.version, expected.available);
+        let text = format!(
+            "update seckill_stock set available = available + ?, version = version + 1
+             where sale = ? and item = ? and epoch <= ? and barrier = ? and {guard}"
+        );
+        let sale = self.group.sale.as_str();
+        let mut update =
+            query!(self.books, &text, delta, sale, item, self.group.epoch, expected.barrier, -delta);
+        if self.group.guard == Guard::Version {
+            update = update.bind(expected.version).bind(expected.available);
+        }
         Ok(update.execute(&mut *self.connection).await?.rows_affected() == 1)
     }
 }

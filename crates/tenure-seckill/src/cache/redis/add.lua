@@ -1,12 +1,16 @@
 -- Adds units. ARGV from 2: the time of the last load, the buyer whose order ended or nothing, then pairs of item and
 -- quantity.
-if ARGV[3] ~= '' then
-  redis.call('SADD', former, ARGV[3])
-  align_keys()
+if not is_loaded then return 0 end
+local buyer = ARGV[3]
+local is_current = redis.call('HGET', counts, '#filled') == ARGV[2]
+if buyer ~= '' then redis.call('SADD', former, buyer) end
+if is_current then
+  -- If this call is late, the buyer may have a new reservation, which must stay visible.
+  local key = buyer ~= '' and redis.call('HGET', buyers, buyer)
+  if key and not redis.call('HGET', reservations, field(buyer, key)) then redis.call('HDEL', buyers, buyer) end
+  redis.call('HINCRBY', counts, '#returns', 1)
+  for i = 4, #ARGV, 2 do redis.call('HINCRBY', counts, ARGV[i], ARGV[i + 1]) end
 end
-if redis.call('HGET', counts, '#filled') ~= ARGV[2] then return 0 end
-if ARGV[3] ~= '' then redis.call('HDEL', buyers, ARGV[3]) end
-redis.call('HINCRBY', counts, '#changes', 1)
-redis.call('HINCRBY', counts, '#returns', 1)
-for i = 4, #ARGV, 2 do redis.call('HINCRBY', counts, ARGV[i], ARGV[i + 1]) end
-return 1
+align_keys()
+seal(is_current)
+return is_current and 1 or 0

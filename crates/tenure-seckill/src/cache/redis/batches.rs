@@ -4,13 +4,14 @@
 //! so Redis decides a node's requests in their order of arrival.
 
 use std::fmt::Write;
+use std::time::Duration;
 
 use futures_util::future::join;
 use tokio::time::timeout;
 
 use super::{FINISH, RedisCache, TAKE, reservation_field};
 use crate::batcher::{Batcher, Job, Queue};
-use crate::cache::{CacheError, Decision, MAX_RENEWAL_MS, Open, Taken};
+use crate::cache::{CacheError, Decision, KeyCheck, MAX_RENEWAL_MS, Open, Taken};
 use crate::sale::{Name, Shortage, Wish};
 
 /// The most order lines in one call. A script blocks the server while it runs.
@@ -30,6 +31,7 @@ struct Take {
     /// As `ITEM QUANTITY …`.
     basket: String,
     lines: usize,
+    key_check: KeyCheck,
 }
 
 struct Finish {
@@ -47,7 +49,7 @@ pub(super) enum Action {
 }
 
 impl RedisCache {
-    pub(super) async fn take_in_batch(&self, wish: &Wish) -> Reply<Decision> {
+    pub(super) async fn take_in_batch(&self, wish: &Wish, key_check: KeyCheck) -> Reply<Decision> {
         let mut basket = String::new();
         for line in wish.basket.lines() {
             // Writing to a string cannot fail.
@@ -55,7 +57,8 @@ impl RedisCache {
         }
         basket.pop();
         let lines = wish.basket.lines().len();
-        let take = Take { buyer: wish.buyer.clone(), request: wish.request.clone(), basket, lines };
+        let take =
+            Take { buyer: wish.buyer.clone(), request: wish.request.clone(), basket, lines, key_check };
         self.await_reply(
             self.0.batches.takes.submit(&wish.sale, take, |queue| self.clone().send_takes(queue)),
         )
@@ -79,7 +82,11 @@ impl RedisCache {
     async fn send_takes(self, mut queue: Queue<Take, Reply<Decision>>) {
         let answer_takes = |finished: Option<(Vec<_>, Reply<Vec<String>>)>| {
             if let Some((batch, replies)) = finished {
-                answer(batch, &replies, |reply| parse_decision(reply.map_or("", String::as_str)));
+                let epoch = replies.as_ref().ok().and_then(|replies| replies.last()?.parse().ok());
+                answer(batch, &replies, |reply| Decision {
+                    epoch,
+                    ..parse_decision(reply.map_or("", String::as_str))
+                });
             }
         };
         let mut finished = None;
@@ -88,6 +95,7 @@ impl RedisCache {
             call.arg(MAX_RENEWAL_MS);
             for Job { request: take, .. } in &batch {
                 call.arg(take.buyer.as_str()).arg(take.request.as_str()).arg(&take.basket);
+                call.arg(take.key_check == KeyCheck::Required);
             }
             // The next batch is sent first, so that Redis works while the callers of the previous one continue.
             let previous = finished.take();
@@ -146,13 +154,23 @@ fn parse_decision(reply: &str) -> Decision {
             "in-flight" => decision.is_in_flight = true,
             "taken-over" => decision.is_taken_over = true,
             "may-have-order" => decision.may_have_order = true,
-            shortage => decision.shortage = parse_shortage(shortage),
+            "check-key" => decision.must_check_key = true,
+            detail => drop(parse_detail(detail, &mut decision)),
         }
     }
     decision
 }
 
-fn parse_shortage(word: &str) -> Option<Shortage> {
-    let (item, available) = word.rsplit_once('=')?;
-    Some(Shortage { item: item.parse().ok()?, available: available.parse::<i64>().ok()?.max(0) })
+/// Reads `NAME=NUMBER`, where a name without `#` is the item that is short.
+fn parse_detail(word: &str, decision: &mut Decision) -> Option<()> {
+    let (name, number) = word.rsplit_once('=')?;
+    let number: i64 = number.parse().ok()?;
+    match name {
+        "#wait" => decision.wait = Some(Duration::from_millis(number.unsigned_abs())),
+        "#age" => decision.age = Duration::from_millis(number.unsigned_abs()),
+        "#opens" => decision.hours.get_or_insert_default().0 = number,
+        "#closes" => decision.hours.get_or_insert_default().1 = number,
+        item => decision.shortage = Some(Shortage { item: item.parse().ok()?, available: number.max(0) }),
+    }
+    Some(())
 }

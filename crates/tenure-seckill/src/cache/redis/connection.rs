@@ -14,7 +14,7 @@ use crate::cache::CacheError;
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The shortest time between two reconnections while the address still leads to a replica.
 const MIN_RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
-/// A key that never exists. Deleting it changes nothing, but a replica rejects the command.
+/// A key that is written only to see whether the server accepts that. A replica and a full server do not.
 const PROBE_KEY: &str = "seckill:{none}:probe";
 
 pub(super) struct Connection {
@@ -72,9 +72,9 @@ impl Connection {
         self.send(|mut manager| async move { call.invoke_async(&mut manager).await }).await
     }
 
-    /// Fails unless the server accepts writes. A demoted primary still answers reads, with counts that may be stale.
-    pub(super) async fn check_primary(&self) -> Result<(), CacheError> {
-        self.query(redis::cmd("DEL").arg(PROBE_KEY)).await
+    /// Fails unless the server accepts writes. Otherwise it still answers reads, with counts that may be stale.
+    pub(super) async fn check_writable(&self) -> Result<(), CacheError> {
+        self.query(redis::cmd("SET").arg(PROBE_KEY).arg("").arg("PX").arg(1)).await
     }
 
     pub(super) async fn send<T, F>(&self, request: impl Fn(ConnectionManager) -> F) -> Result<T, CacheError>

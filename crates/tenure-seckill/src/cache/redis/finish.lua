@@ -5,14 +5,17 @@
 --   settle   The order exists, so the units stay deducted.
 --   release  The units go back on sale. If the number is positive, the reservation must still be at least that old.
 --   renew    The reservation counts as made that long from now.
---   park     Like renew, and no request for the reservation is in flight any more.
+--   park     Like renew, and the request that made the reservation is not in flight any more.
 -- Returns 1 for each reservation that was changed, and otherwise 0.
+if not is_loaded then return {} end
 local now = now_ms()
 
 local function release(name, reservation, min_age)
   if min_age > 0 and now - reservation.since < min_age then return 0 end
   redis.call('HDEL', reservations, name)
-  redis.call('HDEL', buyers, reservation.buyer)
+  -- The buyer may have a newer reservation by now.
+  local key = redis.call('HGET', buyers, reservation.buyer)
+  if key and field(reservation.buyer, key) == name then redis.call('HDEL', buyers, reservation.buyer) end
   for item, quantity in string.gmatch(reservation.basket, '(%S+) (%S+)') do
     redis.call('HINCRBY', counts, item, quantity)
   end
@@ -40,10 +43,10 @@ for i = 3, #ARGV, 3 do
     has_changed = has_changed or reply == 1
   elseif text then
     local reservation = decode(text)
-    reservation.is_parked = reservation.is_parked or action == 'park'
+    reservation.is_parked = reservation.is_parked or (action == 'park' and not reservation.is_joined)
     reply = renew(name, reservation, tonumber(ARGV[i + 2]))
   end
   replies[#replies + 1] = reply
 end
-if has_changed then redis.call('HINCRBY', counts, '#changes', 1) end
+if has_changed then seal(true) end
 return replies

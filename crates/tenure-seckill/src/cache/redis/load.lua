@@ -1,13 +1,35 @@
--- Replaces a sale, unless it has changed. ARGV from 2: the change count that was seen or nothing, the keys' TTL in
--- milliseconds, the number of values for the counts, those values as field and value, then pairs of buyer and key.
-if (redis.call('HGET', counts, '#changes') or '') ~= ARGV[2] then return 0 end
-redis.call('DEL', counts, buyers, reservations)
-local last_count = 4 + tonumber(ARGV[4])
-for i = 5, last_count, 2 do redis.call('HSET', counts, ARGV[i], ARGV[i + 1]) end
-for i = last_count + 1, #ARGV, 2 do redis.call('HSET', buyers, ARGV[i], ARGV[i + 1]) end
-local time = redis.call('TIME')
-local filled = string.format('%.0f', time[1] * 1000000 + time[2])
-redis.call('HSET', counts, '#changes', (tonumber(ARGV[2]) or 0) + 1, '#filled', filled)
-redis.call('PEXPIRE', counts, ARGV[3])
+-- Replaces a sale, unless it has changed. Even a sale that has changed takes over the customers and a newer epoch.
+--
+-- ARGV from 2: the change count that was seen or nothing, the keys' TTL in milliseconds, the epoch or nothing, and for
+-- how many milliseconds an unknown sale reserves nothing. Three lists follow, each after its length: fields and values
+-- of the counts, buyers and their keys, and all customers.
+-- Returns 1 if the sale was replaced.
+local epoch = math.max(sale.epoch, tonumber(ARGV[4]) or 0)
+local last_count = 6 + tonumber(ARGV[6])
+local last_buyer = last_count + 1 + tonumber(ARGV[last_count + 1])
+local is_outdated = is_loaded and (tonumber(ARGV[4]) or epoch) < epoch
+local is_replaced = (is_loaded and stored[3] or '') == ARGV[2] and not is_outdated
+if not is_replaced and not is_loaded then return 0 end
+
+if is_replaced then
+  -- The leases stay, because the nodes still rely on them.
+  for _, name in ipairs(redis.call('HKEYS', counts)) do
+    if string.sub(name, 1, 1) ~= '#' then redis.call('HDEL', counts, name) end
+  end
+  redis.call('DEL', buyers, reservations)
+  for i = 7, last_count, 2 do redis.call('HSET', counts, ARGV[i], ARGV[i + 1]) end
+  for i = last_count + 2, last_buyer, 2 do redis.call('HSET', buyers, ARGV[i], ARGV[i + 1]) end
+  local time = redis.call('TIME')
+  redis.call('HSET', counts, '#filled', integer(time[1] * 1000000 + time[2]))
+  if not is_loaded then
+    epoch = tonumber(ARGV[4]) or 0
+    redis.call('HSET', counts, '#held', integer(now_ms() + ARGV[5]))
+  end
+  redis.call('PEXPIRE', counts, ARGV[3])
+end
+for i = last_buyer + 2, #ARGV do redis.call('SADD', former, ARGV[i]) end
+redis.call('HSET', counts, '#epoch', integer(epoch))
+redis.call('HINCRBY', counts, '#revision', 1)
 align_keys()
-return 1
+seal(true)
+return is_replaced and 1 or 0

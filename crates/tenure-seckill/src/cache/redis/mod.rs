@@ -6,6 +6,7 @@ mod keys;
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::{Arc, LazyLock, Once, OnceLock};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use redis::{Script, ScriptInvocation};
@@ -13,10 +14,13 @@ use redis::{Script, ScriptInvocation};
 use self::batches::{Action, Batches};
 use self::connection::Connection;
 use self::keys::SaleKeys;
-use super::{Cache, CacheError, Correction, Decision, Known, Open, Reservation, Snapshot, Stock, Taken};
+use super::{
+    Cache, CacheError, Contents, Correction, Decision, KeyCheck, Known, LeaseRequest, Open, RejectionLease,
+    Reservation, Snapshot, Stock, Taken,
+};
 use crate::books::{ShopId, Truth};
-use crate::now_ms;
 use crate::sale::{Line, Name, Sale, Wish};
+use crate::{millis, now_ms};
 
 /// How long the keys of a sale outlive it.
 const RETENTION_MS: i64 = 24 * 3600 * 1000;
@@ -32,6 +36,7 @@ static FINISH: LazyLock<Script> = script!(include_str!("finish.lua"));
 static ADD: LazyLock<Script> = script!(include_str!("add.lua"));
 static ADD_FORMER: LazyLock<Script> = script!(include_str!("add_former.lua"));
 static LOAD: LazyLock<Script> = script!(include_str!("load.lua"));
+static LEASE: LazyLock<Script> = script!(include_str!("lease.lua"));
 static CORRECT: LazyLock<Script> = script!(include_str!("correct.lua"));
 static SET_HOURS: LazyLock<Script> = script!(include_str!("set_hours.lua"));
 static FORGET: LazyLock<Script> = script!(include_str!("forget.lua"));
@@ -101,9 +106,9 @@ impl RedisCache {
     }
 
     /// Returns the keys that this shop uses for a sale. Large reads use them directly, because a script would be
-    /// slower.
+    /// slower. The script's prelude also discards a sale that has lost a key.
     async fn keys(&self, sale: &Name) -> Result<SaleKeys, CacheError> {
-        if self.shop().is_empty() || !self.run(&self.call(&IS_SEPARATE, sale)).await? {
+        if !self.run(&self.call(&IS_SEPARATE, sale)).await? {
             return Ok(SaleKeys::shared(sale));
         }
         self.0.warned_of_other_shop.call_once(|| {
@@ -138,12 +143,17 @@ fn retention(sale: &Sale) -> i64 {
     (sale.closes_at - now_ms()).max(0) + RETENTION_MS
 }
 
+fn number_or_nothing(number: Option<i64>) -> String {
+    number.map(|number| number.to_string()).unwrap_or_default()
+}
+
 /// Converts the hash of counts. Returns `None` if the sale is not loaded.
 fn parse_stock(mut counts: BTreeMap<String, i64>, buyers: usize) -> Option<Stock> {
     let changes = *counts.get("#changes")?;
     let generation = counts.get("#filled").map(|filled| filled + counts.get("#returns").unwrap_or(&0));
+    let epoch = counts.get("#epoch").copied().or(Some(0));
     counts.retain(|field, _| !field.starts_with('#'));
-    Some(Stock { available: counts, buyers, changes, generation })
+    Some(Stock { available: counts, buyers, changes, generation, epoch })
 }
 
 /// Returns the field of a reservation. Two buyers may use the same key. A colon in the buyer becomes a blank, which no
@@ -173,11 +183,39 @@ impl Cache for RedisCache {
     }
 
     async fn take(&self, wish: &Wish) -> Result<Taken, CacheError> {
-        Ok(self.take_in_batch(wish).await?.taken)
+        Ok(self.take_in_batch(wish, KeyCheck::Done).await?.taken)
     }
 
     async fn reserve(&self, wish: &Wish) -> Result<Decision, CacheError> {
-        self.take_in_batch(wish).await
+        self.take_in_batch(wish, KeyCheck::Done).await
+    }
+
+    async fn reserve_unless_former(&self, wish: &Wish) -> Result<Decision, CacheError> {
+        self.take_in_batch(wish, KeyCheck::Required).await
+    }
+
+    async fn lease(
+        &self,
+        sale: &Name,
+        request: &LeaseRequest<'_>,
+    ) -> Result<Option<RejectionLease>, CacheError> {
+        type Reply = (u64, i64, i64, i64, i64, String, Option<String>);
+        let mut call = self.call(&LEASE, sale);
+        call.arg(request.item.map_or("", Name::as_str)).arg(millis(request.duration));
+        call.arg(request.known_version).arg(request.max_names);
+        let reply: Option<Reply> = self.0.connection.invoke(&call).await?;
+        Ok(reply.map(|(duration_ms, epoch, ceiling, opens_at, closes_at, version, names)| RejectionLease {
+            duration: Duration::from_millis(duration_ms),
+            epoch: Some(epoch),
+            ceiling,
+            hours: (opens_at, closes_at),
+            version,
+            customers: names.map(|names| names.split_ascii_whitespace().map(str::to_owned).collect()),
+        }))
+    }
+
+    fn has_epochs(&self) -> bool {
+        true
     }
 
     async fn settle(&self, sale: &Name, open: &Open) -> Result<(), CacheError> {
@@ -223,7 +261,7 @@ impl Cache for RedisCache {
 
     async fn stock(&self, sale: &Name) -> Result<Option<Stock>, CacheError> {
         let connection = &self.0.connection;
-        connection.check_primary().await?;
+        connection.check_writable().await?;
         let keys = self.keys(sale).await?;
         let mut pipeline = redis::pipe();
         let pipeline = &*pipeline.hgetall(keys.counts).hlen(keys.buyers);
@@ -270,16 +308,33 @@ impl Cache for RedisCache {
     }
 
     async fn load(&self, sale: &Sale, truth: &Truth, changes: Option<i64>) -> Result<bool, CacheError> {
+        let contents = Contents {
+            sale: sale.clone(),
+            truth: truth.clone(),
+            customers: Vec::new(),
+            epoch: None,
+            hold: Duration::ZERO,
+        };
+        self.install(&contents, changes).await
+    }
+
+    async fn install(&self, contents: &Contents, changes: Option<i64>) -> Result<bool, CacheError> {
+        let Contents { sale, truth, customers, epoch, hold } = contents;
         let mut call = self.call(&LOAD, &sale.id);
-        call.arg(changes.map(|changes| changes.to_string()).unwrap_or_default()).arg(retention(sale));
+        call.arg(number_or_nothing(changes))
+            .arg(retention(sale))
+            .arg(number_or_nothing(*epoch))
+            .arg(millis(*hold));
         call.arg((truth.available.len() + 2) * 2);
         call.arg("#opens").arg(sale.opens_at).arg("#closes").arg(sale.closes_at);
         for (item, available) in &truth.available {
             call.arg(item).arg(*available);
         }
+        call.arg(truth.buyers.len() * 2);
         for (buyer, request) in &truth.buyers {
             call.arg(buyer).arg(request);
         }
+        call.arg(customers.len()).arg(customers);
         self.run(&call).await
     }
 
@@ -308,9 +363,13 @@ impl Cache for RedisCache {
     }
 
     async fn keep(&self, sale: &Sale) -> Result<(), CacheError> {
+        self.replace_hours(sale, None).await.map(drop)
+    }
+
+    async fn replace_hours(&self, sale: &Sale, generation: Option<i64>) -> Result<bool, CacheError> {
         let mut call = self.call(&SET_HOURS, &sale.id);
-        call.arg(sale.opens_at).arg(sale.closes_at).arg(retention(sale));
-        self.run(&call).await.map(drop)
+        call.arg(sale.opens_at).arg(sale.closes_at).arg(retention(sale)).arg(number_or_nothing(generation));
+        self.run(&call).await
     }
 
     async fn forget(&self, sale: &Name) -> Result<(), CacheError> {
@@ -318,6 +377,6 @@ impl Cache for RedisCache {
     }
 
     async fn ping(&self) -> Result<(), CacheError> {
-        self.0.connection.check_primary().await
+        self.0.connection.check_writable().await
     }
 }

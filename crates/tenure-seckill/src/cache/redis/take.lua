@@ -1,15 +1,22 @@
 -- Reserves units for a batch of requests, in their order. The writes of the whole batch are combined.
 --
--- ARGV[2] is for how many milliseconds a reservation can be renewed. Three values follow for each request: the buyer,
--- the idempotency key, and the basket as 'ITEM QUANTITY …'.
--- Returns nothing if the sale is unknown, and otherwise 'OUTCOME [FLAG …]' for each request.
-local hours = redis.call('HMGET', counts, '#opens', '#closes')
-if not hours[1] then return {} end
+-- ARGV[2] is for how many milliseconds a reservation can be renewed. Four values follow for each request: the buyer,
+-- the idempotency key, the basket as 'ITEM QUANTITY …', and 1 if the key must be checked for a former buyer.
+-- Returns nothing if the sale is unknown, and otherwise 'OUTCOME [DETAIL …]' for each request, and then the epoch.
+if not is_loaded then return {} end
 local now = now_ms()
-local stamp = string.format('%.0f ', now)
-local is_open = now >= tonumber(hours[1]) and now < tonumber(hours[2])
+local stamp = integer(now) .. ' '
 
-local available, stored_available, parsed_baskets = {}, {}, {}
+-- The rejection for every request while the sale is closed, or while a node may still believe that it is.
+local closed
+if now < sale.opens or now >= sale.closes then
+  closed = string.format('closed #opens=%.0f #closes=%.0f', sale.opens, sale.closes)
+elseif now < sale.closed_until then
+  closed = string.format('closed #opens=%.0f #closes=%.0f #wait=%d', sale.closed_until, sale.closes,
+    sale.closed_until - now)
+end
+
+local available, stored_available, leases, parsed_baskets = {}, {}, {}, {}
 -- The arguments of the two HSETs, their number, and each buyer's position in them.
 local new_buyers, new_reservations, written, stored_in_batch = {}, {}, 0, {}
 
@@ -19,8 +26,11 @@ local function lines_of(basket)
   lines = {}
   for item, quantity in string.gmatch(basket, '(%S+) (%S+)') do
     if not available[item] then
-      available[item] = tonumber(redis.call('HGET', counts, item) or 0)
+      local values = redis.call('HMGET', counts, item, '#lease:' .. item, '#ceiling:' .. item)
+      available[item] = tonumber(values[1] or 0)
       stored_available[item] = available[item]
+      local remaining = (values[2] or 0) - now
+      if remaining > 0 then leases[item] = { remaining = remaining, ceiling = tonumber(values[3]) } end
     end
     lines[#lines + 1] = { item, tonumber(quantity) }
   end
@@ -40,12 +50,14 @@ local function deduct(basket)
     local item = lines[i][1]
     if available[item] < lines[i][2] then return string.format('sold-out %s=%d', item, available[item]) end
   end
+  -- Units that have come back wait until no node rejects their new buyer's repeat.
+  for i = 1, #lines do
+    local item, lease = lines[i][1], leases[lines[i][1]]
+    if lease and lease.ceiling < lines[i][2] then
+      return string.format('sold-out %s=%d #wait=%d', item, lease.ceiling, lease.remaining)
+    end
+  end
   add(basket, -1)
-end
-
-local function field(buyer, key)
-  if string.find(buyer, ':', 1, true) then buyer = string.gsub(buyer, ':', ' ') end
-  return buyer .. ':' .. key
 end
 
 local function store(buyer, key, text)
@@ -55,8 +67,10 @@ local function store(buyer, key, text)
   new_reservations[written - 1], new_reservations[written] = field(buyer, key), text
 end
 
+-- Returns the detail that tells a request how much of its time is used up, if the reservation cannot be renewed.
 local function renew(reservation)
   if now - reservation.first <= tonumber(ARGV[2]) then reservation.since = now end
+  return now > reservation.since and string.format(' #age=%d', now - reservation.since) or ''
 end
 
 -- A buyer who was told to retry keeps the place, even with another key or basket.
@@ -72,62 +86,72 @@ local function resume(reservation, key, stored_key, basket)
   end
   if key ~= stored_key then redis.call('HDEL', reservations, field(reservation.buyer, stored_key)) end
   reservation.basket, reservation.is_parked, reservation.is_joined = basket, false, false
-  renew(reservation)
+  local age = renew(reservation)
   store(reservation.buyer, key, encode(reservation))
-  return key == stored_key and 'held' or 'held taken-over'
+  return (key == stored_key and 'held' or 'held taken-over') .. age
 end
 
--- Only an identical request may use a reservation that is in flight. Returns the new text of the reservation if so.
+-- Only an identical request may use a reservation that is in flight. Returns the reply, and the reservation's new text
+-- if it has changed.
 local function join(reservation, key, stored_key, basket)
-  if key ~= stored_key or basket ~= reservation.basket then return nil end
+  if key ~= stored_key or basket ~= reservation.basket then return 'already in-flight' end
   reservation.is_joined = true
-  renew(reservation)
-  return encode(reservation)
-end
-
-local function take_again(buyer, key, stored_key, basket)
-  local text = redis.call('HGET', reservations, field(buyer, stored_key))
-  if not text then return key == stored_key and 'again' or 'already' end
-  local reservation = decode(text)
-  if reservation.is_parked then return resume(reservation, key, stored_key, basket) end
-  local joined = join(reservation, key, stored_key, basket)
-  if not joined then return 'already in-flight' end
-  redis.call('HSET', reservations, field(buyer, key), joined)
-  return 'again in-flight'
+  local age = renew(reservation)
+  return 'again in-flight' .. age, encode(reservation)
 end
 
 local has_former_buyers
-local function take(buyer, key, stored_key, basket)
+local function is_former(buyer)
+  if has_former_buyers == nil then has_former_buyers = redis.call('EXISTS', former) == 1 end
+  return has_former_buyers and redis.call('SISMEMBER', former, buyer) == 1
+end
+
+local function take_again(buyer, key, stored_key, basket, must_check)
+  local text = redis.call('HGET', reservations, field(buyer, stored_key))
+  if not text then return key == stored_key and 'again' or 'already' end
+  if must_check and key ~= stored_key and is_former(buyer) then return 'already check-key' end
+  local reservation = decode(text)
+  if reservation.is_parked then return resume(reservation, key, stored_key, basket) end
+  local reply, joined = join(reservation, key, stored_key, basket)
+  if joined then redis.call('HSET', reservations, field(buyer, key), joined) end
+  return reply
+end
+
+local function take(buyer, key, stored_key, basket, must_check)
   local position = stored_in_batch[buyer]
   if position then
-    local joined = join(decode(new_reservations[position]), key, new_buyers[position], basket)
+    local reply, joined = join(decode(new_reservations[position]), key, new_buyers[position], basket)
     new_reservations[position] = joined or new_reservations[position]
-    return joined and 'again in-flight' or 'already in-flight'
+    return reply
   end
-  if stored_key and (is_open or stored_key == key) then return take_again(buyer, key, stored_key, basket) end
-  local rejection = not is_open and 'closed' or deduct(basket)
-  if not rejection then
-    store(buyer, key, stamp .. buyer .. ' ' .. basket)
-    return 'held'
+  if stored_key and (not closed or stored_key == key) then
+    return take_again(buyer, key, stored_key, basket, must_check)
   end
-  if has_former_buyers == nil then has_former_buyers = redis.call('EXISTS', former) == 1 end
-  local is_former = has_former_buyers and redis.call('SISMEMBER', former, buyer) == 1
-  return is_former and rejection .. ' may-have-order' or rejection
+  local may_have_order = stored_key or is_former(buyer)
+  -- A repeat of an order that has ended must reserve nothing, and only the database knows its key.
+  if may_have_order and must_check then return 'already check-key' end
+  if not closed and now < sale.held_until then return string.format('unknown #wait=%d', sale.held_until - now) end
+  local rejection = closed or deduct(basket)
+  if rejection then return may_have_order and rejection .. ' may-have-order' or rejection end
+  store(buyer, key, stamp .. buyer .. ' ' .. basket)
+  return 'held'
 end
 
 local names = {}
-for i = 3, #ARGV, 3 do names[#names + 1] = ARGV[i] end
+for i = 3, #ARGV, 4 do names[#names + 1] = ARGV[i] end
 local stored_keys = redis.call('HMGET', buyers, unpack(names))
 local replies = {}
-for n, buyer in ipairs(names) do replies[n] = take(buyer, ARGV[3 * n + 1], stored_keys[n], ARGV[3 * n + 2]) end
+for n, buyer in ipairs(names) do
+  replies[n] = take(buyer, ARGV[4 * n], stored_keys[n], ARGV[4 * n + 1], ARGV[4 * n + 2] == '1')
+end
 
 if written > 0 then
   redis.call('HSET', buyers, unpack(new_buyers))
   redis.call('HSET', reservations, unpack(new_reservations))
   for item, units in pairs(available) do
-    if units ~= stored_available[item] then redis.call('HSET', counts, item, string.format('%.0f', units)) end
+    if units ~= stored_available[item] then redis.call('HSET', counts, item, integer(units)) end
   end
-  redis.call('HINCRBY', counts, '#changes', 1)
-  align_keys()
+  seal(true)
 end
+replies[#replies + 1] = integer(sale.epoch)
 return replies

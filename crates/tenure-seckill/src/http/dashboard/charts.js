@@ -4,6 +4,8 @@ const CHART = { width: 290, height: 120, left: 38, right: 6, top: 8, bottom: 18,
 
 const formatNumber = value => value.toLocaleString();
 const formatTime = ms => new Date(ms).toLocaleString();
+const formatClock = ms => new Date(ms).toLocaleTimeString();
+const formatSeconds = ms => `${formatNumber(Math.floor(ms / 1000))} s`;
 const formatCompact = value => value.toLocaleString("en", { notation: "compact", maximumFractionDigits: 1 });
 const sum = values => values.reduce((total, value) => total + value, 0);
 
@@ -20,6 +22,15 @@ function svgElement(name, attributes, ...children) {
   node.append(...children);
   return node;
 }
+
+// Shows a text, or hides the element if the text is empty.
+function showText(node, text) {
+  // A screen reader would announce the same text again.
+  if (node.textContent !== text) node.textContent = text;
+  node.hidden = !text;
+}
+
+const legendOf = series => series.filter(({ label }) => label).map(({ label, color }) => element("span", color, `● ${label}`));
 
 // Returns a table cell with a horizontal bar. Each segment has a color, a value and a label.
 function barCell(segments, total) {
@@ -61,10 +72,9 @@ function drawChart(figure, title, seconds, series) {
     });
     return svgElement("path", { class: `series ${color}`, d: steps.join("") });
   });
-  const legend = series.filter(({ label }) => label).map(({ label, color }) => element("span", color, `● ${label}`));
   const attributes = { viewBox: `0 0 ${width} ${height}`, role: "img", "aria-label": title };
   figure.replaceChildren(
-    element("figcaption", "", title, ...legend),
+    element("figcaption", "", title, ...legendOf(series)),
     svgElement("svg", attributes, ...grid, ...timeLabels, ...lines),
   );
 }

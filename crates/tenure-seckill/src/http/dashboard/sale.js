@@ -9,6 +9,22 @@ const LAYERS = [
   { name: "Database", labels: ["database"] },
 ];
 const PHASES = ["Running", "Upcoming", "Closed"];
+const STOCK_BAR = [
+  { field: "paid", color: "green", label: "paid" },
+  { field: "unpaid", color: "orange", label: "unpaid" },
+  { field: "held", color: "blue", label: "reserved" },
+  { field: "free", color: "grey", label: "free" },
+];
+const FUNNEL_BAR = [
+  { field: "passed", color: "green", label: "passed" },
+  { field: "stopped", color: "blue", label: "stopped" },
+];
+// An order that has waited for this long is stuck. The service admits orders that it expects to answer sooner.
+const STUCK_MS = 2000;
+// A stuck order leaves the backlog when it times out, so the last seconds of the history count as well.
+const RECENT_SECONDS = 5;
+
+const segments = (bar, values) => bar.map(segment => ({ ...segment, value: values[segment.field] }));
 
 function phaseOf({ opens_at, closes_at }, now) {
   if (now >= closes_at) return "Closed";
@@ -31,6 +47,16 @@ function mergeHistories(reports, now) {
   return seconds;
 }
 
+// Returns a sentence if orders do not get through, and otherwise an empty text.
+function describeStall(backlog, oldestMs, recentSeconds) {
+  if (oldestMs >= STUCK_MS) {
+    return `Orders are stuck: ${formatNumber(backlog)} waiting, the oldest for ${formatSeconds(oldestMs)}.`;
+  }
+  const deferred = sum(recentSeconds.map(second => second.deferred));
+  if (deferred === 0 || recentSeconds.some(second => second.accepted > 0)) return "";
+  return `Orders are stuck: in the last ${RECENT_SECONDS} s, none was accepted and ${formatNumber(deferred)} had to retry.`;
+}
+
 class SaleCard {
   // `api` sends a request to the service, and `refresh` polls the figures again.
   constructor(id, api, refresh) {
@@ -41,6 +67,8 @@ class SaleCard {
     this.root = document.getElementById("sale").content.firstElementChild.cloneNode(true);
     this.root.dataset.sale = id;
     this.part("name").textContent = id;
+    this.part("stock-legend").append(...legendOf(STOCK_BAR));
+    this.part("funnel-legend").append(...legendOf(FUNNEL_BAR));
     this.part("close").onclick = () => this.close();
     this.part("run-audit").onclick = () => this.audit();
     this.part("restock").onsubmit = event => {
@@ -53,12 +81,18 @@ class SaleCard {
     return this.root.querySelector(`[data-part="${name}"]`);
   }
 
-  // `reports` holds the activity of each node for this sale.
-  update(status, reports, now) {
+  // `reports` holds the activity of each node for this sale, and `cached` the cache's counts, if there are any. `old`
+  // has a sentence for each source of figures that is out of date.
+  update({ status, reports, cached, cacheNote, old, now }) {
     this.updateHeading(status, now);
-    this.updateStock(status.items);
+    this.updateStock(status.items, cached, cacheNote, Boolean(old.cache));
     this.updateActivity(reports, now);
     this.updateFunnel(reports);
+    for (const [source, text] of Object.entries(old)) this.root.classList.toggle(`old-${source}`, Boolean(text));
+    // If the node is silent, all figures are old, and one sentence says so.
+    showText(this.part("old"), old.node || `${old.database} ${old.cache}`.trim());
+    this.isOld = Boolean(old.node || old.database);
+    this.showVerdict();
   }
 
   updateHeading({ sale, refunds_due }, now) {
@@ -78,19 +112,29 @@ class SaleCard {
     this.part("close").disabled = phase === "Closed";
   }
 
-  updateStock(items) {
-    this.part("available").textContent = formatNumber(sum(items.map(item => item.left)));
-    this.part("reserved").textContent = formatNumber(sum(items.map(item => item.reserved)));
+  updateStock(items, cached, cacheNote, isCacheOld) {
+    const inCache = (item, field) => cached && Object.hasOwn(cached, item) ? cached[item][field] : 0;
+    const formatCached = units => cached ? formatNumber(units) : "–";
+    const available = sum(items.map(item => item.left));
+    const offered = sum(items.map(({ item }) => inCache(item, "left")));
+    this.part("available").textContent = formatNumber(available);
+    this.part("available-note").textContent =
+      cached && !isCacheOld && offered !== available ? `in the database; buyers see ${formatNumber(offered)}` : "in the database";
+    this.part("reserved").textContent = formatCached(sum(items.map(({ item }) => inCache(item, "reserved"))));
+    this.part("reserved-note").textContent = cached ? "not yet ordered" : cacheNote;
+    // The API calls the units of unpaid orders `reserved`, after the state of those orders.
+    this.part("unpaid").textContent = formatNumber(sum(items.map(item => item.reserved)));
     this.part("paid").textContent = formatNumber(sum(items.map(item => item.paid)));
-    this.part("items").replaceChildren(...items.map(({ item, left, reserved, paid }) => element("tr", "",
-      element("th", "", item, left === 0 ? element("span", "badge bad", "Sold out") : ""),
-      ...[left, reserved, paid].map(units => element("td", "", formatNumber(units))),
-      barCell([
-        { color: "green", value: paid, label: "Paid" },
-        { color: "orange", value: reserved, label: "Reserved" },
-        { color: "grey", value: left, label: "Available" },
-      ], left + reserved + paid),
-    )));
+    this.part("items").replaceChildren(...items.map(({ item, left, reserved: unpaid, paid }) => {
+      const reserved = inCache(item, "reserved");
+      // The database counts reserved units as available, until their order is committed.
+      const held = Math.min(reserved, left);
+      const cells = [formatNumber(left), formatCached(reserved), formatNumber(unpaid), formatNumber(paid)];
+      return element("tr", "",
+        element("th", "", item, left === 0 ? element("span", "badge bad", "Sold out") : ""),
+        ...cells.map(text => element("td", "", text)),
+        barCell(segments(STOCK_BAR, { paid, unpaid, held, free: left - held }), left + unpaid + paid));
+    }));
     const select = this.part("restock").elements.namedItem("item");
     if (select.options.length !== items.length) select.replaceChildren(...items.map(({ item }) => new Option(item)));
   }
@@ -99,9 +143,17 @@ class SaleCard {
     const seconds = mergeHistories(reports, now);
     const { accepted, p99_ms } = seconds.at(-1);
     this.part("rate").textContent = formatNumber(accepted);
+    const backlog = sum(reports.map(report => report.backlog));
+    const oldest = Math.max(0, ...reports.map(report => report.oldest_waiting_ms ?? 0));
+    this.stuck = describeStall(backlog, oldest, seconds.slice(-RECENT_SECONDS));
+    showText(this.part("stuck"), this.stuck);
     this.part("p99").textContent = p99_ms === null ? "–" : `${formatNumber(Math.round(p99_ms))} ms`;
-    this.part("backlog").textContent = formatNumber(sum(reports.map(report => report.backlog)));
-    drawChart(this.part("orders-chart"), "Orders/s", seconds, [{ field: "accepted", color: "green" }]);
+    this.part("p99-note").textContent =
+      this.stuck ? "excludes the stuck orders" : p99_ms === null ? "no order in the last second" : "";
+    this.part("backlog").textContent = formatNumber(backlog);
+    this.part("backlog-note").textContent = oldest >= 1000 ? `the oldest for ${formatSeconds(oldest)}` : "";
+    for (const tile of ["p99", "backlog"]) this.part(tile).classList.toggle("bad", Boolean(this.stuck));
+    drawChart(this.part("orders-chart"), "New orders/s", seconds, [{ field: "accepted", color: "green" }]);
     drawChart(this.part("rejections-chart"), "Rejections/s", seconds, [
       { field: "deferred", color: "orange", label: "retry" },
       { field: "rejected", color: "blue", label: "final" },
@@ -118,15 +170,15 @@ class SaleCard {
     for (const [code, count] of reports.flatMap(report => Object.entries(report.outcomes))) {
       outcomes.set(code, (outcomes.get(code) ?? 0) + count);
     }
+    // A repeated request that got its existing order is neither a new order nor a rejection.
+    const repeated = outcomes.get("repeated") ?? 0;
+    outcomes.delete("repeated");
     const total = sum([...outcomes.values()]);
     const row = (name, reached, stopped) => element("tr", "",
       element("th", "", name),
       element("td", "", formatNumber(reached)),
       element("td", "", stopped === null ? "" : formatNumber(stopped)),
-      barCell([
-        { color: "green", value: reached - (stopped ?? 0), label: "Passed" },
-        { color: "blue", value: stopped ?? 0, label: "Stopped" },
-      ], total));
+      barCell(segments(FUNNEL_BAR, { passed: reached - (stopped ?? 0), stopped: stopped ?? 0 }), total));
     let reached = total;
     const rows = LAYERS.map(({ name, labels }) => {
       const stopped = sum(reports.flatMap(report => labels.map(label => report.rejected_by[label] ?? 0)));
@@ -136,23 +188,33 @@ class SaleCard {
     this.part("funnel").replaceChildren(...rows, row("Accepted", reached, null));
     outcomes.delete("accepted");
     const reasons = [...outcomes].sort((a, b) => b[1] - a[1]).map(([code, count]) => `${formatNumber(count)} ${code}`);
-    this.part("outcomes").textContent = reasons.length > 0 ? `Reasons: ${reasons.join(", ")}` : "";
+    this.part("outcomes").textContent = [
+      reasons.length > 0 ? `Reasons: ${reasons.join(", ")}.` : "",
+      repeated > 0 ? `Not counted above: ${formatNumber(repeated)} repeated, which got their existing order.` : "",
+    ].join(" ").trim();
+  }
+
+  // An audit checks only what the database has committed, so a pass is no good news while orders cannot get there.
+  showVerdict() {
+    if (!this.verdict) return;
+    const { text, sound } = this.verdict;
+    const caveat = !sound ? "" : this.stuck ? ", but orders are stuck" : this.isOld ? ", but the figures are old" : "";
+    this.part("audit").textContent = text + caveat;
+    this.part("audit").className = `audit ${!sound ? "bad" : caveat ? "muted" : "good"}`;
   }
 
   async audit() {
-    const verdict = this.part("audit");
     try {
       const { sound, findings } = await this.api(`${this.path}/audit`, { seconds: 300 });
-      verdict.textContent = `Audit ${sound ? "passed" : "failed"} at ${new Date().toLocaleTimeString()}`;
-      verdict.className = `audit ${sound ? "good" : "bad"}`;
+      this.verdict = { sound, text: `Audit ${sound ? "passed" : "failed"} at ${formatClock(Date.now())}` };
       const lines = findings.map(({ invariant, what }) => element("li", "", `${invariant}: ${what}`));
       this.part("findings").replaceChildren(...lines);
       this.part("findings").hidden = sound;
       if (!sound) this.root.open = true;
     } catch (error) {
-      verdict.textContent = `The audit did not run. ${error.message}`;
-      verdict.className = "audit bad";
+      this.verdict = { sound: false, text: `The audit at ${formatClock(Date.now())} did not run. ${error.message}` };
     }
+    this.showVerdict();
   }
 
   async close() {

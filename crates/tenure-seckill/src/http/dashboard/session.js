@@ -1,17 +1,30 @@
 // Logs in, polls the figures and runs the audits. The token stays in this tab's memory only.
+//
+// `poll` reads all figures. While that is slow, `tick` asks for those that do not depend on the database. `tick` also
+// renders, so figures are marked as old even if no answer comes at all.
 
-const POLL_MS = { shortest: 1000, longest: 15000 };
+const POLL_MS = { shortest: 1000, longest: 5000 };
+const TICK_MS = 500;
+// After this long without an answer, the node's own figures are requested separately.
+const OVERDUE_MS = 1500;
+// Figures of this age are marked as old.
+const OLD_MS = 4000;
 const AUDIT_INTERVAL_MS = 30000;
-// A node that has not answered for this long no longer counts towards the backlog.
-const NODE_SILENCE_MS = 15000;
 
 const byId = id => document.getElementById(id);
-const nodes = new Map();
+const nodes = new Nodes();
 const cards = new Map();
 let token = "";
-let sales = [];
-let salesSeenAt = 0;
+// Times are by the browser's clock, so that an age does not depend on the clock of a node.
+let sales = { statuses: [], seenAt: 0, hasFailed: false };
+// The cache's counts of each sale, with the time at which they were seen.
+const cachedSales = new Map();
+// Why the last request failed, if it did.
+let failure = "";
 let pollTimer;
+let sessionStart = Date.now();
+let needsLogin = false;
+let isAskingNode = false;
 let isAuditScheduled = false;
 
 // Sends a request, and throws an error whose message the operator can read.
@@ -24,24 +37,20 @@ async function api(path, { seconds = 15, headers = {}, ...options } = {}) {
   throw Object.assign(Error(`The service rejected the request: ${detail ?? response.status}.`), { status: response.status });
 }
 
-function showAlert(text) {
-  // A screen reader would announce the same text again.
-  if (byId("alert").textContent !== text) byId("alert").textContent = text;
-  byId("alert").hidden = !text;
-}
+const showAlert = text => showText(byId("alert"), text);
 
 function showLogin(message) {
+  needsLogin = true;
   byId("login").hidden = false;
   byId("shown").hidden = true;
   byId("key").select();
   showAlert(message);
 }
 
-const staleness = () => salesSeenAt ? `The stock shown is from ${formatTime(salesSeenAt)}.` : "This page keeps trying.";
-
-function reportsFor(id, now) {
-  return [...nodes.values()].filter(node => Object.hasOwn(node.activity, id)).map(node =>
-    now - node.now > NODE_SILENCE_MS ? { ...node.activity[id], backlog: 0 } : node.activity[id]);
+// Returns a sentence if figures are old, and otherwise an empty text.
+function describeAge(subject, seenAt) {
+  const age = Date.now() - seenAt;
+  return age < OLD_MS ? "" : `${subject} are ${formatSeconds(age)} old, from ${formatClock(seenAt)}.`;
 }
 
 // Running sales come first, then upcoming ones by their start, then closed ones with the latest first.
@@ -51,14 +60,24 @@ function compareSales(a, b, now) {
   return byPhase || (phase === "Upcoming" ? a.opens_at - b.opens_at : phase === "Closed" ? b.closes_at - a.closes_at : 0);
 }
 
-function render(now) {
+function renderSales() {
+  const { now, seenAt, stores } = nodes.latest;
   for (const id of cards.keys()) {
-    if (!sales.some(({ sale }) => sale.id === id)) cards.delete(id);
+    if (sales.statuses.some(({ sale }) => sale.id === id)) continue;
+    cards.delete(id);
+    cachedSales.delete(id);
   }
-  const roots = sales.toSorted((a, b) => compareSales(a.sale, b.sale, now)).map(status => {
+  const cacheNote = { none: "there is no cache", ok: "the sale is not loaded" }[stores?.cache] ?? "unknown";
+  const roots = sales.statuses.toSorted((a, b) => compareSales(a.sale, b.sale, now)).map(status => {
     const { id } = status.sale;
+    const cached = cachedSales.get(id);
+    const old = {
+      node: describeAge("All figures", seenAt),
+      database: describeAge("The database's figures", sales.seenAt),
+      cache: cached ? describeAge("The cache's figures", cached.seenAt) : "",
+    };
     if (!cards.has(id)) cards.set(id, new SaleCard(id, api, poll));
-    cards.get(id).update(status, reportsFor(id, now), now);
+    cards.get(id).update({ status, reports: nodes.reportsFor(id), cached: cached?.items, cacheNote, old, now });
     return cards.get(id).root;
   });
   // Moving a card would take the focus from its form, so the list is rebuilt only if the order has changed.
@@ -66,53 +85,84 @@ function render(now) {
   if (roots.length !== list.children.length || roots.some((root, index) => root !== list.children[index])) {
     list.replaceChildren(...roots);
   }
-  byId("empty").hidden = roots.length > 0;
-  byId("status").textContent =
-    `Updated ${new Date(now).toLocaleTimeString()} · traffic of ${nodes.size} ${nodes.size === 1 ? "node" : "nodes"}`;
-  const degraded = [["cache", "the cache"], ["lock", "the lock store"]].flatMap(([label, name]) => {
-    const count = sum([...nodes.values()].map(node => node.counted.seckill_degraded_total?.[label] ?? 0));
-    return count > 0 ? [`Requests handled without ${name}, which was unavailable: ${formatNumber(count)}.`] : [];
-  });
-  byId("degraded").textContent = degraded.join(" ");
-  byId("degraded").hidden = degraded.length === 0;
+  byId("empty").hidden = roots.length > 0 || sales.seenAt === 0;
 }
 
-function accept(figures) {
-  nodes.set(figures.node, figures);
-  if (figures.sales) {
-    sales = figures.sales;
-    salesSeenAt = figures.now;
+function render() {
+  if (needsLogin) return;
+  if (!nodes.latest) return showAlert(failure && `${failure} This page keeps trying.`);
+  renderSales();
+  const { seenAt } = nodes.latest;
+  const isSilent = Date.now() - seenAt >= OLD_MS;
+  const count = nodes.running().length;
+  byId("status").textContent = `Updated ${formatClock(seenAt)} · traffic of ${count} ${count === 1 ? "node" : "nodes"}`;
+  const stores = nodes.stores();
+  byId("stores").replaceChildren(...stores.map(({ name, text, style }) =>
+    element("li", `badge ${isSilent ? "" : style}`, `${name}: ${isSilent ? "unknown" : text}`)));
+  const alerts = stores.map(store => store.alert);
+  if (sales.hasFailed && !stores[0].alert) alerts.unshift("The stock cannot be read from the database.");
+  showAlert(failure || (isSilent ? "The service does not answer." : alerts.filter(Boolean).join(" ")));
+  showText(byId("degraded"), nodes.describeDegraded());
+}
+
+// `askedAt` is the time of the request, if it asked for the sales. A slow read may be as old as that.
+function accept(figures, askedAt) {
+  failure = "";
+  needsLogin = false;
+  nodes.add(figures);
+  if (askedAt >= sales.seenAt) {
+    sales = figures.sales ? { statuses: figures.sales, seenAt: askedAt, hasFailed: false } : { ...sales, hasFailed: true };
   }
-  showAlert(figures.sales ? "" : `The database does not answer. ${staleness()}`);
-  render(figures.now);
+  if (figures.sales && figures.stores?.cache === "ok") cachedSales.clear();
+  for (const [id, items] of Object.entries(figures.cached ?? {})) cachedSales.set(id, { items, seenAt: Date.now() });
+  render();
   if (byId("shown").hidden) {
     byId("login").hidden = true;
     byId("shown").hidden = false;
     byId("shown").focus({ preventScroll: true });
   }
-  if (!isAuditScheduled) {
+  if (!isAuditScheduled && cards.size > 0) {
     isAuditScheduled = true;
     auditAll();
   }
 }
 
-async function poll() {
-  clearTimeout(pollTimer);
+// Requests the figures and shows them.
+async function load({ withSales }) {
   const usedToken = token;
-  const start = performance.now();
+  const askedAt = Date.now();
   try {
-    const figures = document.hidden ? null : await api("operator/figures");
-    if (usedToken !== token) return;
-    if (figures) accept(figures);
+    const figures = await api(withSales ? "operator/figures" : "operator/figures?sales=false");
+    if (usedToken === token) accept(figures, withSales ? askedAt : -1);
   } catch (error) {
     if (usedToken !== token) return;
     if (error.status === 401) return showLogin(token && "This is not the operator's token.");
-    showAlert(`${error.message} ${staleness()}`);
+    // The other kind of request may have been answered in the meantime, and then only the database is slow.
+    if (error.status || !(nodes.latest?.seenAt > askedAt)) failure = error.message;
+    render();
   }
-  // Buyers come first, so a slow service is polled less often.
-  const pause = Math.min(Math.max(POLL_MS.shortest, 10 * (performance.now() - start)), POLL_MS.longest);
+}
+
+async function poll() {
+  clearTimeout(pollTimer);
+  const start = performance.now();
+  if (!document.hidden) await load({ withSales: true });
+  if (needsLogin) return;
+  // Buyers come first, so a database that is slow to read the sales is asked less often.
+  const pause = Math.min(Math.max(POLL_MS.shortest, 2 * (performance.now() - start)), POLL_MS.longest);
   clearTimeout(pollTimer);
   pollTimer = setTimeout(poll, pause);
+}
+
+async function tick() {
+  if (document.hidden || needsLogin) return;
+  const silence = Date.now() - (nodes.latest?.seenAt ?? sessionStart);
+  if (silence < OVERDUE_MS) return;
+  render();
+  if (isAskingNode) return;
+  isAskingNode = true;
+  await load({ withSales: false });
+  isAskingNode = false;
 }
 
 async function auditAll() {
@@ -128,9 +178,12 @@ byId("login").onsubmit = event => {
   showAlert("");
   // A header carries bytes. Other tools send those of UTF-8.
   token = String.fromCharCode(...new TextEncoder().encode(byId("key").value.trim()));
+  needsLogin = false;
+  sessionStart = Date.now();
   poll();
 };
 document.onvisibilitychange = () => {
   if (!document.hidden && byId("login").hidden) poll();
 };
+setInterval(tick, TICK_MS);
 poll();

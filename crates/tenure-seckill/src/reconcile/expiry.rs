@@ -1,0 +1,39 @@
+//! Expires the orders that were not paid in time. A stuck item or order is skipped, so that it delays no other.
+
+use futures_util::{StreamExt, stream};
+
+use super::RepairError;
+use crate::books::Items;
+use crate::sale::Name;
+use crate::service::Service;
+
+const MAX_EXPIRIES_PER_SALE: i64 = 200;
+/// The reconciler shares the spare connections with the operator.
+const CONCURRENT_EXPIRIES: usize = 2;
+
+/// A failure does not skip the other orders. Returns the first error.
+pub(super) async fn expire_overdue_orders(service: &Service) -> Result<(), RepairError> {
+    let mut result = Ok(());
+    for (sale, items) in service.books().overdue_items().await? {
+        result = result.and(expire_in_sale(service, &sale, &items).await);
+    }
+    result
+}
+
+async fn expire_in_sale(service: &Service, sale: &Name, items: &Items) -> Result<(), RepairError> {
+    let books = service.books();
+    let stuck = books.stuck_items(sale, items).await?;
+    if !stuck.is_empty() {
+        tracing::warn!(%sale, items = ?stuck, "orders cannot expire while another transaction locks their stock rows");
+    }
+    let overdue = books.overdue_in_sale(sale, &stuck, MAX_EXPIRIES_PER_SALE).await?;
+    let expire = |number: String| async move {
+        if !books.is_order_locked(&number).await? {
+            service.expire(&number).await?;
+        }
+        Ok(())
+    };
+    let results: Vec<_> =
+        stream::iter(overdue).map(expire).buffer_unordered(CONCURRENT_EXPIRIES).collect().await;
+    results.into_iter().collect()
+}

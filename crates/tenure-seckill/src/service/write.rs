@@ -1,0 +1,136 @@
+//! The last layers of an order: admission, the buyer's lock, and the database.
+//!
+//! Admission comes before the lock, so a request that is shed costs the lock store and the database nothing.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use metrics::{counter, histogram};
+use tenure::Lease;
+use tokio::time::{Instant, timeout_at};
+
+use super::catalog::Offer;
+use super::epoch::Bypass;
+use super::purchase::Outcome;
+use super::refusal::{Layer, Rejection};
+use super::settlements::Settlement;
+use super::{Refusal, Service};
+use crate::books::{BooksError, Bought, OrderFailure, OrderOutcome, OrderRequest};
+use crate::sale::Wish;
+use crate::turns::NoTurn;
+
+/// What entitles a request to be written.
+#[derive(Clone, Copy)]
+pub(super) enum Entitlement {
+    /// The cache has reserved its units, in this epoch if it has epochs.
+    Reservation {
+        epoch: Option<i64>,
+    },
+    Bypass(Bypass),
+}
+
+impl Service {
+    /// Passes admission, the lock and the database. No order is written after `deadline`.
+    pub(super) async fn place_order(
+        &self,
+        offer: &Offer,
+        wish: &Arc<Wish>,
+        entitlement: Entitlement,
+        deadline: Instant,
+    ) -> Outcome {
+        let overloaded = || Layer::Admission.rejects(Refusal::overloaded());
+        let _slot = self.0.backlog_slots.try_acquire().map_err(|_| overloaded())?;
+        let ticket = offer.runtime.activity.admit(self.max_queue_wait()).ok_or_else(overloaded)?;
+        if !self.0.database_breaker.allows_request() {
+            return Err(Layer::Admission.rejects(Refusal::unavailable()));
+        }
+        let outcome = timeout_at(deadline, self.lock_and_write(offer, wish, entitlement, deadline)).await;
+        let outcome = outcome.unwrap_or_else(|_| Err(Layer::Admission.rejects(Refusal::outcome_unknown())));
+        if !outcome.as_ref().is_err_and(|rejection| rejection.refusal.is_transient()) {
+            ticket.complete();
+        }
+        outcome
+    }
+
+    async fn lock_and_write(
+        &self,
+        offer: &Offer,
+        wish: &Arc<Wish>,
+        entitlement: Entitlement,
+        deadline: Instant,
+    ) -> Outcome {
+        let epoch = match entitlement {
+            Entitlement::Reservation { epoch } => epoch,
+            Entitlement::Bypass(bypass) => {
+                let epoch = Box::pin(self.bypass_cache(offer, bypass)).await;
+                Some(epoch.map_err(|refusal| Layer::Database.rejects(refusal))?)
+            }
+        };
+        let lease = self.lock_buyer(wish).await?;
+        let token = lease.as_ref().and_then(|lease| i64::try_from(lease.token().get()).ok());
+        let request = |token| OrderRequest {
+            wish: wish.clone(),
+            token,
+            epoch,
+            is_reserved: matches!(entitlement, Entitlement::Reservation { .. }),
+            deadline: Some(deadline.into_std()),
+        };
+        let start = Instant::now();
+        let mut outcome = self.write(request(token)).await?;
+        // Nobody can have a newer token while this lease is valid, so the lock store has restarted its tokens.
+        if matches!(outcome, Err(OrderFailure::Books(BooksError::Stale)))
+            && lease.as_ref().is_some_and(Lease::is_held)
+        {
+            counter!("seckill_degraded_total", "without" => "lock").increment(1);
+            tracing::warn!(
+                sale = %wish.sale,
+                "the lock store has issued a lower fencing token than before, so it has lost its data; this order is \
+                 written without a token; run `delete from seckill_turns` to fence such orders again"
+            );
+            outcome = self.write(request(None)).await?;
+        }
+        match (&outcome, lease) {
+            (Ok(Bought::New(_)), Some(lease)) => self.settle_later(Settlement::Lock(lease)),
+            (Err(OrderFailure::Fenced), _) => offer.runtime.epoch.invalidate(),
+            _ => {}
+        }
+        let bought = outcome?;
+        histogram!("seckill_order_seconds").record(start.elapsed());
+        Ok(bought)
+    }
+
+    async fn write(&self, request: OrderRequest) -> Result<OrderOutcome, Rejection> {
+        let outcome = self.write_in_batch(request).await;
+        let outcome = outcome.ok_or_else(|| Layer::Database.rejects(Refusal::outcome_unknown()))?;
+        match &outcome {
+            // An error about this order alone says nothing about the database's health.
+            Err(OrderFailure::Books(error @ BooksError::Failed(_))) if !error.concerns_one_order() => {
+                self.0.database_breaker.record_failure();
+            }
+            _ => self.0.database_breaker.record_success(),
+        }
+        Ok(outcome)
+    }
+
+    /// Acquires the buyer's lock. Returns `None` if no lock is configured or its store is unavailable.
+    async fn lock_buyer(&self, wish: &Wish) -> Result<Option<Lease>, Rejection> {
+        let Some(turns) = &self.0.layers.turns else { return Ok(None) };
+        match turns.take(wish).await {
+            Ok(lease) => {
+                if self.0.is_lock_store_down.swap(false, Ordering::Relaxed) {
+                    tracing::warn!("orders are created under locks again");
+                }
+                Ok(Some(lease))
+            }
+            Err(NoTurn::Busy) => Err(Layer::Lock.rejects(Refusal::outcome_unknown())),
+            // The database's unique keys keep each buyer to one order without the lock.
+            Err(NoTurn::Away(error)) => {
+                counter!("seckill_degraded_total", "without" => "lock").increment(1);
+                if !self.0.is_lock_store_down.swap(true, Ordering::Relaxed) {
+                    tracing::warn!(%error, "orders are created without locks until the lock store is available");
+                }
+                Ok(None)
+            }
+        }
+    }
+}

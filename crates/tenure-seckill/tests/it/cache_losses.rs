@@ -1,0 +1,106 @@
+//! The cache loses single keys, as by eviction, or all of them. Buyers who have an order must still get it.
+
+use std::time::Duration;
+
+use tenure_seckill::sale::Order;
+use tenure_seckill::service::{Refusal, Service};
+use tenure_testkit::proxy::Direction;
+use tokio::time::sleep;
+
+use crate::support::retries::{eventual_order, final_answer, start_reconciler};
+use crate::support::shop::{Shop, order_and_cancel, with_redis};
+use crate::support::{assert_sound, buy, name, open, tea, until, until_the_cache_agrees};
+
+/// Sells the only unit to eve, who cancels, and then to ann. Returns both orders.
+async fn sell_out(shop: &Shop) -> (Service, [Order; 2]) {
+    let node = open(shop.layers().await, 1).await;
+    let cancelled = order_and_cancel(&node, &tea("eve")).await;
+    let live = final_answer(&node, &tea("ann")).await.unwrap();
+    (node, [live, cancelled])
+}
+
+fn keys(shop: &Shop) -> Vec<String> {
+    let mut keys = shop.redis().raw(0).unwrap().demand(&["KEYS", "seckill:{s}*"]).unwrap().texts();
+    assert!(keys.len() > 1, "{keys:?}");
+    keys.sort();
+    keys
+}
+
+fn evict(shop: &Shop, key: &str) {
+    shop.redis().raw(0).unwrap().demand(&["DEL", key]).unwrap();
+}
+
+async fn assert_repeats_get(node: &Service, orders: &[Order], context: &str) {
+    for order in orders {
+        assert_eq!(final_answer(node, &tea(&order.buyer)).await.as_ref(), Ok(order), "{context}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_repeat_gets_its_order_immediately_after_any_key_has_vanished() {
+    with_redis(async |shop| {
+        let (node, orders) = sell_out(shop).await;
+        for key in keys(shop) {
+            evict(shop, &key);
+            let context = format!("{shop} without {key}");
+            // A late buyer comes first, and may set the node's sold-out flag.
+            assert_eq!(final_answer(&node, &tea("late")).await, Err(Refusal::SoldOut), "{context}");
+            assert_repeats_get(&node, &orders, &context).await;
+            until_the_cache_agrees(&node).await;
+        }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_reconciler_reloads_an_idle_sale_after_any_key_has_vanished() {
+    with_redis(async |shop| {
+        let (node, orders) = sell_out(shop).await;
+        for key in keys(shop) {
+            // A new reconciler compares everything in its first round. The loss must come after that.
+            let _reconciler = start_reconciler(&node).await;
+            sleep(Duration::from_millis(300)).await;
+            evict(shop, &key);
+            let context = format!("{shop} without {key}");
+            let agrees = async || node.cache_agrees(&name("s")).await == Ok(Some(true));
+            until(&format!("the cache agrees on {context}"), agrees).await;
+            assert_repeats_get(&node, &orders, &context).await;
+        }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_unit_is_sold_although_the_key_with_its_reservation_has_vanished() {
+    with_redis(async |shop| {
+        let node = open(shop.layers().await, 1).await;
+        let shed = buy(&shop.overloaded_node().await, "ann").await;
+        assert!(matches!(shed, Err(Refusal::Overloaded(_))), "{shop}: {shed:?}");
+        let _reconciler = start_reconciler(&node).await;
+        evict(shop, "seckill:{s}:open");
+        eventual_order(&node, &tea("ann")).await;
+        until("the cache agrees", async || node.cache_agrees(&name("s")).await == Ok(Some(true))).await;
+        assert_sound(node.books(), "s", 1, 1).await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_repeat_gets_its_order_while_another_node_is_loading_the_flushed_cache() {
+    with_redis(async |shop| {
+        let (node, orders) = sell_out(shop).await;
+        let (slow_node, proxy) = shop.node_with_cache_proxy().await;
+        shop.redis().raw(0).unwrap().demand(&["FLUSHALL"]).unwrap();
+        // If the load takes several requests, the delay leaves time for the repeats between them.
+        proxy.delay(Direction::Request, Duration::from_millis(200));
+        let repeat = async {
+            let cache = node.cache().unwrap();
+            until("the load has begun", async || cache.known(&name("s")).await.unwrap().is_some()).await;
+            assert_repeats_get(&node, &orders, &shop.to_string()).await;
+            proxy.heal();
+        };
+        let late = tea("late");
+        assert_eq!(tokio::join!(final_answer(&slow_node, &late), repeat).0, Err(Refusal::SoldOut), "{shop}");
+    })
+    .await;
+}

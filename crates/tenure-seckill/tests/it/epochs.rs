@@ -1,0 +1,132 @@
+//! Buyers still get final answers if a new epoch cannot be opened or loaded.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use tenure_seckill::books::Truth;
+use tenure_seckill::cache::{Cache, CacheError, Decision, Known, Open, Taken};
+use tenure_seckill::sale::{Line, Name, Sale, Wish};
+use tenure_seckill::service::{Refusal, Service};
+use tenure_testkit::proxy::Verdict;
+use tokio::time::sleep;
+
+use crate::support::retries::{final_answer, open_books};
+use crate::support::shop::{Shop, with_redis};
+use crate::support::{Database, basket, on_redis, open, redis, sale, tea, wish, with_cache};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_winner_gets_an_order_although_the_newest_epoch_was_never_loaded() {
+    with_redis(async |shop| {
+        let node = open(shop.layers().await, 5).await;
+        // A node has opened an epoch, has lost the cache before it loaded that, and keeps selling without it.
+        shop.database
+            .run("update seckill_epochs set epoch = epoch + 1, opened_at = 0, bypass_until = 9999999999999");
+        shop.database.run("update seckill_stock set epoch = epoch + 1");
+        assert!(final_answer(&node, &tea("ann")).await.is_ok(), "{shop}");
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_late_buyer_is_told_sold_out_while_the_cache_is_full() {
+    with_redis(async |shop| {
+        let node = open(shop.layers().await, 1).await;
+        final_answer(&node, &tea("bob")).await.unwrap();
+        shop.redis().raw(0).unwrap().demand(&["CONFIG", "SET", "maxmemory", "1"]).unwrap();
+        shop.database.run("update seckill_epochs set opened_at = 0, bypass_until = 0");
+        assert_eq!(final_answer(&node, &tea("ann")).await, Err(Refusal::SoldOut), "{shop}");
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn other_items_sell_if_the_cache_is_lost_while_one_item_is_stuck() {
+    let shop = Shop::on_redis(Database::postgres());
+    let books = open_books(&shop.database.plain_url(), Default::default(), 8).await;
+    let node = Service::new(with_cache(books, on_redis(shop.redis()).await));
+    node.create(&sale("s"), &basket(&[("cake", 1), ("tea", 1)])).await.unwrap();
+    let _lock = shop.database.lock_item("s", "tea");
+    shop.redis().raw(0).unwrap().demand(&["FLUSHALL"]).unwrap();
+    assert!(final_answer(&node, &wish("s", "ann", "r", &[("cake", 1)])).await.is_ok());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_with_slow_loads_do_not_keep_replacing_each_others_epochs() {
+    let shop = Shop::on_redis(Database::postgres());
+    final_answer(&open(shop.layers().await, 1).await, &tea("ann")).await.unwrap();
+    let nodes = [shop.node_with_cache_proxy().await, shop.node_with_cache_proxy().await];
+    for (_, proxy) in &nodes {
+        // Only a load names the fields of the hours as arguments, next to a buyer.
+        proxy.rule(|message| {
+            let is_load = message.holds("\r\n#opens\r\n") && message.holds("\r\nann\r\n");
+            if is_load { Verdict::Delay(Duration::from_secs(4)) } else { Verdict::Pass }
+        });
+    }
+    shop.database.run("update seckill_epochs set epoch = epoch + 1, opened_at = 0");
+    let first = async { final_answer(&nodes[0].0, &tea("bob")).await };
+    let second = async {
+        sleep(Duration::from_secs(1)).await;
+        final_answer(&nodes[1].0, &tea("eve")).await
+    };
+    assert_eq!(tokio::join!(first, second), (Err(Refusal::SoldOut), Err(Refusal::SoldOut)));
+}
+
+type Cached<T> = Result<T, CacheError>;
+
+/// A user's wrapper, written against ec28f570. It forwards the decisions of Redis, but knows nothing of epochs.
+struct Wrapper(Arc<dyn Cache>);
+
+#[async_trait]
+impl Cache for Wrapper {
+    async fn take(&self, wish: &Wish) -> Cached<Taken> {
+        self.0.take(wish).await
+    }
+
+    async fn reserve(&self, wish: &Wish) -> Cached<Decision> {
+        self.0.reserve(wish).await
+    }
+
+    async fn settle(&self, sale: &Name, open: &Open) -> Cached<()> {
+        self.0.settle(sale, open).await
+    }
+
+    async fn undo(&self, sale: &Name, open: &Open) -> Cached<bool> {
+        self.0.undo(sale, open).await
+    }
+
+    async fn filled(&self, sale: &Name) -> Cached<Option<i64>> {
+        self.0.filled(sale).await
+    }
+
+    async fn add(&self, sale: &Name, lines: &[Line], buyer: Option<&Name>, filled: i64) -> Cached<()> {
+        self.0.add(sale, lines, buyer, filled).await
+    }
+
+    async fn known(&self, sale: &Name) -> Cached<Option<Known>> {
+        self.0.known(sale).await
+    }
+
+    async fn buyers(&self, sale: &Name) -> Cached<BTreeMap<String, String>> {
+        self.0.buyers(sale).await
+    }
+
+    async fn load(&self, sale: &Sale, truth: &Truth, changes: Option<i64>) -> Cached<bool> {
+        self.0.load(sale, truth, changes).await
+    }
+
+    async fn ping(&self) -> Cached<()> {
+        self.0.ping().await
+    }
+}
+
+#[tokio::test]
+async fn a_wrapper_around_the_redis_cache_sells_out() {
+    let database = Database::sqlite();
+    let server = redis();
+    let cache = Arc::new(Wrapper(on_redis(&server).await));
+    let node = open(with_cache(database.books().await, cache), 1).await;
+    assert!(final_answer(&node, &tea("ann")).await.is_ok());
+    assert_eq!(final_answer(&node, &tea("bob")).await, Err(Refusal::SoldOut));
+}

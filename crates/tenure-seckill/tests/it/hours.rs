@@ -1,0 +1,96 @@
+//! Changes of a sale's hours, while another node still has the old ones.
+
+use std::time::Duration;
+
+use tenure_seckill::reconcile;
+use tenure_seckill::sale::{Sale, Terms};
+use tenure_seckill::service::{Layers, Refusal, Service};
+use tenure_testkit::patience::HANG;
+use tenure_testkit::proxy::Kind;
+use tokio::time::sleep;
+
+use crate::support::retries::{PROPAGATION, eventual_order, final_answer};
+use crate::support::served::{Served, items};
+use crate::support::shop::{with_each_cache, with_redis};
+use crate::support::{Database, HOUR, LOCALHOST, basket, name, redis, redis_url, sale, tea, until};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_round_of_the_reconciler_does_not_undo_an_earlier_opening() {
+    with_redis(async |shop| {
+        let node = Service::new(shop.layers().await);
+        let opens_at = tenure_seckill::now_ms() + HOUR;
+        let upcoming = Sale { opens_at, closes_at: opens_at + HOUR, ..sale("s") };
+        node.create(&upcoming, &basket(&[("tea", 2)])).await.unwrap();
+
+        // The round has read the old hours by the time that it asks the cache about the sale.
+        let (reconciler, proxy) = shop.node_with_cache_proxy().await;
+        let trap = proxy.trap(|kind, message| kind == Kind::Request && message.holds("{s}"));
+        let open_meanwhile = async {
+            until("the round has reached the sale", async || trap.first().is_some()).await;
+            trap.stop();
+            node.change(&name("s"), &Terms { opens_at: Some(0), ..Terms::default() }).await.unwrap();
+            eventual_order(&node, &tea("ann")).await;
+            for message in trap.caught() {
+                message.deliver().await;
+            }
+        };
+        tokio::join!(reconcile::once(&reconciler, HANG, true), open_meanwhile).0.unwrap();
+
+        sleep(PROPAGATION).await;
+        let answer = final_answer(&node, &tea("bob")).await;
+        assert!(answer.is_ok(), "{shop}: {answer:?}");
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_winner_of_a_sale_that_opened_early_gets_the_order_after_the_close() {
+    with_each_cache(async |shop| {
+        let sold_out_for = Duration::from_millis(500);
+        let first = Service::new(shop.layers().await);
+        let second = Service::new(Layers { sold_out_for, ..shop.layers().await });
+        let opens_at = tenure_seckill::now_ms() + HOUR;
+        let upcoming = Sale { opens_at, closes_at: opens_at + HOUR, ..sale("s") };
+        first.create(&upcoming, &basket(&[("tea", 2)])).await.unwrap();
+        assert_eq!(final_answer(&second, &tea("early")).await, Err(Refusal::Closed));
+
+        let closes_at = tenure_seckill::now_ms() + 6000;
+        let terms = Terms { opens_at: Some(0), closes_at: Some(closes_at), ..Terms::default() };
+        first.change(&name("s"), &terms).await.unwrap();
+        // This renews the second node's flag while it is running out.
+        sleep(sold_out_for / 2).await;
+        let _ = second.buy(tea("early"), LOCALHOST).await;
+        sleep(PROPAGATION).await;
+        let answer = final_answer(&first, &tea("ann")).await;
+
+        until("the sale has closed", async || tenure_seckill::now_ms() > closes_at).await;
+        assert_eq!(final_answer(&second, &tea("late")).await, Err(Refusal::Closed));
+        assert_eq!(final_answer(&second, &tea("ann")).await, answer, "{shop}");
+    })
+    .await;
+}
+
+#[test]
+fn a_node_with_the_old_hours_says_that_a_closed_sale_has_closed() {
+    for database in Database::all() {
+        let cache = redis();
+        let start = || Served::start(&database.url(), &redis_url(&cache));
+        let first = start();
+        let second = start();
+        first.open(5);
+        assert_eq!(second.buy_until_decided("ann").0, 201);
+        let (status, closed) = first.send("POST", "/sales/s/close", &[], "");
+        assert_eq!(status, 200);
+
+        let basket = items(&[("tea", 1)]).to_string();
+        let answer = second
+            .answer("POST", "/sales/s/orders", &["x-buyer: bob", "idempotency-key: r"], &basket)
+            .unwrap();
+        let context = format!("{}: {}", database.product(), answer.body);
+        assert_eq!(answer.header("retry-after"), "", "{context}");
+        let (status, problem) = answer.json();
+        assert_eq!(status, 403, "{context}");
+        assert!(problem["detail"].as_str().unwrap().starts_with("the sale closed"), "{context}");
+        assert_eq!(problem["closes_at"], closed["closes_at"], "{context}");
+    }
+}

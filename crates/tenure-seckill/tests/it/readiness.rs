@@ -1,0 +1,85 @@
+//! `/ready` tests what an order needs, and not only that the stores reply.
+
+use tenure_testkit::server::{PostgresOptions, PostgresServer};
+
+use crate::support::served::{Served, wait_until};
+use crate::support::{Database, redis, redis_url};
+
+fn selling(database: &Database, cache: &str) -> Served {
+    let node = Served::start(&database.url(), cache);
+    node.open(20);
+    assert_eq!(node.buy_until_decided("ann").0, 201);
+    node
+}
+
+#[test]
+fn a_full_cache_is_reported_as_away_and_the_stock_comes_from_the_database() {
+    for database in Database::all() {
+        let cache = redis();
+        let node = selling(&database, &redis_url(&cache));
+        let limit_memory =
+            |bytes| cache.raw(0).unwrap().demand(&["CONFIG", "SET", "maxmemory", bytes]).unwrap();
+        limit_memory("1");
+        for buyer in ["bob", "eve"] {
+            assert_eq!(node.buy_until_decided(buyer).0, 201);
+        }
+        let (status, ready) = node.get("/ready");
+        assert_eq!((status, ready["cache"].as_str()), (200, Some("away")), "{}", database.product());
+        wait_until("the stock is the database's", || node.get("/sales/s/stock").1["tea"] == 17);
+
+        limit_memory("0");
+        wait_until("the cache is back", || node.get("/ready").1["cache"] == "ok");
+    }
+}
+
+#[test]
+fn a_node_is_not_ready_while_it_may_not_insert_orders_on_postgres() {
+    // Without a password the node would log in as the superuser, who has every permission.
+    let options = PostgresOptions { password: Some("secret".to_owned()), ..Default::default() };
+    let server = PostgresServer::start(options).unwrap();
+    let login = server.login();
+    let (user, _) = login.split_once(':').unwrap();
+    let database = Database::Postgres(server);
+    let node = selling(&database, "memory");
+
+    database.run(&format!("revoke insert on seckill_orders from {user}"));
+    wait_until("the node is not ready", || node.get("/ready").0 == 503);
+    database.run(&format!("grant insert on seckill_orders to {user}"));
+    node.until_ready();
+    assert_eq!(node.buy_until_decided("bob").0, 201);
+}
+
+#[test]
+fn a_node_is_not_ready_while_it_may_not_insert_orders_on_mariadb() {
+    let database = Database::mariadb();
+    let Database::Mariadb(server) = &database else { unreachable!() };
+    let node = selling(&database, "memory");
+
+    let (name, user) = (server.database(), server.login());
+    database.run(&format!("revoke insert on {name}.* from {user}@'127.0.0.1'"));
+    // A session keeps the permissions that it had on its database when it connected.
+    server.kill_connections();
+    until_reconnected_but_not_ready(&node);
+}
+
+#[test]
+fn a_node_is_not_ready_while_transactions_are_read_only_by_default() {
+    let database = Database::postgres();
+    let Database::Postgres(server) = &database else { unreachable!() };
+    let node = selling(&database, "memory");
+
+    database.run(&format!("alter database {} set default_transaction_read_only = on", server.database()));
+    server.kill_connections();
+    until_reconnected_but_not_ready(&node);
+}
+
+/// A probe on a killed connection fails too, so the node must first replace those.
+fn until_reconnected_but_not_ready(node: &Served) {
+    let mut streak = 0;
+    wait_until("the node can read, but is not ready", || {
+        let is_expected = node.get("/sales").0 == 200 && node.get("/ready").0 == 503;
+        streak = if is_expected { streak + 1 } else { 0 };
+        // The node has ten connections.
+        streak > 10
+    });
+}

@@ -1,0 +1,63 @@
+//! A node loses its network inside a transaction, and its sockets stay open, as after a power loss.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tenure_seckill::books::Guard;
+use tenure_seckill::service::Service;
+use tenure_testkit::patience::{promised, until};
+use tenure_testkit::proxy::Kind;
+
+use crate::support::retries::open_books;
+use crate::support::{Database, buy, layers, name, new_order, tea};
+
+/// The 10 s by which a dead node may delay an item, plus the timeout of the order that is waiting then.
+const LONGEST_DELAY: Duration = Duration::from_secs(13);
+
+#[derive(Clone, Copy, Debug)]
+enum LastWrite {
+    Order,
+    Cancellation,
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_dies_before_the_commit_of_an_order_does_not_stop_the_item() {
+    join_all(Database::production().map(|database| sell_after_death(database, LastWrite::Order))).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_dies_before_the_commit_of_a_cancellation_does_not_stop_the_item() {
+    join_all(Database::production().map(|database| sell_after_death(database, LastWrite::Cancellation)))
+        .await;
+}
+
+async fn sell_after_death(database: Database, last_write: LastWrite) {
+    let books = database.selling(&[("tea", 5)]).await;
+    let order = new_order(books.buy(&tea("ann"), None).await);
+    let survivor = Service::new(layers(open_books(&database.plain_url(), Guard::Decrement, 4).await));
+    // The node takes the proxy for a pooler, so on PostgreSQL too its orders end with a separate commit.
+    let (proxy, url) = database.proxy();
+    let dying = Service::new(layers(open_books(&url, Guard::Decrement, 4).await));
+
+    // The commit is never delivered, and the closing of its connection waits behind it.
+    let mut writer = None;
+    let trap = proxy.trap(move |kind, message| {
+        if kind == Kind::Request && message.holds("seckill_ledger") {
+            writer = Some(message.connection);
+        }
+        kind == Kind::Request && writer == Some(message.connection) && message.holds("commit")
+    });
+    let write = async || match last_write {
+        LastWrite::Order => buy(&dying, "eve").await,
+        LastWrite::Cancellation => dying.cancel(&order.number, &order.buyer).await,
+    };
+    // A write that is one statement has no commit to lose, and succeeds.
+    crate::support::until("the node has written", async || trap.first().is_some() || write().await.is_ok())
+        .await;
+    proxy.refuse(true);
+    proxy.half_open();
+
+    let what = format!("the other node sells on {} after a lost {last_write:?}", database.product());
+    until(&what, promised(LONGEST_DELAY), async || buy(&survivor, "bob").await.is_ok()).await;
+    assert_eq!(books.audit(&name("s")).await.unwrap(), []);
+}

@@ -1,7 +1,9 @@
 //! `seckill bench` runs to its end and leaves nothing behind. Its figures are not checked against goals.
 
+use std::process::Command;
+
 use crate::support::served::{report, seckill};
-use crate::support::{Database, redis};
+use crate::support::{Database, redis, redis_url};
 
 #[test]
 fn the_benchmark_reports_its_figures_and_removes_its_sales() {
@@ -19,6 +21,41 @@ fn the_benchmark_reports_its_figures_and_removes_its_sales() {
     {
         assert!(printed.pointer(figure).and_then(|value| value.as_f64()) > Some(0.0), "{figure}: {printed}");
     }
+    assert_nothing_is_left(&database);
+}
+
+#[test]
+fn the_benchmark_measures_each_guard_a_new_node_and_each_crowd() {
+    let database = Database::postgres();
+    let redis = redis();
+    let mut bench = seckill(&["bench", "--cache", &redis_url(&redis), "--db", &database.url()]);
+    bench.args(["--only", "cold,steady,crowds,order-cpu,cpu", "--lock", "memory:"]);
+    let end =
+        bench.args(["--duration", "1", "--cold-starts", "1", "--sold-out-rate", "500"]).output().unwrap();
+    assert!(end.status.success(), "{end:?}");
+    let printed = report(&end);
+    println!("{}{printed}", String::from_utf8_lossy(&end.stderr));
+    let assert_measured = |figure: String| {
+        assert!(printed.pointer(&figure).and_then(|value| value.as_f64()) > Some(0.0), "{figure}: {printed}");
+    };
+    for guard in ["decrement", "version"] {
+        assert_measured(format!("/steady_by_guard/{guard}/p99_us"));
+        assert_measured(format!("/cold/{guard}/p99_us"));
+        assert_measured(format!("/order_cpu/{guard}/accepted"));
+    }
+    assert_eq!(printed["steady"], printed["steady_by_guard"]["decrement"]);
+    assert_eq!(printed["steady"]["sold_out_offered_per_second"], 500);
+    assert_eq!(printed["cpu_us"]["accepted"], printed["order_cpu"]["decrement"]["cpu_us"]);
+    // Without `wrk`, the benchmark skips the crowds.
+    if Command::new("wrk").arg("--version").output().is_ok() {
+        for crowd in ["sold_out", "before_opening", "more_than_left", "stock"] {
+            assert_measured(format!("/crowds/{crowd}/per_second"));
+        }
+    }
+    assert_nothing_is_left(&database);
+}
+
+fn assert_nothing_is_left(database: &Database) {
     for table in ["sales", "stock", "orders", "lines", "ledger", "turns"] {
         assert_eq!(database.count(&format!("select count(*) from seckill_{table}")), 0, "{table}");
     }

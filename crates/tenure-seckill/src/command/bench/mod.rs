@@ -2,6 +2,7 @@
 
 mod capacity;
 mod cpu;
+mod crowds;
 mod deductions;
 mod fairness;
 mod latency;
@@ -14,11 +15,13 @@ mod traffic;
 mod wrk;
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
 use serde_json::{Value, json};
+use tenure_seckill::books::Guard;
 
-use self::node::Node;
+use self::node::{Node, guard_name};
 use self::stores::Stores;
 use super::process::shutdown_signal;
 use crate::Result;
@@ -44,14 +47,39 @@ pub(crate) struct Bench {
     #[arg(long, value_name = "FILE")]
     plot: Option<PathBuf>,
 
-    /// Run only these measurements, separated by commas. By default, all run, which takes about four minutes.
+    /// Run only these measurements, separated by commas. By default, all run, which takes about six minutes.
     #[arg(long, value_name = "NAMES", value_enum, value_delimiter = ',')]
     only: Vec<Measurement>,
+
+    /// Run cold, steady and order-cpu once with each of these guards, separated by commas.
+    #[arg(
+        long,
+        value_name = "GUARDS",
+        value_enum,
+        value_delimiter = ',',
+        default_value = "decrement,version"
+    )]
+    guard: Vec<Guard>,
+
+    /// Send RATE sold-out requests per second alongside the orders of steady. 0 sends none.
+    #[arg(long, value_name = "RATE", default_value_t = 10_000)]
+    sold_out_rate: u32,
+
+    /// Start N new nodes for each guard in cold.
+    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
+    cold_starts: u32,
+
+    /// Apply each load of steady, order-cpu, rejections, crowds and cpu for SECONDS. By default, steady takes 30 s,
+    /// order-cpu 10 s, and each round of the others 3 s.
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=600))]
+    duration: Option<u64>,
 }
 
 /// The measurements, in the order in which they run. Latencies come first, while the tables have few dead rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum Measurement {
+    /// The latency of the first 1,000 winners of a new node, at 5,000 requests per second.
+    Cold,
     /// The latency of 1,000 winners within 0.2 s.
     Burst,
     /// The latency of 700 orders per second, and its floor.
@@ -60,6 +88,11 @@ enum Measurement {
     Fairness,
     /// Sold-out rejections per second.
     Rejections,
+    /// Orders before the opening, orders for more than is left, and reads of the stock, compared with sold-out
+    /// rejections.
+    Crowds,
+    /// The CPU time per accepted order, at 700 orders per second.
+    OrderCpu,
     /// The CPU time per accepted and per rejected request.
     Cpu,
     /// Orders per second on one item, without the lock.
@@ -79,7 +112,7 @@ impl Bench {
         }
         if !wrk::is_installed() {
             tracing::warn!(
-                "wrk is not installed, so overload is skipped and the latency is measured without background load"
+                "wrk is not installed, so crowds and overload are skipped and the latency is measured without background load"
             );
         }
         let stores = Stores::connect(&self.db, &self.cache).await?;
@@ -106,11 +139,28 @@ impl Bench {
         Ok(report)
     }
 
+    fn duration_or(&self, default: Duration) -> Duration {
+        self.duration.map_or(default, Duration::from_secs)
+    }
+
+    async fn order_cpu(&self, stores: &Stores, guard: Guard) -> Result<Value> {
+        let node = Node::start(stores, self.lock.as_deref(), &["--guard", &guard_name(guard)]).await?;
+        latency::cpu_per_order(stores, &node, self.duration_or(latency::CPU_DURATION)).await
+    }
+
     /// Each measurement gets new nodes, one at a time.
     async fn measure(&self, measurement: Measurement, stores: &Stores, report: &mut Value) -> Result<()> {
         let lock = self.lock.as_deref();
         let node = async |lock| Node::start(stores, lock, &[]).await;
+        let round = self.duration_or(rejections::DURATION);
+        let default_guard = guard_name(Guard::default());
         match measurement {
+            Measurement::Cold => {
+                for guard in &self.guard {
+                    report["cold"][guard_name(*guard)] =
+                        latency::cold(stores, lock, *guard, self.cold_starts).await?;
+                }
+            }
             Measurement::Burst => {
                 report["burst"]["without_lock"] = latency::burst(stores, &node(None).await?).await?;
                 if lock.is_some() {
@@ -118,26 +168,51 @@ impl Bench {
                 }
             }
             Measurement::Steady => {
-                report["steady"] =
-                    latency::steady(stores, &node(lock).await?, lock, self.plot.as_deref()).await?;
+                let steady = latency::Steady {
+                    lock,
+                    guards: &self.guard,
+                    rejections_per_second: self.sold_out_rate,
+                    duration: self.duration_or(latency::STEADY_DURATION),
+                    plot: self.plot.as_deref(),
+                };
+                let by_guard = steady.measure(stores).await?;
+                if let Some(figures) = by_guard.get(&default_guard) {
+                    report["steady"] = figures.clone();
+                }
+                report["steady_by_guard"] = by_guard;
             }
             Measurement::Fairness => {
                 report["fairness"] = fairness::measure(stores, &node(lock).await?).await?
             }
             Measurement::Rejections => {
-                report["http"] = rejections::throughput(stores, &node(lock).await?).await?
+                report["http"] = rejections::throughput(stores, &node(lock).await?, round).await?
+            }
+            Measurement::Crowds | Measurement::Overload if !wrk::is_installed() => {}
+            Measurement::Crowds => {
+                report["crowds"] = crowds::measure(stores, &node(lock).await?, round).await?
+            }
+            Measurement::OrderCpu => {
+                for guard in &self.guard {
+                    report["order_cpu"][guard_name(*guard)] = self.order_cpu(stores, *guard).await?;
+                    stores.remove_sales().await?;
+                }
             }
             Measurement::Cpu => {
+                let accepted = match report.pointer(&format!("/order_cpu/{default_guard}")) {
+                    Some(measured) => measured.clone(),
+                    None => self.order_cpu(stores, Guard::default()).await?,
+                };
                 let cpu = &mut report["cpu_us"];
-                cpu["accepted"] = latency::cpu_per_order(stores, &node(lock).await?).await?;
-                cpu["rejected_by_flag"] = rejections::cpu_per_rejection(stores, &node(lock).await?).await?;
+                cpu["accepted"] = accepted["cpu_us"].clone();
+                cpu["rejected_by_flag"] =
+                    rejections::cpu_per_rejection(stores, &node(lock).await?, round).await?;
                 let without_flag = Node::start(stores, lock, &["--sold-out-for", "0"]).await?;
-                cpu["rejected_by_cache"] = rejections::cpu_per_rejection(stores, &without_flag).await?;
+                cpu["rejected_by_cache"] =
+                    rejections::cpu_per_rejection(stores, &without_flag, round).await?;
             }
             Measurement::Orders => {
                 report["orders"] = capacity::throughput(stores, &node(None).await?).await?
             }
-            Measurement::Overload if !wrk::is_installed() => {}
             Measurement::Overload => {
                 report["overload"] = overload::measure(stores, &node(lock).await?).await?;
                 stores.remove_sales().await?;

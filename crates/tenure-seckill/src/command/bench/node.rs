@@ -1,18 +1,22 @@
 //! A node of the service as a child process, configured as in production: with signed buyers and the default limits.
 
+use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::Method;
+use clap::ValueEnum;
 use futures_util::future::try_join_all;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
+use tenure_seckill::books::Guard;
 
 use super::Stores;
 use super::traffic::open_loop;
 use crate::Result;
+use crate::command::client::Reply;
 use crate::command::shop::Shop;
 
 /// The item of which there are as many units as a measurement asks for.
@@ -42,17 +46,34 @@ pub(super) fn one_unit_of(item: &str) -> Value {
     json!([{ "item": item, "quantity": 1 }])
 }
 
+/// Returns the value of `--guard` that selects a guard.
+pub(super) fn guard_name(guard: Guard) -> String {
+    guard.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+}
+
 impl Buyers {
     /// Sends one request, without a retry. Returns whether the order was accepted.
     pub(super) async fn order(self, buyer: u32) -> bool {
-        let reply = self.shop.as_buyer(buyer, 0, Method::POST, &self.path, &self.basket).await;
-        reply.is_ok_and(|reply| reply.outcome() == "accepted")
+        self.send(buyer).await.is_ok_and(|reply| reply.outcome() == "accepted")
+    }
+
+    pub(super) async fn send(&self, buyer: u32) -> Result<Reply> {
+        self.shop.as_buyer(buyer, 0, Method::POST, &self.path, &self.basket).await
     }
 }
 
 impl Node {
     /// Starts a node with further arguments for `seckill serve`, and warms it up.
     pub(super) async fn start(stores: &Stores, lock: Option<&str>, arguments: &[&str]) -> Result<Node> {
+        let node = Node::start_cold(stores, lock, arguments).await?;
+        // Each database connection prepares and plans its statements at their first uses.
+        let buyers = node.buyers(&node.create_sale(stores, PLENTY).await?, ITEM);
+        open_loop(500.0, Duration::from_secs(1), |buyer| buyers.clone().order(buyer)).await?;
+        Ok(node)
+    }
+
+    /// Starts a node, and sends it nothing but `GET /ready`.
+    pub(super) async fn start_cold(stores: &Stores, lock: Option<&str>, arguments: &[&str]) -> Result<Node> {
         let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
         let secret = format!("{:032x}", rand::random::<u128>());
         let mut command = Command::new(std::env::current_exe()?);
@@ -71,9 +92,6 @@ impl Node {
         let shop = Arc::new(Shop::new(std::slice::from_ref(&url), Some(&secret), Some(&secret)));
         let node = Node { child: command.spawn()?, url, shop };
         node.shop.as_operator(Method::GET, "/ready", "", &Value::Null).await?;
-        // Each database connection prepares and plans its statements at their first uses.
-        let buyers = node.buyers(&node.create_sale(stores, PLENTY).await?, ITEM);
-        open_loop(500.0, Duration::from_secs(1), |buyer| buyers.clone().order(buyer)).await?;
         Ok(node)
     }
 
@@ -86,13 +104,36 @@ impl Node {
         let sale = stores.new_sale_id();
         let stock = json!([{ "item": ITEM, "quantity": units }, { "item": SOLD_OUT_ITEM, "quantity": 0 }]);
         self.shop.create_sale(&sale, 1, stock).await?;
-        try_join_all((0..WARM_CONNECTIONS).map(|_| self.shop.check_health())).await?;
+        self.open_connections().await?;
         Ok(sale)
+    }
+
+    pub(super) async fn open_connections(&self) -> Result<()> {
+        try_join_all((0..WARM_CONNECTIONS).map(|_| self.shop.check_health())).await.map(drop)
     }
 
     pub(super) fn buyers(&self, sale: &str, item: &str) -> Buyers {
         let path = format!("/sales/{sale}/orders").into();
         Buyers { shop: self.shop.clone(), path, basket: Arc::new(one_unit_of(item)) }
+    }
+
+    /// Returns how many orders the node has answered with each outcome.
+    pub(super) async fn outcomes(&self) -> BTreeMap<String, u64> {
+        self.shop.counters("seckill_orders_total").await
+    }
+
+    /// Returns how many orders had an outcome other than the `expected` ones since `earlier`, by outcome.
+    pub(super) async fn unexpected_outcomes(
+        &self,
+        earlier: &BTreeMap<String, u64>,
+        expected: &[&str],
+    ) -> BTreeMap<String, u64> {
+        let mut outcomes = self.outcomes().await;
+        outcomes.retain(|outcome, count| {
+            *count = count.saturating_sub(earlier.get(outcome).copied().unwrap_or(0));
+            *count > 0 && !expected.contains(&outcome.as_str())
+        });
+        outcomes
     }
 
     /// Returns how many orders were handled without the cache or the lock.

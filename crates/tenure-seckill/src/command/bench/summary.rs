@@ -1,24 +1,91 @@
-//! Formats the main figures of a report as a table.
+//! Formats the main figures of a report as a table. A measurement that has not run has no row.
 
 use serde_json::Value;
 
+/// The name of a measure, and its result.
+type Row = (String, String);
+
+const MISSING: &str = "-";
+
 pub(super) fn table(report: &Value) -> String {
-    let figure = |pointer: &str, scale: f64, decimals: usize| {
-        let value = report.pointer(pointer).and_then(Value::as_f64);
-        value.map_or_else(|| "-".to_owned(), |value| format!("{:.decimals$}", value * scale))
+    let rows = [rows_by_guard(report), other_rows(report), crowd_rows(report)].concat();
+    let lines: Vec<String> = rows
+        .iter()
+        .filter(|(_, result)| result.split([' ', ';']).next() != Some(MISSING))
+        .map(|(measure, result)| format!("{measure:<66}{result}"))
+        .collect();
+    lines.join("\n")
+}
+
+fn figure(figures: &Value, pointer: &str, scale: f64, decimals: usize) -> String {
+    let value = figures.pointer(pointer).and_then(Value::as_f64);
+    value.map_or_else(|| MISSING.to_owned(), |value| format!("{:.decimals$}", value * scale))
+}
+
+fn count(figures: &Value, pointer: &str) -> String {
+    figure(figures, pointer, 1.0, 0)
+}
+
+fn ms(figures: &Value, pointer: &str) -> String {
+    figure(figures, pointer, 0.001, 1)
+}
+
+fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    object.as_object().into_iter().flatten()
+}
+
+fn rows_by_guard(report: &Value) -> Vec<Row> {
+    let failures = |run| {
+        let counts = format!("{}; {}", count(run, "/not_accepted"), count(run, "/degraded"));
+        ("  of those orders, not accepted; degraded".to_owned(), counts)
     };
-    let count = |pointer| figure(pointer, 1.0, 0);
-    let ms = |pointer| figure(pointer, 0.001, 1);
-    let percent = |pointer| figure(pointer, 100.0, 0);
-    let rows = [
-        (
-            format!("p99 of 700 orders/s, with {} sold-out requests/s", count("/steady/sold_out_per_second")),
-            format!("{} ms (floor: {} ms)", ms("/steady/p99_us"), ms("/steady/floor_p99_us")),
-        ),
-        (
-            "of those orders, not accepted; degraded".to_owned(),
-            format!("{}; {}", count("/steady/not_accepted"), count("/steady/degraded")),
-        ),
+    let mut rows = Vec::new();
+    for (guard, run) in entries(&report["steady_by_guard"]) {
+        rows.push((
+            format!(
+                "p99 of 700 orders/s, with {} sold-out requests/s ({guard})",
+                count(run, "/sold_out_per_second")
+            ),
+            format!("{} ms (floor: {} ms)", ms(run, "/p99_us"), ms(run, "/floor_p99_us")),
+        ));
+        rows.push(failures(run));
+    }
+    for (guard, run) in entries(&report["cold"]) {
+        rows.push((
+            format!("p99 of the first 1,000 winners of a new node ({guard})"),
+            format!("{} ms ({} to {})", ms(run, "/p99_us"), ms(run, "/min_p99_us"), ms(run, "/max_p99_us")),
+        ));
+        rows.push(failures(run));
+    }
+    for (guard, run) in entries(&report["order_cpu"]) {
+        rows.push((
+            format!("the node's CPU per accepted order at 700/s ({guard})"),
+            format!("{} µs", count(run, "/cpu_us/seckill")),
+        ));
+        rows.push(failures(run));
+    }
+    rows
+}
+
+fn crowd_rows(report: &Value) -> Vec<Row> {
+    let row = |(name, crowd): (&String, &Value)| {
+        let result = format!(
+            "{} ({} % of sold out); {} µs ({} x)",
+            count(crowd, "/per_second"),
+            figure(crowd, "/rate_over_sold_out", 100.0, 0),
+            figure(crowd, "/cpu_us/seckill", 1.0, 1),
+            figure(crowd, "/cpu_over_sold_out", 1.0, 2)
+        );
+        (format!("{}: requests/s; the node's CPU for each", name.replace('_', " ")), result)
+    };
+    entries(&report["crowds"]).map(row).collect()
+}
+
+fn other_rows(report: &Value) -> Vec<Row> {
+    let count = |pointer| count(report, pointer);
+    let ms = |pointer| ms(report, pointer);
+    let percent = |pointer| figure(report, pointer, 100.0, 0);
+    vec![
         (
             "deductions/s in Redis".to_owned(),
             format!(
@@ -36,7 +103,7 @@ pub(super) fn table(report: &Value) -> String {
             format!(
                 "{} ({} x by hand)",
                 count("/orders/peak_per_second"),
-                figure("/orders/over_by_hand", 1.0, 1)
+                figure(report, "/orders/over_by_hand", 1.0, 1)
             ),
         ),
         (
@@ -64,6 +131,5 @@ pub(super) fn table(report: &Value) -> String {
                 percent("/http/over_empty")
             ),
         ),
-    ];
-    rows.map(|(measure, result)| format!("{measure:<58}{result}")).join("\n")
+    ]
 }

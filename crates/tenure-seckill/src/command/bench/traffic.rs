@@ -10,6 +10,10 @@ use tokio::time::sleep_until;
 use crate::Result;
 use crate::command::client::micros;
 
+/// Tokio rounds each deadline up to a millisecond, which would count as the service's latency. So an open loop sets its
+/// timer this much earlier.
+const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
+
 /// Repeats `work` in concurrent tasks, each time with a new number. Returns its successes per second.
 pub(super) async fn closed_loop<F>(
     tasks: usize,
@@ -45,8 +49,10 @@ pub(super) struct Sample {
     pub(super) number: u32,
     /// The scheduled time, from the start of the loop.
     pub(super) due: Duration,
-    /// The time from `due` to the answer, which includes any delay in sending the request.
+    /// The time to the answer from `due`, or from the start of the request if that was earlier.
     pub(super) latency: Duration,
+    /// The part of the latency for which the request waited in the generator.
+    send_delay: Duration,
     pub(super) succeeded: bool,
 }
 
@@ -69,13 +75,16 @@ where
         if due >= duration {
             break;
         }
-        if due > start.elapsed() {
-            sleep_until((start + due).into()).await;
+        let wake_at = due.saturating_sub(TIMER_RESOLUTION);
+        if wake_at > start.elapsed() {
+            sleep_until((start + wake_at).into()).await;
         }
         let work = work(number);
         running.spawn(async move {
+            let sent = start.elapsed();
             let succeeded = work.await;
-            Sample { number, due, latency: start.elapsed().saturating_sub(due), succeeded }
+            let latency = start.elapsed() - due.min(sent);
+            Sample { number, due, latency, send_delay: sent.saturating_sub(due), succeeded }
         });
         while let Some(sample) = running.try_join_next() {
             samples.push(sample?);
@@ -90,6 +99,16 @@ where
 impl Samples {
     pub(super) fn failures(&self) -> usize {
         self.0.iter().filter(|sample| !sample.succeeded).count()
+    }
+
+    pub(super) fn successes(&self) -> usize {
+        self.0.len() - self.failures()
+    }
+
+    /// Returns the p99 of the generator's own share of the latencies, in microseconds.
+    pub(super) fn send_delay_p99_us(&self) -> u64 {
+        let successes = self.0.iter().filter(|sample| sample.succeeded);
+        quantile_us(successes.map(|sample| sample.send_delay).collect(), 990)
     }
 
     /// Returns a latency of the successful requests, in microseconds. 990 per mille is the p99.
@@ -107,11 +126,13 @@ impl Samples {
 }
 
 fn latency_us<'a>(samples: impl Iterator<Item = &'a Sample>, per_mille: usize) -> u64 {
-    let mut latencies: Vec<Duration> =
-        samples.filter(|sample| sample.succeeded).map(|sample| sample.latency).collect();
-    latencies.sort_unstable();
-    let rank = (latencies.len() * per_mille).div_ceil(1000);
-    latencies.get(rank.saturating_sub(1)).copied().map_or(0, micros)
+    quantile_us(samples.filter(|sample| sample.succeeded).map(|sample| sample.latency).collect(), per_mille)
+}
+
+fn quantile_us(mut times: Vec<Duration>, per_mille: usize) -> u64 {
+    times.sort_unstable();
+    let rank = (times.len() * per_mille).div_ceil(1000);
+    times.get(rank.saturating_sub(1)).copied().map_or(0, micros)
 }
 
 pub(super) fn median(mut values: Vec<f64>) -> f64 {

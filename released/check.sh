@@ -130,7 +130,7 @@ check_audit() { # SALE
 }
 
 check_sale() {
-    local sale expected buyer number state
+    local sale expected buyer number state position
     for sale in tea cup; do
         check_audit $sale
         expected=$(recorded "audit $sale" | audit_counts)
@@ -149,6 +149,10 @@ check_sale() {
     [[ $out == *"$number"* ]] || fail "a repeated request did not return the original order: $out"
     out=$(sale_request bob POST /sales/tea/orders '[{"item":"oolong","quantity":1}]' 2)
     [[ $out == *'"state":"reserved"'* ]] || fail "a buyer who cancelled cannot order again: $out"
+    # Format 1 has no events.
+    position=$(recorded feed)
+    out=$(sale_request - GET "/events?after=${position:=0}")
+    [[ $out == *'"buyer":"bob"'*"\"next\":$((position + 1)),"* ]] || fail "the feed does not continue at $position: $out"
     check_audit tea
     echo "ok $fixture: the audit passes, orders and stock are unchanged, and new orders succeed"
 }

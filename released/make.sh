@@ -1,19 +1,21 @@
 #!/usr/bin/env bash
 # Uses each store with the programs in TENURE, SECKILL and FENCE_PROBE, and saves the result in released/COMMIT.
 #
-#     cargo xtask download cloud released/make.sh COMMIT
+#     cargo xtask download cloud released/make.sh COMMIT [FIXTURE...]
 #
 # The programs must be those of COMMIT, with all engines. Only missing fixtures are created: an existing one is never
-# rewritten.
+# rewritten. For a commit that is no release but introduces a format, name the fixtures that have this format.
 here=$(cd "$(dirname "$0")" && pwd) && . "$here/stores.sh" || exit 1
 
-if [ $# != 1 ] || [[ ! $1 =~ ^[0-9a-f]{7,40}$ ]]; then
-    echo 'usage: make.sh COMMIT, where COMMIT is a hash such as bd52f63' >&2
+if [ $# = 0 ] || [[ ! $1 =~ ^[0-9a-f]{7,40}$ ]]; then
+    echo 'usage: make.sh COMMIT [FIXTURE...], where COMMIT is a hash such as bd52f63' >&2
     exit 64
 fi
 data=$here/$1/data
 help=$here/$1/help
 python_tests=$here/$1/python-tests.tar.gz
+fixtures=("${@:2}")
+[ $# -gt 1 ] || fixtures=("${all_fixtures[@]}")
 
 run() { timeout 60 "$@" </dev/null || fail "${*:2} exited with status $?"; }
 
@@ -178,6 +180,7 @@ use_sale() {
         audit=$(run "$SECKILL" audit --db "$sale_database" $sale) || fail "$audit"
         record audit $sale "$audit"
     done
+    record feed "$(sale_request - GET /events | sed -n 's/.*"next":\([0-9]*\).*/\1/p')"
 }
 
 # Saves the help text of a command, and those of its subcommands.
@@ -193,7 +196,7 @@ save_help() { # PROGRAM NAME SUBCOMMAND...
 
 mkdir -p "$data" || exit 1
 [ -e "$data/recorded" ] || echo "made at $(date +%s)" >"$data/recorded"
-for fixture in "${all_fixtures[@]}"; do
+for fixture in "${fixtures[@]}"; do
     if grep -q "^$fixture " "$data"/*recorded; then continue; fi
     (
         begin
@@ -209,6 +212,7 @@ for fixture in "${all_fixtures[@]}"; do
         echo "made $fixture"
     ) || exit 1
 done
+[ $# = 1 ] || exit 0
 if [ ! -d "$help" ]; then
     mkdir "$help"
     save_help "$TENURE" tenure

@@ -53,7 +53,11 @@ impl SaleRepair<'_> {
         // A demoted primary would answer the reads below, and the node would not reconnect until the next order.
         self.cache.ping().await?;
         let Some(mut snapshot) = self.cache.snapshot(id).await? else {
-            self.reload(None).await?;
+            // A second load of a new sale would reject its first orders.
+            self.service.wait_for_creations().await;
+            if self.cache.filled(id).await?.is_none() {
+                self.reload(None).await?;
+            }
             return Ok(None);
         };
         if self.cache.hours(id).await?.is_some_and(|hours| hours != (self.sale.opens_at, self.sale.closes_at))

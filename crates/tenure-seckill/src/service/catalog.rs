@@ -41,8 +41,8 @@ pub(super) struct SaleRuntime {
     pub(super) epoch: EpochView,
     pub(super) intake: Intake,
     pub(super) stock: StockCopy,
-    /// When this node last finished loading the sale into the cache, and whether that has succeeded. It is locked during
-    /// a load.
+    /// When this node last finished loading the sale into the cache, and whether that has succeeded. It is locked
+    /// during a load.
     pub(super) last_cache_load: tokio::sync::Mutex<Option<(tokio::time::Instant, bool)>>,
     /// When this node last finished loading the names of the sale's customers. It is locked during a load.
     pub(super) last_customers_load: tokio::sync::Mutex<Option<tokio::time::Instant>>,

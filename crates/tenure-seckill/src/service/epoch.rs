@@ -8,7 +8,8 @@
 //! - A node announces in the database that it *bypasses* the cache. For the rest of that epoch, the database decides
 //!   every request that the cache rejects. A new epoch is opened once no node renews the announcement.
 //! - A node checks in the database that the cache has the current epoch, and that nobody bypasses it. It may rely on
-//!   that for [`MAX_LEASE`]. So a bypass, and a cache that has lost its leases, wait that long before their first order.
+//!   that for [`MAX_LEASE`]. So a bypass, and a cache that has lost its leases, wait that long before their first
+//!   order.
 
 use std::time::Duration;
 

@@ -28,7 +28,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
+use tokio::sync::{RwLock, Semaphore};
 use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
@@ -91,6 +91,8 @@ struct Inner {
     in_flight: TaskTracker,
     runtime: OnceLock<Handle>,
     settlements: Settlements,
+    /// Each creation of a sale holds this for reading, until it has loaded the cache.
+    creations: RwLock<()>,
     /// Whether the lock store was unavailable at the last order, so that an outage is logged once.
     is_lock_store_down: AtomicBool,
 }
@@ -114,6 +116,7 @@ impl Service {
             in_flight: TaskTracker::new(),
             runtime: OnceLock::new(),
             settlements: Settlements::default(),
+            creations: RwLock::default(),
             is_lock_store_down: AtomicBool::new(false),
             layers,
         }))

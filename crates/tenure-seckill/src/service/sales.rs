@@ -18,6 +18,7 @@ impl Service {
     /// # Errors
     /// `Exists` if a different sale has that name.
     pub async fn create(&self, sale: &Sale, stock: &Basket) -> Result<bool, Refusal> {
+        let _creating = self.0.creations.read().await;
         let is_new = self.books().create(sale, stock, "admin").await?;
         self.0.catalog.invalidate(&sale.id);
         if !is_new {
@@ -35,6 +36,11 @@ impl Service {
             self.load_cache_or_log(cache, &sale.id, stale.map(|known| known.changes)).await;
         }
         Ok(true)
+    }
+
+    /// Waits until every sale that this node is creating has been loaded into the cache.
+    pub(crate) async fn wait_for_creations(&self) {
+        drop(self.0.creations.write().await);
     }
 
     /// Changes the terms of a sale, and returns the sale.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tenure_seckill::books::Truth;
 use tenure_seckill::cache::{Cache, CacheError, Decision, Known, Open, Taken};
+use tenure_seckill::reconcile;
 use tenure_seckill::sale::{Line, Name, Sale, Wish};
 use tenure_seckill::service::{Refusal, Service};
 use tenure_testkit::proxy::Verdict;
@@ -71,6 +72,30 @@ async fn nodes_with_slow_loads_do_not_keep_replacing_each_others_epochs() {
         final_answer(&nodes[1].0, &tea("eve")).await
     };
     assert_eq!(tokio::join!(first, second), (Err(Refusal::SoldOut), Err(Refusal::SoldOut)));
+}
+
+/// A second load would reject the sale's first orders.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_reconciler_does_not_load_a_sale_that_its_node_is_creating() {
+    let shop = Shop::on_redis(Database::postgres());
+    let node = Service::new(shop.layers().await);
+    let create = async {
+        for number in 0..30 {
+            let sale = sale(&format!("s{number}"));
+            node.create(&sale, &basket(&[("tea", 1)])).await.unwrap();
+            assert_eq!(shop.database.count("select count(*) from seckill_ledger where kind = 'REBUILD'"), 0);
+            node.remove(&sale.id).await.unwrap();
+        }
+    };
+    let reconcile = async {
+        loop {
+            let _ = reconcile::once(&node, node.abandoned_after(), false).await;
+        }
+    };
+    tokio::select! {
+        () = create => {}
+        () = reconcile => {}
+    }
 }
 
 type Cached<T> = Result<T, CacheError>;

@@ -89,7 +89,8 @@ fn network_fault(random: &mut StdRng) -> Kind {
     let store = *[Store::Database, Store::Database, Store::Database, Store::Cache, Store::Locks]
         .choose(random)
         .unwrap();
-    // Most messages are reads of the reconciler and checks of connections, so a uniform choice would rarely hit a write.
+    // Most messages are reads of the reconciler and checks of connections, so a uniform choice would rarely hit a
+    // write.
     let texts = match store {
         Store::Database => {
             &[None, Some(BUYER_PREFIX), Some(KEY_PREFIX), Some(KEY_PREFIX), Some("commit")][..]

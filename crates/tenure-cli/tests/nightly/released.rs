@@ -72,3 +72,13 @@ release! {
     sqlite, redis, postgres, postgres_session, mysql, etcd, zookeeper, sale,
     sale_postgres, sale_mysql, fence_sqlite, fence_redis, fence_postgres, fence_mysql,
 }
+
+/// Format 2 of the flash sale's tables.
+mod commit_7014474b {
+    #[test]
+    fn the_sale_opens_on_each_database() {
+        for fixture in ["sale", "sale-postgres", "sale-mysql"] {
+            super::check_fixture("7014474b", fixture);
+        }
+    }
+}

@@ -32,6 +32,7 @@ missing_for_quick() {
     command -v git >/dev/null 2>&1 || echo git
     has_server ip || echo iproute2
     command -v tmux >/dev/null 2>&1 || echo tmux
+    command -v strace >/dev/null 2>&1 || echo strace
     command -v faketime >/dev/null 2>&1 || echo faketime
     command -v python3 >/dev/null 2>&1 || echo python3
     [ -e /etc/ssl/certs/ca-certificates.crt ] || echo ca-certificates

@@ -211,6 +211,11 @@ class Jobs(Case):
         self.assertTrue(asyncio.run(job()))
         self.assertIsNone(asyncio.run(job()))
 
+    def test_a_job_with_a_cron_schedule_runs_once(self) -> None:
+        job = self.locks.once(self.key, schedule="0 2 29 2 *", tz="Europe/Berlin")(lambda: "ran")
+        self.assertEqual([job(), job()], ["ran", None])
+        self.assertRaisesRegex(tenure.Invalid, "five fields", self.locks.once(self.key, schedule="0 2 *")(lambda: "ran"))
+
     def test_an_exception_is_a_failed_run_which_can_be_retried(self) -> None:
         job = self.locks.once(self.key, tick=10)
         self.assertRaises(ZeroDivisionError, job(lambda: 1 / 0))

@@ -3,7 +3,10 @@
 use tenure::Error;
 
 /// Advice that names a Rust item, and its replacement.
-const ADVICE: [(&str, &str); 2] = [
+const ADVICE: [(&str, &str); 5] = [
+    (" (change_zone in Rust)", ""),
+    ("rewind the job once", "pass --rewind once"),
+    ("rewind the job if", "pass --rewind if"),
     ("create it with Fence::create, or run:", "run:"),
     ("the name in View::physical", "the name that `tenure who --physical` shows"),
 ];
@@ -27,7 +30,9 @@ fn plain_name(method: &str) -> String {
         "extend" => "renew",
         "held" => "list",
         "force_release" => "release",
-        "once" | "begin" => "start the job",
+        "once" | "begin" => "cannot start the job",
+        "job_status" => "read the record of",
+        "forget_job" => "cannot forget",
         "note" | "tell" | "end" | "succeed" | "fail" | "record_success" | "record_failure" => {
             "record the run of"
         }

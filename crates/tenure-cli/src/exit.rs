@@ -118,7 +118,10 @@ impl From<Signal> for Failure {
 /// Every exit status and its meaning. `tenure --help` and `docs/reference/cli.md` are generated from this table.
 pub(crate) const STATUSES: [(&str, &str); 12] = [
     ("0", "success, or a run-once job was skipped"),
-    ("1", "no holder (`release`), a finding (`doctor`), or a violation (`torture`, `judge`)"),
+    (
+        "1",
+        "no holder (`release`), a failed check (`jobs`), a finding (`doctor`), or a violation (`torture`, `judge`)",
+    ),
     ("64", "invalid usage or input, or an operation that the engine does not support"),
     ("69", "the store is unavailable or rejected the request, the key is not a lock, or I/O failed"),
     ("70", "an internal error occurred, or the supervisor was killed"),

@@ -3,11 +3,21 @@
 use std::io::{self, IsTerminal as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::process::{self, Signal};
 use tokio::signal::unix::{self, SignalKind};
 
 use crate::exit::{Exit, Failure};
+
+/// Whether this process is a candidate in an election.
+static IS_CANDIDATE: AtomicBool = AtomicBool::new(false);
+
+/// Ignores reload signals while there is no command to forward them to. Whoever sends one to every machine does not
+/// know which process is the leader.
+pub(crate) fn ignore_reloads_as_standby() {
+    IS_CANDIDATE.store(true, Ordering::Relaxed);
+}
 
 /// The caught signals. Terminating signals are caught from the start, and job control signals once a command runs.
 ///
@@ -17,6 +27,7 @@ pub(crate) struct Signals {
     caught: Vec<(Signal, unix::Signal)>,
     /// The signals that were ignored at startup, one [`bit`] each.
     ignored: u64,
+    had_terminal: bool,
     // If the parent process ignores SIGCHLD, the kernel discards children's exit statuses. This handler prevents that.
     _children: unix::Signal,
 }
@@ -26,7 +37,8 @@ impl Signals {
         let failed = |error| Exit::Internal.because(format!("cannot install signal handlers: {error}"));
         let ignored = ignored_by(Path::new("/proc/self"));
         let children = unix::signal(SignalKind::child()).map_err(failed)?;
-        let mut signals = Signals { caught: Vec::new(), ignored, _children: children };
+        let mut signals =
+            Signals { caught: Vec::new(), ignored, had_terminal: has_terminal(), _children: children };
         let terminating = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2];
         signals.add(&terminating).map_err(failed)?;
         Ok(signals)
@@ -71,6 +83,9 @@ impl Signals {
                 Signal::TSTP => {
                     let _ = process::kill_process(process::getpid(), Signal::STOP);
                 }
+                // This SIGHUP is no reload.
+                Signal::HUP if self.had_terminal && !has_terminal() => return Signal::HUP,
+                Signal::HUP | Signal::USR1 | Signal::USR2 if IS_CANDIDATE.load(Ordering::Relaxed) => {}
                 signal => return signal,
             }
         }
@@ -90,6 +105,11 @@ impl Signals {
     }
 }
 
+/// A terminal that has hung up no longer counts.
+fn has_terminal() -> bool {
+    io::stdin().is_terminal() || io::stderr().is_terminal()
+}
+
 /// The signal's bit in the masks that /proc shows.
 pub(crate) fn bit(signal: Signal) -> u64 {
     1 << (signal.as_raw() - 1)
@@ -106,9 +126,7 @@ pub(crate) fn ignored_by(process: &Path) -> u64 {
 /// After Ctrl-C on a terminal, terminates this process with SIGINT. A shell shows status 130 either way, but it treats
 /// a normal exit as a handled interrupt and continues its script.
 pub(crate) fn propagate_interrupt(exit: Exit) {
-    if exit == Exit::of_signal(Signal::INT.as_raw())
-        && (io::stdin().is_terminal() || io::stderr().is_terminal())
-    {
+    if exit == Exit::of_signal(Signal::INT.as_raw()) && has_terminal() {
         // `exec` resets the signal handler, which tokio cannot uninstall.
         let _ = std::process::Command::new("/bin/sh").args(["-c", "kill -INT $$; exit 130"]).exec();
     }

@@ -141,6 +141,14 @@ impl Engine for Chaos {
         .await?
     }
 
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+        let request = (starts_with.to_owned(), after);
+        self.send(Copies::Late, request, |inner, (start, after)| async move {
+            inner.list_records(&start, after).await
+        })
+        .await?
+    }
+
     async fn time(&self, key: &Key) -> Result<Duration> {
         self.send(Copies::Late, key.clone(), |inner, key| async move { inner.time(&key).await }).await?
     }

@@ -34,7 +34,7 @@
 //! | Run a closure under it | [`Lock::run`] waits, [`run_within`](Lock::run_within) waits with a timeout, and [`try_run`](Lock::try_run) skips the work if the lock is held. |
 //! | Keep a lease instead | [`Lock::acquire`], [`acquire_within`](Lock::acquire_within) or [`try_acquire`](Lock::try_acquire), and [`Lease::release`] |
 //! | Work under a lease | [`Lease::token`] for a [`fence`], [`watch`](Lease::watch) for other tasks, and [`spawn_blocking`](Lease::spawn_blocking) with [`should_stop`](Lease::should_stop) for threads |
-//! | Run a job once | [`Tenure::once`] with [`every`](Once::every), `daily_at` or [`tick`](Once::tick), and [`run`](Once::run), which returns a [`JobOutcome`] |
+//! | Run a job once | [`Tenure::once`] with [`every`](Once::every), `daily_at`, `schedule` or [`tick`](Once::tick), and [`run`](Once::run), which returns a [`JobOutcome`] |
 //! | Handle errors | [`Error::kind`] |
 //!
 //! A service also chooses a [`Policy`] for outages. [`blocking`] is for programs without Tokio, and [`testing`] for
@@ -73,7 +73,7 @@
 //! | `redis`, `postgres`, `mysql`, `etcd`, `zookeeper` | The engines of that store, with TLS |
 //! | `redis-plain` | The Redis engines without TLS. Items that need it are also enabled by `redis`. |
 //! | `sqlite` | The SQLite engine. It needs Linux, while the other engines also build on macOS. |
-//! | `daily` | `Once::daily` and `Once::daily_at`, with a bundled time zone database |
+//! | `daily` | `Once::daily`, `Once::daily_at` and `Once::schedule`, with a bundled time zone database |
 //! | `rate-limit` | `Policy::max_per_second` |
 //! | `sqlx-postgres`, `sqlx-mysql`, `sqlx-sqlite` | Fences in sqlx transactions, and optimistic locking in the `version` module |
 //! | `fence-redis` | The fence for data in Redis, over a connection of the `redis` crate |
@@ -152,7 +152,7 @@ pub use primitives::election::{Election, Leader, Leadership};
 pub use primitives::lease::Lease;
 pub use primitives::lock::{Lock, MAX_VALUE_BYTES};
 pub use primitives::lock_set::{LeaseSet, LockSet};
-pub use primitives::once::{Begun, JobOutcome, Once, Run};
+pub use primitives::once::{Begun, JobOutcome, JobStatus, Jobs, Once, Run};
 pub use primitives::run_record::{LastRun, RunState};
 pub use primitives::rw_lock::RwLock;
 pub use primitives::semaphore::Semaphore;

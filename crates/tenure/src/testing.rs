@@ -164,6 +164,10 @@ impl Engine for Connection {
         self.if_available()?.list(starts_with, after).await
     }
 
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+        self.if_available()?.list_records(starts_with, after).await
+    }
+
     async fn prune(&self, idle: Duration, after: Option<Cursor>) -> Result<PrunePage> {
         self.if_available()?.prune(idle, after).await
     }

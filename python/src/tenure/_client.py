@@ -190,6 +190,7 @@ class Client:
         *,
         every: Duration | None = None,
         daily_at: str | datetime.time | None = None,
+        schedule: str | None = None,
         tz: str | datetime.tzinfo | None = None,
         tick: str | int | datetime.date | None = None,
         slack: Duration | None = None,
@@ -207,7 +208,8 @@ class Client:
 
         :param every: Run at most once per period, by the store's clock.
         :param daily_at: Run at most once a day. Each day begins at this time, such as ``"02:00"``.
-        :param tz: The time zone of ``daily_at``. The default is UTC.
+        :param schedule: Run at most once for each time of a cron schedule, such as ``"0 2 * * MON"``.
+        :param tz: The time zone of ``daily_at`` or ``schedule``. The default is UTC.
         :param tick: Run unless this tick or a later one has already run.
         :param slack: How early a run may start. The default is a tenth of the period, or five minutes for a daily job.
         :param rewind: Run this tick even if a later one has run.
@@ -219,6 +221,7 @@ class Client:
         options = {
             "every": every,
             "daily_at": daily_at,
+            "schedule": schedule,
             "tz": tz,
             "tick": tick,
             "slack": slack,

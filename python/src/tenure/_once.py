@@ -27,10 +27,12 @@ def describe_job(terms: Terms, options: dict[str, Any]) -> dict[str, Any]:
     terms.is_job = True
     fields = terms.describe_lease("once", options["ttl"], options["on_lost"], options["grace"], options["max_hold"])
     terms.wait = _arguments.wait(options["wait"])
-    if sum(options[name] is not None for name in ("every", "daily_at", "tick")) != 1:
-        raise Invalid("a job needs exactly one schedule: every, daily_at or tick")
-    if options["tz"] is not None and options["daily_at"] is None:
-        raise Invalid("tz applies only to daily_at")
+    if sum(options[name] is not None for name in ("every", "daily_at", "schedule", "tick")) != 1:
+        raise Invalid("a job needs exactly one schedule: every, daily_at, schedule or tick")
+    if options["tz"] is not None and options["daily_at"] is None and options["schedule"] is None:
+        raise Invalid("tz applies only to daily_at and schedule")
+    if options["schedule"] is not None:
+        fields["schedule"] = _in_zone(_arguments.text("schedule", options["schedule"]), options["tz"])
     if options["daily_at"] is not None:
         fields["daily_at"] = _time_of_day(options["daily_at"], options["tz"])
     if options["tick"] is not None:
@@ -52,6 +54,10 @@ def _time_of_day(given: object, zone: object) -> str:
         given = f"{given:%H:%M}"
     if not isinstance(given, str):
         raise _arguments.wrong_type("daily_at", 'a string such as "02:00", or a datetime.time', given)
+    return _in_zone(given, zone)
+
+
+def _in_zone(given: str, zone: object) -> str:
     if zone is None:
         return given
     if not isinstance(zone, (str, datetime.tzinfo)):

@@ -53,6 +53,10 @@ impl UrlArgs {
     }
 }
 
+/// Likely guesses at the name of `TENURE_URL`.
+const MISTAKEN_VARIABLES: [&str; 6] =
+    ["TENURE_BACKEND", "TENURE_DSN", "TENURE_ENGINE_URL", "TENURE_STORE", "TENURE_STORE_URL", "TENURE_URI"];
+
 /// The source of a URL that was passed as an argument.
 pub(crate) const OPTION: &str = "--engine";
 
@@ -101,6 +105,7 @@ impl EngineArgs {
             ));
         }
         let url = sqlite::url_of(&state_directory()?.join("locks.sqlite"));
+        check_no_store_was_meant(&url)?;
         Ok(EngineUrl { url, source: "the state directory", file: None })
     }
 
@@ -108,6 +113,32 @@ impl EngineArgs {
     pub(crate) fn in_environment() -> Option<&'static str> {
         ["TENURE_URL", "TENURE_URL_FILE"].into_iter().find(|name| env::var_os(name).is_some())
     }
+}
+
+/// Rejects or reports the local default if a variable that selects nothing names another store.
+fn check_no_store_was_meant(default: &str) -> Result<(), String> {
+    const REMEDY: &str = "pass --engine, or set TENURE_URL";
+    let is_harmless = |url: &str| url.is_empty() || url == redact::url(default) || url.starts_with("memory:");
+    for (name, value) in env::vars_os() {
+        let name = name.to_string_lossy();
+        let value = value.to_string_lossy();
+        if name == "TENURE_ENGINE" && !is_harmless(value.trim()) {
+            if env::var_os("TENURE_OWNER").is_none() {
+                return Err(format!(
+                    "TENURE_ENGINE is only an output of `tenure run`, and selects no store; {REMEDY}"
+                ));
+            }
+            // A script may well mean to take a local lock under a shared one.
+            log::message(&format!(
+                "using a lock that is local to this machine, although an enclosing tenure uses another store; {REMEDY}"
+            ));
+        } else if MISTAKEN_VARIABLES.contains(&&*name) && !is_harmless(value.trim()) {
+            log::message(&format!(
+                "using a lock that is local to this machine, because {name} is ignored; {REMEDY}"
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Whether a URL names a PostgreSQL or MySQL server.

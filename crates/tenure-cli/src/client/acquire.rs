@@ -2,18 +2,23 @@
 
 use std::time::Duration;
 
-use tenure::{LockSet, Retry};
+use tenure::{Error, LockSet, Retry, Tenure};
+use tokio::time::timeout;
 
 use crate::args::lock::LockArgs;
 use crate::client::held::Held;
 use crate::client::retry::RetryBudget;
-use crate::exit::Failure;
+use crate::exit::{Exit, Failure};
+use crate::output::holder::{self, Host};
 
 /// Makes the same attempt as `try_acquire`, but fails with an error that names the holder. The interval is not used.
 const SINGLE_ATTEMPT: Retry = Retry::new(1, Duration::from_secs(1));
+/// How long a busy message waits for the name of the holder.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Acquires the locks, and retries within `retries`.
 pub(crate) async fn acquire_locks(
+    tenure: &Tenure,
     args: &LockArgs,
     locks: &LockSet,
     mut retries: RetryBudget,
@@ -34,8 +39,30 @@ pub(crate) async fn acquire_locks(
                 && error.is_timed_out()
                 && error.get_advice().is_none() =>
         {
-            Err(error.advice("not enough permits are available").into())
+            Err(with_holder(tenure, error.advice("not enough permits are available")).await)
         }
-        Err(error) => Err(error.into()),
+        Err(error) => Err(with_holder(tenure, error).await),
     }
+}
+
+/// Converts an error. If it says that a lock is busy, adds who holds the lock and why, because a store's reply to the
+/// acquire request may name neither.
+pub(crate) async fn with_holder(tenure: &Tenure, error: Error) -> Failure {
+    let key = error.context().key.clone();
+    let mut failure = Failure::from(error);
+    if let (Exit::NotAcquired, Some(key), Some(message)) = (failure.exit, key, &mut failure.reason)
+        && let Ok(Ok(view)) = timeout(LOOKUP_TIMEOUT, tenure.inspect(&key)).await
+        && let Some(first) = view.holders.first()
+        && let Some(host) = Host::parse(first.host.as_deref()).describe()
+    {
+        let article = if view.holders.len() == 1 { "the" } else { "one" };
+        match holder::reason(first) {
+            Some(reason) => {
+                message.push_str(&format!("; {article} holder is {host}, with the value {reason}"))
+            }
+            None if first.host.as_ref().is_some_and(|label| message.contains(label)) => {}
+            None => message.push_str(&format!("; {article} holder is {host}")),
+        }
+    }
+    failure
 }

@@ -130,6 +130,17 @@ impl Held {
         self.wait_for_full_ttl(ttl).await
     }
 
+    /// Sets how a run has ended, for its record. Other kinds of leases ignore it.
+    pub(crate) fn describe_end(&self, exit_status: Option<u8>, cause: Option<&str>) {
+        let Held::Run(run) = self else { return };
+        if let Some(status) = exit_status {
+            run.set_exit_status(status);
+        }
+        if let Some(cause) = cause {
+            run.set_cause(cause);
+        }
+    }
+
     /// Records the result of a run without releasing, and confirms with the store that all leases are still held.
     pub(crate) async fn settle(&self, result: RunResult, ttl: Duration) -> tenure::Result<()> {
         if let Held::Run(run) = self {

@@ -2,16 +2,27 @@
 
 use std::ffi::OsString;
 
-use clap::{Args as _, FromArgMatches as _, Parser, Subcommand};
+use clap::{Args as _, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 #[cfg(feature = "lab")]
 use super::{bench, torture};
-use super::{doctor, elect, engines, fence, hold, init, manual, observe, prune, release, run, who};
+use super::{
+    doctor, elect, engines, fence, hold, init, jobs, manual, observe, prune, release, run, tips, who,
+};
 use crate::{args, exit};
+
+/// The start of `tenure --help`.
+const INTRODUCTION: &str = "\
+Examples:
+  export TENURE_URL=redis://127.0.0.1:6379         # the store; by default, locks are local to this machine
+  tenure run deploy -- ./deploy.sh                 # one at a time
+  tenure run --daily-at 02:00 nightly -- ./job.sh  # once a day, on one of many machines
+  tenure who                                       # the locks that are held
+  tenure jobs                                      # the last and next run of each job";
 
 /// Distributed locks with fencing tokens, for commands and scripts.
 #[derive(Parser)]
-#[command(name = "tenure", version, after_help = exit::help())]
+#[command(name = "tenure", version, before_help = INTRODUCTION, after_help = exit::help())]
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Command,
@@ -28,7 +39,7 @@ pub(crate) enum Command {
     /// The command's environment contains TENURE_KEY, TENURE_TOKEN (the fencing token), TENURE_OWNER and TENURE_ENGINE.
     /// TENURE_TOKENS has one line per key, with the token, a space and the key.
     #[command(after_help = run::HELP)]
-    Run(run::Run),
+    Run(Box<run::Run>),
 
     /// Run a command only while this process is the elected leader.
     ///
@@ -51,6 +62,10 @@ pub(crate) enum Command {
     /// List the locks that are held, and their holders.
     #[command(after_help = who::HELP)]
     Who(who::Who),
+
+    /// List the run-once jobs, and check whether one has failed or is overdue.
+    #[command(after_help = jobs::HELP)]
+    Jobs(jobs::Jobs),
 
     /// Force the release of a lock, even if its holder is still running.
     #[command(after_help = release::HELP)]
@@ -115,9 +130,20 @@ pub(crate) enum Command {
 /// Parses the command line of this process.
 pub(crate) fn parse_command_line() -> Result<Cli, clap::Error> {
     match parse_run(std::env::args_os().skip(1).collect()) {
-        Some(run) => Ok(Cli { command: Command::Run(run) }),
-        None => args::parse(std::env::args_os()),
+        Some(run) => Ok(Cli { command: Command::Run(Box::new(run)) }),
+        None => args::parse(with_examples_first(Cli::command()), std::env::args_os())
+            .map_err(|error| tips::improve(error, std::env::args_os().nth(1).as_ref())),
     }
+}
+
+/// Moves the examples of each subcommand from the end of its help to the start. The manual keeps them at the end.
+fn with_examples_first(mut command: clap::Command) -> clap::Command {
+    let end = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+    if end.starts_with("Examples:") {
+        let (examples, rest) = end.split_once("\n\n").unwrap_or((&end, ""));
+        command = command.before_help(examples.to_owned()).after_help(rest.to_owned());
+    }
+    command.mut_subcommands(with_examples_first)
 }
 
 /// Parses a valid `run` subcommand without defining the other subcommands, which would delay every short job. Errors
@@ -139,7 +165,7 @@ mod tests {
 
     #[test]
     fn the_definition_is_consistent() {
-        <Cli as clap::CommandFactory>::command().debug_assert();
+        Cli::command().debug_assert();
     }
 
     #[test]
@@ -165,7 +191,7 @@ mod tests {
             ("--slack 5m --tick 7", "'--slack <SLACK>' cannot be used with '--tick <ID>'"),
             ("--slack 5m --shared", "'--slack <SLACK>' cannot be used with '--shared'"),
             ("--retry-failed --and l", "'--retry-failed' cannot be used with '--and <KEY>'"),
-            ("--retry-failed", "--daily-at <TIME>|--once-per <PERIOD>|--tick <ID>"),
+            ("--retry-failed", "--daily-at <TIME>|--schedule <CRON>|--once-per <PERIOD>|--tick <ID>"),
             ("--tz UTC", "--daily-at <TIME>"),
             ("--tz UTC --once-per 1h", "'--tz <ZONE>' cannot be used with '--once-per <PERIOD>'"),
             ("--daily-at 02:00 --tick 7", "'--daily-at <TIME>' cannot be used with '--tick <ID>'"),
@@ -174,7 +200,8 @@ mod tests {
             ("--once-per 1h --and l", "'--once-per <PERIOD>' cannot be used with '--and <KEY>'"),
             ("--once-per 1h --shared", "'--once-per <PERIOD>' cannot be used with '--shared'"),
             ("--once-per 1h --permits 1 --of 2", "'--once-per <PERIOD>' cannot be used with:"),
-            ("--tick 7 --no-wait", "'--tick <ID>' cannot be used with '--no-wait'"),
+            ("--schedule @daily --tick 7", "'--schedule <CRON>' cannot be used with '--tick <ID>'"),
+            ("--force --shared", "'--force' cannot be used with '--shared'"),
         ];
         for (options, expected) in table {
             let arguments =

@@ -13,6 +13,7 @@ use crate::client::retry::RetryBudget;
 use crate::client::session::Session;
 use crate::exit::{Exit, Failure};
 use crate::output::waiting;
+use crate::signals;
 use crate::supervisor::hook::Hook;
 use crate::supervisor::job::{CommandArgs, End, Job};
 use crate::supervisor::standby::Standby;
@@ -22,6 +23,8 @@ pub(crate) const HELP: &str = "\
 Examples:
   tenure elect scheduler -- ./scheduler                   # run on one machine at a time
   tenure elect --value http://10.0.0.7:8080 api -- ./api  # `tenure observe api` shows the address
+
+A standby ignores SIGHUP, SIGUSR1 and SIGUSR2, which the leader forwards to its command.
 
 Exit statuses:
   The command's own status, or 128+N if signal N terminated it. Otherwise:
@@ -78,6 +81,7 @@ pub(crate) struct Elect {
 
 /// Runs `tenure elect`.
 pub(crate) async fn elect(args: Elect) -> Result<Exit, Failure> {
+    signals::ignore_reloads_as_standby();
     let verbosity = args.command.verbosity();
     let mut session =
         Session::open_for_command(&args.engine, [&args.key], verbosity, RetryBudget::UNLIMITED).await?;

@@ -141,7 +141,7 @@ async fn initialize(args: &Init, url: &EngineUrl) -> tenure::Result<Outcome> {
 /// Creates the table of high-water marks.
 async fn create_marks(args: &Init, url: &EngineUrl) -> tenure::Result<Outcome> {
     let mut connection = Database::from_url(url.secret())?.open().await?;
-    let mut purpose = if args.is_fence_only() { "marks" } else { "locks and marks" };
+    let mut purpose = if args.is_fence_only() { "fences" } else { "locks and fences" };
     // A user may have permission to use the table but not to create it. Locks also work without the table.
     if let Err(error) = connection.create().await
         && connection.list("", None, 1).await.is_err()

@@ -9,6 +9,7 @@ pub(crate) mod engines;
 pub(crate) mod fence;
 pub(crate) mod hold;
 pub(crate) mod init;
+pub(crate) mod jobs;
 pub(crate) mod manual;
 pub(crate) mod observe;
 pub(crate) mod prune;
@@ -16,6 +17,7 @@ pub(crate) mod prune;
 mod reference;
 pub(crate) mod release;
 pub(crate) mod run;
+mod tips;
 #[cfg(feature = "lab")]
 pub(crate) mod torture;
 pub(crate) mod who;
@@ -31,11 +33,12 @@ pub(crate) fn execute(command: Command) -> Result<Exit, Failure> {
     let runtime = runtime
         .map_err(|error| Exit::Internal.because(format!("cannot start the async runtime: {error}")))?;
     match command {
-        Command::Run(run) => Ok(runtime.block_on(run::run(run))),
+        Command::Run(run) => Ok(runtime.block_on(run::run(*run))),
         Command::Elect(elect) => runtime.block_on(elect::elect(elect)),
         Command::Observe(observe) => runtime.block_on(observe::observe(observe)),
         Command::Hold(hold) => runtime.block_on(hold::hold(hold)),
         Command::Who(who) => runtime.block_on(who::who(who)),
+        Command::Jobs(jobs) => runtime.block_on(jobs::jobs(jobs)),
         Command::Release(release) => runtime.block_on(release::release(release)),
         Command::Init(init) => runtime.block_on(init::init(init)),
         Command::Prune(prune) => runtime.block_on(prune::prune(prune)),

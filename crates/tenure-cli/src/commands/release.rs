@@ -2,7 +2,7 @@
 
 use clap::Args;
 use tenure::engine::{Holder, View};
-use tenure::{Ends, ErrorKind};
+use tenure::{Ends, ErrorKind, Owner};
 
 use crate::args::engine_url::EngineArgs;
 use crate::client::retry::RetryBudget;
@@ -15,8 +15,9 @@ use crate::output::{json, log, prompt, streams};
 /// The end of `--help`.
 pub(crate) const HELP: &str = "\
 Examples:
-  tenure release --force jobs/nightly        # on a terminal, show the holder and ask first
-  tenure release --force --yes jobs/nightly  # do not ask
+  tenure release --force jobs/nightly            # on a terminal, show the holder and ask first
+  tenure release --force --yes jobs/nightly      # do not ask
+  tenure release --force --holder 4211@db-1 gpu  # only this holder
 
 The next waiter acquires the lock immediately, with a greater fencing token. A holder that is still running notices \
 the loss at its next renewal, within a third of its TTL, and keeps working until then. Stop it first if you can. The \
@@ -24,7 +25,7 @@ lock of a crashed holder needs no forced release, because it expires with its TT
 
 Exit statuses:
   0      the lock was released
-  1      the lock was not held
+  1      the lock was not held, or not by HOLDER
   64     invalid usage or input, such as a missing --force
   69     the store is unavailable or rejected the request, or the holder is not a Tenure client
   130    the confirmation was declined
@@ -40,6 +41,10 @@ pub(crate) struct Release {
     #[arg(long)]
     force: bool,
 
+    /// Release only the lock of HOLDER, which is PID@HOST or an owner ID [default: all holders]
+    #[arg(long, value_name = "HOLDER", value_parser = parse_holder)]
+    holder: Option<HolderName>,
+
     /// Do not ask for confirmation on a terminal.
     #[arg(short, long)]
     yes: bool,
@@ -47,6 +52,30 @@ pub(crate) struct Release {
     /// The name of the lock.
     #[arg(value_name = "KEY")]
     key: String,
+}
+
+#[derive(Clone)]
+enum HolderName {
+    Owner(Owner),
+    /// `pid@host`
+    Process(String),
+}
+
+fn parse_holder(text: &str) -> Result<HolderName, String> {
+    match text.parse() {
+        Ok(owner) => Ok(HolderName::Owner(owner)),
+        Err(_) if Host::parse(Some(text)).pid.is_some() => Ok(HolderName::Process(text.to_owned())),
+        Err(_) => Err("must be PID@HOST, or an owner ID from `tenure who --json`".to_owned()),
+    }
+}
+
+impl HolderName {
+    fn matches(&self, holder: &Holder) -> bool {
+        match self {
+            HolderName::Owner(owner) => holder.owner == Some(*owner),
+            HolderName::Process(label) => holder.host.as_ref() == Some(label),
+        }
+    }
 }
 
 /// Runs `tenure release`.
@@ -66,9 +95,14 @@ async fn force_release(args: &Release, session: &mut Session) -> Result<Exit, Fa
     let Session { tenure, signals, engine, .. } = session;
     let key = quoted(&args.key);
     let ends = tenure.guarantees().ends;
-    let view = signals.interrupt(tenure.inspect(&args.key)).await??;
+    let mut view = signals.interrupt(tenure.inspect(&args.key)).await??;
     if view.holders.is_empty() {
         return Err(Exit::Status(1).because(format!("no client holds {key} on {engine}")));
+    }
+    view.holders.retain(|holder| args.holder.as_ref().is_none_or(|name| name.matches(holder)));
+    if view.holders.is_empty() {
+        let reason = format!("{key} on {engine} has no such holder; `tenure who` shows its holders");
+        return Err(Exit::Status(1).because(reason));
     }
     if !args.yes {
         prompt::confirm(&question(&key, engine, &view, ends), &key, signals).await?;
@@ -125,5 +159,6 @@ fn describe(holder: &Holder, ends: Ends) -> String {
         format!("{}s left unless renewed", holder.remaining.as_secs())
     };
     let mode = holder::mode(holder.mode);
-    format!("{host}{}, {mode}, {lifetime}", since.unwrap_or_default())
+    let reason = holder::reason(holder).map(|reason| format!(", with the value {reason}"));
+    format!("{host}{}, {mode}, {lifetime}{}", since.unwrap_or_default(), reason.unwrap_or_default())
 }

@@ -1,15 +1,18 @@
 //! Aligns tables and wraps text.
 
+use unicode_width::UnicodeWidthStr as _;
+
 /// Pads the cells so that the columns line up. No line has trailing spaces.
 pub(crate) fn align<const N: usize>(lines: &[[String; N]]) -> Vec<String> {
     let mut widths = [0; N];
     for line in lines {
         for (width, cell) in widths.iter_mut().zip(line) {
-            *width = (*width).max(cell.chars().count());
+            *width = (*width).max(cell.width());
         }
     }
     let padded = |line: &[String; N]| {
-        let cells = line.iter().zip(widths).map(|(cell, width)| format!("{cell:<width$}"));
+        let cells =
+            line.iter().zip(widths).map(|(cell, width)| cell.clone() + &" ".repeat(width - cell.width()));
         cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
     };
     lines.iter().map(padded).collect()
@@ -42,6 +45,8 @@ mod tests {
     fn columns_begin_at_the_same_place() {
         let lines = [["a", "bb", ""], ["äöü", "c", "d"]].map(|line| line.map(str::to_owned));
         assert_eq!(align(&lines), ["a    bb", "äöü  c   d"]);
+        let wide = [["日本", "a"], ["x", "b"]].map(|line| line.map(str::to_owned));
+        assert_eq!(align(&wide), ["日本  a", "x     b"]);
     }
 
     #[test]

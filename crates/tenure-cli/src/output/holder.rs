@@ -8,11 +8,14 @@ use serde::Serialize;
 use tenure::Ends;
 use tenure::engine::{Holder, Mode};
 
-use crate::output::names::escape_controls;
+use crate::output::names::{escape_controls, quoted};
 
 /// An engine whose locks end with their process extends them by 30 days at each renewal. It does not record that a
 /// lock was renewed, so a remaining time above this threshold is the only sign of that.
 const UNTIL_EXIT_THRESHOLD: Duration = Duration::from_secs(29 * 86_400);
+
+/// Longer values are truncated in messages.
+const MAX_REASON_CHARS: usize = 200;
 
 /// The holder's host name and process id, if it recorded them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -64,6 +67,14 @@ impl Value {
 pub(crate) fn foreign_name(engine: &str, holder: &Holder) -> Option<String> {
     let is_named = engine == "kubernetes" && holder.owner.is_none();
     is_named.then(|| escape_controls(&String::from_utf8_lossy(&holder.value)))
+}
+
+/// The value of a Tenure client for messages, in which it stands for the reason of the lock.
+pub(crate) fn reason(holder: &Holder) -> Option<String> {
+    let text = String::from_utf8_lossy(&holder.value);
+    let shown: String = text.chars().take(MAX_REASON_CHARS).collect();
+    let rest = if shown.len() < text.len() { "…" } else { "" };
+    (holder.owner.is_some() && !text.is_empty()).then(|| format!("{}{rest}", quoted(&shown)))
 }
 
 /// Whether a lock lasts until its holder's process exits, so that its remaining time would mislead a reader.

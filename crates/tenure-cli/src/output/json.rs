@@ -8,6 +8,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use serde::Serialize;
 use time::OffsetDateTime;
 
+use crate::output::names::is_control;
+
 /// The version of the format. Within a version, fields may be added, but never removed or changed.
 const VERSION: u32 = 1;
 
@@ -32,7 +34,15 @@ pub(crate) struct EventHeader {
 /// Serializes an object as one line, without the line ending.
 pub(crate) fn line<T: Serialize>(object: &T) -> String {
     // Serialization fails only for maps whose keys are not strings, and the output has none.
-    serde_json::to_string(&Line { v: VERSION, object }).unwrap_or_default()
+    let line = serde_json::to_string(&Line { v: VERSION, object }).unwrap_or_default();
+    if !line.contains(is_control) {
+        return line;
+    }
+    // JSON allows some control characters in a string, but a terminal would interpret them.
+    let escaped = |character: char| {
+        if is_control(character) { format!("\\u{:04x}", u32::from(character)) } else { character.to_string() }
+    };
+    line.chars().map(escaped).collect()
 }
 
 /// Serializes each object as one line, without the final line ending.

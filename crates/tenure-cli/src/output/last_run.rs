@@ -58,7 +58,8 @@ impl fmt::Display for RunSummary {
             None => f.write_str("started at an unknown time")?,
         }
         write!(f, " by {}", self.host.describe().as_deref().unwrap_or("an unknown client"))?;
-        if let Some(tick) = &self.tick {
+        // The tick of a daily or cron job is not the user's, and only repeats the start.
+        if let Some(tick) = self.tick.as_ref().filter(|tick| !(tick.contains("Z[") && tick.ends_with(']'))) {
             write!(f, " for tick {}", quoted(tick))?;
         }
         f.write_str(match self.state {

@@ -10,6 +10,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::exit::{Exit, Failure};
+use crate::output::names::escape_for_terminal;
 
 /// Whether notices are suppressed.
 static QUIET: AtomicBool = AtomicBool::new(false);
@@ -54,7 +55,7 @@ pub(crate) fn message(text: &str) {
     if let Some(redactor) = ENGINE_URL.get() {
         text = redactor.text(&text);
     }
-    let _ = writeln!(std::io::stderr(), "tenure: {text}");
+    let _ = writeln!(std::io::stderr(), "tenure: {}", escape_for_terminal(&text));
 }
 
 /// Prints an informational message, unless `--quiet` was passed.

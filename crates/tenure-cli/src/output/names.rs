@@ -7,6 +7,29 @@ pub(crate) fn escape_controls(name: &str) -> String {
     name.escape_debug().to_string()
 }
 
+/// Whether a character controls a terminal, or changes the direction of the text around it.
+pub(crate) fn is_control(character: char) -> bool {
+    character.is_control() || matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Like [`escape_controls`], for a whole message. Quotes, backslashes and line breaks stay as they are.
+pub(crate) fn escape_for_terminal(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for character in text.chars() {
+        if is_control(character) && character != '\n' {
+            escaped.extend(character.escape_default());
+        } else {
+            escaped.push(character);
+        }
+    }
+    escaped
+}
+
+/// Escapes the value of a label in the text format of Prometheus.
+pub(crate) fn metric_label(value: &str) -> String {
+    value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n")
+}
+
 /// Quotes a name, unless a shell would accept it without quotes.
 pub(crate) fn quoted_if_needed(key: &str) -> String {
     let is_plain = |character: char| character.is_alphanumeric() || "/_-.:@%+=,".contains(character);

@@ -8,7 +8,7 @@ use tenure::{Key, LockSet, Tenure};
 use tokio::time;
 
 use crate::output::duration;
-use crate::output::holder::foreign_name;
+use crate::output::holder::{foreign_name, reason};
 use crate::output::log;
 use crate::output::names::{escape_controls, quoted};
 use crate::output::progress::Progress;
@@ -23,7 +23,6 @@ const FIRST_LOG_DELAY: Duration = Duration::from_secs(30);
 const LOG_INTERVAL: Duration = Duration::from_secs(300);
 /// Longer keys are truncated in the message.
 const MAX_KEY_CHARS: usize = 40;
-const SECONDS_PER_DAY: u64 = 86_400;
 
 /// Awaits `acquiring`, and meanwhile reports who holds the lock. A terminal gets a status line, and a log gets
 /// occasional messages. If `locks` is given, it determines the awaited key and the position in the queue.
@@ -60,34 +59,34 @@ pub(crate) async fn reporting<T>(
 fn text(key: &Key, engine: &str, holders: &[Holder], ahead: Option<usize>, waited: Duration) -> String {
     let key: String = key.as_str().chars().take(MAX_KEY_CHARS).collect();
     let mut text = format!("waiting {} for {} on {engine}", duration::brief(waited), quoted(&key));
-    if let Some(holder) = holders.first() {
-        let host = holder.host.as_deref().map(escape_controls).or_else(|| foreign_name(engine, holder));
-        text.push_str(&format!("; held by {}", host.as_deref().unwrap_or("an unknown client")));
-        if let Some(since) = holder.since_unix_ms {
-            text.push_str(&format!(" {}", since_when(since / 1000)));
-        }
-        if holders.len() > 1 {
-            text.push_str(&format!(", and {} more", holders.len() - 1));
-        }
-    }
+    // A narrow terminal cuts the end of the line, so the position comes first.
     match ahead {
         None => {}
         Some(0) => text.push_str("; next in the queue"),
         Some(ahead) => text.push_str(&format!("; {ahead} ahead in the queue")),
     }
+    if let Some(holder) = holders.first() {
+        let host = holder.host.as_deref().map(escape_controls).or_else(|| foreign_name(engine, holder));
+        text.push_str(&format!("; held by {}", host.as_deref().unwrap_or("an unknown client")));
+        if let Some(since) = holder.since_unix_ms {
+            text.push_str(&format!(" for {}", duration::brief(elapsed_since(since))));
+        }
+        if let Some(reason) = reason(holder) {
+            text.push_str(&format!(" with the value {reason}"));
+        }
+        if holders.len() > 1 {
+            text.push_str(&format!(", and {} more", holders.len() - 1));
+        }
+    }
     text
 }
 
 /// Compares the holder's wall clock with the local one, so the result is only approximate.
-fn since_when(since: u64) -> String {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let hour = since % SECONDS_PER_DAY / 3600;
-    let minute = since % 3600 / 60;
-    let second = since % 60;
-    format!(
-        "for {}, since {hour:02}:{minute:02}:{second:02} UTC",
-        duration::brief(Duration::from_secs(now.saturating_sub(since)))
-    )
+fn elapsed_since(unix_ms: u64) -> Duration {
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .saturating_sub(Duration::from_millis(unix_ms))
 }
 
 #[cfg(test)]
@@ -98,21 +97,23 @@ mod tests {
     fn the_line_shows_the_holder_and_the_queue_position() {
         let key = Key::new("jobs/nightly").unwrap();
         let holder = Holder {
-            owner: None,
+            owner: Some(tenure::Owner::from_id(1)),
             mode: tenure::engine::Mode::Exclusive,
             remaining: Duration::ZERO,
             raw: None,
             host: Some("7@db\u{1b}".to_owned()),
             since_unix_ms: Some(1_700_000_000_000),
-            value: Vec::new(),
+            value: b"build 7".to_vec(),
         };
         let text = text(&key, "redis", std::slice::from_ref(&holder), Some(2), Duration::from_secs(65));
         assert!(
-            text.starts_with("waiting 1m05s for \"jobs/nightly\" on redis; held by 7@db\\u{1b} for "),
+            text.starts_with(
+                "waiting 1m05s for \"jobs/nightly\" on redis; 2 ahead in the queue; held by 7@db\\u{1b} for "
+            ),
             "{text}"
         );
-        assert!(text.ends_with("since 22:13:20 UTC; 2 ahead in the queue"), "{text}");
+        assert!(text.ends_with("h with the value \"build 7\""), "{text}");
         let two = super::text(&key, "redis", &[holder.clone(), holder], None, Duration::from_secs(65));
-        assert!(two.ends_with("since 22:13:20 UTC, and 1 more"), "{two}");
+        assert!(two.ends_with("\"build 7\", and 1 more"), "{two}");
     }
 }

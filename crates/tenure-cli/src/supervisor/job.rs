@@ -253,10 +253,12 @@ impl<'a> Job<'a> {
                 return stop_signal.map_or(End::Lost, End::LostAndInterrupted);
             }
             Outcome::Stopped { reason: StopReason::MaxHold, .. } => {
+                held.describe_end(None, Some("--max-hold was reached"));
                 self.release(held, RunResult::Failed).await;
                 Exit::Lost
             }
             Outcome::SupervisorDied => {
+                held.describe_end(None, Some("the supervisor was killed"));
                 self.release(held, RunResult::Failed).await;
                 log::explain(Exit::Internal, "the supervisor was killed, so the command was killed too")
             }
@@ -276,6 +278,8 @@ impl<'a> Job<'a> {
     ) -> Exit {
         let exit = Exit::of_child(status);
         let result = if status.success() { RunResult::Succeeded } else { RunResult::Failed };
+        let cause = status.signal().map(|signal| format!("terminated by signal {signal}"));
+        held.describe_end(Some(exit.code()), cause.as_deref());
         let remaining_hold = || (acquired_at + self.at_least).since(Moment::now());
         let was_interrupted = [Signal::INT, Signal::QUIT, Signal::TERM]
             .iter()
@@ -383,8 +387,16 @@ impl<'a> Job<'a> {
         };
         let program = self.args.program();
         let reason = executable::explain(program, error);
-        let program = quoted(&program.to_string_lossy());
+        let program = quoted(&without_arguments(&program.to_string_lossy()));
         log::explain(exit, &format!("the command {program} could not be started: {reason}"))
+    }
+}
+
+/// Shortens a word that is a variable assignment or a whole command line, because the rest may be a secret.
+fn without_arguments(program: &str) -> String {
+    match program.find(['=', ' ']) {
+        Some(end) if !std::path::Path::new(program).exists() => format!("{}…", &program[..=end]),
+        _ => program.to_owned(),
     }
 }
 

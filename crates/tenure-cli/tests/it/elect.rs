@@ -29,6 +29,21 @@ fn until_leaders(bench: &Bench, leaders: &str) {
 }
 
 #[test]
+fn a_standby_ignores_reload_signals() {
+    let bench = Bench::new();
+    let url = bench.url();
+    let one = candidate(&bench, &url, &[], "one");
+    until_leaders(&bench, "one ");
+    let two = candidate(&bench, &url, &[], "two");
+    until_queued(&url, "k");
+    for signal in [Signal::HUP, Signal::USR1, Signal::USR2] {
+        two.signal(signal);
+    }
+    drop(one);
+    until_leaders(&bench, "one two ");
+}
+
+#[test]
 fn a_killed_leaders_command_is_dead_before_the_next_one_leads() {
     let bench = Bench::new();
     for url in [bench.sqlite(), bench.url()] {

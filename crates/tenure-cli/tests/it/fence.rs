@@ -59,7 +59,7 @@ fn high_water_marks_are_shown_and_reset() {
     for url in [sqlite(&folder), postgres.url(), mariadb.url()] {
         for _ in 0..2 {
             let end = succeeds(&["init", &url, "--only", "fence"]);
-            assert!(end.out.ends_with(" is ready for marks\n") && end.err.is_empty(), "{end:?}");
+            assert!(end.out.ends_with(" is ready for fences\n") && end.err.is_empty(), "{end:?}");
         }
         let end = succeeds(&["fence", "show", &url]);
         assert!(end.out.is_empty() && end.err.starts_with("tenure: there are no marks on "), "{end:?}");

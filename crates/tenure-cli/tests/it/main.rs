@@ -12,10 +12,12 @@ mod first;
 mod hold;
 mod holding;
 mod input;
+mod jobs;
 mod lost;
 mod many;
 #[cfg(not(all(feature = "kubernetes", feature = "s3")))]
 mod missing_engines;
+mod mistakes;
 mod modes;
 mod name_clashes;
 mod once;

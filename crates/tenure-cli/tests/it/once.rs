@@ -1,6 +1,7 @@
 //! `tenure run --once-per` and `--tick`: many machines start a job, and only one of them runs it.
 
 mod records;
+mod schedules;
 
 use std::time::{Duration, Instant};
 
@@ -74,7 +75,7 @@ fn a_daily_job_runs_once_per_day_of_its_time_zone() {
         let begins = now() + 1;
         until("the next day", || now() > begins);
         assert_eq!(on(begins).out, "ran\n", "{url}");
-        assert_skipped(&on(begins), "Z[UTC]\" and succeeded");
+        assert_skipped(&on(begins), "and succeeded");
         assert_skipped(&run(&["--once-per=1d"]), "and succeeded");
         for (words, why) in [
             (
@@ -132,7 +133,7 @@ fn the_commands_status_is_recorded_as_the_outcome_of_the_run() {
     let last = last_run(&url, "job");
     assert_eq!((&last["state"], last["tick"].is_null()), (&"done".into(), true), "{last}");
     let table = tenure(&["who", "--engine", &url, "job"]).finish();
-    table.shows("\n  the last run started ").shows("s ago by process ");
+    table.shows("\"job\": the last run started ").shows("s ago by process ");
     assert!(table.out.ends_with(" and succeeded\n"), "{table:?}");
 }
 

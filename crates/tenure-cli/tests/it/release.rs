@@ -56,3 +56,26 @@ fn a_foreign_holder_is_not_released() {
     end.prints("").says("delete \"k\" from the store manually");
     assert_eq!(bench.redis(&["GET", "k"]).text().as_deref(), Some("go-program"));
 }
+
+#[test]
+fn a_release_can_name_one_holder() {
+    let bench = Bench::new();
+    let url = bench.url();
+    let holder = |name: &str| {
+        let options = ["--permits=1", "--of=3", "--value", name, "gpu"];
+        let holder = bench.sh(&options, &format!("echo $TENURE_OWNER > {name}; exec sleep 600"));
+        (holder, bench.until_written(name))
+    };
+    let [(_first, owner), _second, _third] = ["first", "second", "third"].map(holder);
+    let holders = || tenure(&["who", "--json", "--engine", &url, "gpu"]).exits(0).json()["holders"].clone();
+    let release = |name: &str| tenure(&["release", "--force", "--holder", name, "--engine", &url, "gpu"]);
+    tenure(&["who", "--engine", &url]).exits(0).shows("with the value \"second\"");
+
+    release(&owner).exits(0).shows("with the value \"first\"");
+    release(&owner).exits(1).says("no such holder");
+    let named = holders()[0].clone();
+    let kept = holders()[1].clone();
+    release(&format!("{}@{}", named["pid"], named["host"].as_str().unwrap())).exits(0);
+    assert_eq!((holders().as_array().unwrap().len(), &holders()[0]["owner"]), (1, &kept["owner"]));
+    release("web-1").exits(64).says("PID@HOST");
+}

@@ -12,13 +12,15 @@ use self::secret_urls::{FORMS, POSTGRES, SECRET, SecretUrls, echoed_by_database}
 use crate::support::{Bench, End, Launch, Running, redis, tenure, until, with_long_timeout};
 
 /// Each subcommand that takes a URL, at its highest log level. `URL` stands for the URL.
-const SUBCOMMANDS: [&str; 15] = [
+const SUBCOMMANDS: [&str; 17] = [
     "run -v --engine URL k -- true",
     "elect -v --engine URL k -- true",
     "observe --engine URL k",
     "hold --engine URL k",
     "hold --many --engine URL",
     "who --json --engine URL",
+    "jobs --check --engine URL",
+    "jobs --forget --engine URL k",
     "release --force --yes --engine URL k",
     "init --json URL",
     "init --print URL",

@@ -82,16 +82,14 @@ fn a_waiter_sees_the_holder_and_ctrl_c_leaves_the_queue() {
     let alone = bench.stored_keys().len();
     let terminal = Terminal::open(&bench);
     terminal.run("jobs/nightly -- touch ran");
-    let held = format!("for \"jobs/nightly\" on redis; held by {}@", holder.pid());
+    let held = format!("for \"jobs/nightly\" on redis; next in the queue; held by {}@", holder.pid());
     until_shown(&terminal, &held);
-    until_shown(&terminal, "next in the queue");
     until("it counts the seconds", || {
         let shown = terminal.shows();
         (2..60).any(|seconds| shown.contains(&format!("waiting {seconds}s")))
     });
     let lines = terminal.shows().lines().filter(|line| line.contains("tenure: waiting")).count();
     assert_eq!(lines, 1, "{}", terminal.shows());
-    assert!(terminal.shows().contains(" UTC"), "{}", terminal.shows());
     terminal.key("C-c");
     assert_eq!(terminal.code(), "130");
     assert!(!terminal.shows().contains("tenure: waiting"), "{}", terminal.shows());

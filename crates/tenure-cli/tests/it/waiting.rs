@@ -36,7 +36,7 @@ fn a_long_wait_is_logged_with_the_holder() {
     let bench = Bench::new();
     let holder = bench.holder(&["k"]);
     let waiting = bench.run(&["k", "--", "true"]);
-    waiting.until_stderr_has("s for \"k\" on redis; held by ");
+    waiting.until_stderr_has("s for \"k\" on redis; next in the queue; held by ");
     // The message is due after 30 s, and shows the time that has really passed.
     let mut on_time = 30..promised(Duration::from_secs(31)).as_secs();
     assert!(on_time.any(|seconds| waiting.stderr_has(&format!("waiting {seconds}s for"))));

@@ -144,6 +144,10 @@ impl Engine for Watched {
         self.inner.list(starts_with, after).await
     }
 
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+        self.inner.list_records(starts_with, after).await
+    }
+
     async fn time(&self, key: &Key) -> Result<Duration> {
         self.inner.time(key).await
     }

@@ -7,6 +7,7 @@ use futures_util::{StreamExt as _, stream};
 use tenure::engine::{Record, Released};
 use tenure::{ErrorKind, Key, Lease, Tenure};
 
+use super::jobs::listed;
 use super::tools::clients::grows;
 use super::tools::keys::{LONG_TTL, short_ttl};
 use super::tools::requests::{acquire_free, release};
@@ -41,6 +42,14 @@ async fn r24_holders_are_not_disturbed_in_a_large_store(h) needs [Processors] {
         held.push(take_free(&bystander, &format!("held-{index}")).await);
     }
     prune_and_list(h, MANY_JOBS).await;
+}
+
+/// A listing pages through 100,000 records, and omits those that have expired.
+async fn r24_all_jobs_are_listed_in_a_large_store(h) needs [Processors, Notes] {
+    let jobs = fill(h, MANY_JOBS).await;
+    let listed = listed(&h.tenure().await, "order-").await;
+    let wrong = jobs.iter().find(|job| listed.contains(&job.key) == job.is_expired);
+    assert!(wrong.is_none(), "{wrong:?}, in a listing of {} jobs", listed.len());
 }
 
 }

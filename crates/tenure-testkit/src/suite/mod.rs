@@ -73,6 +73,8 @@ pub mod cancel;
 pub mod claims;
 pub mod elections;
 pub mod faults;
+#[doc(hidden)]
+pub mod jobs;
 pub mod leases;
 pub mod locks;
 #[doc(hidden)]
@@ -122,6 +124,7 @@ const GROUPS: &[&[Case]] = &[
     sets::CASES,
     elections::CASES,
     once::CASES,
+    jobs::CASES,
     sweeps::CASES,
     model::CASES,
     redis::CASES,

@@ -19,13 +19,14 @@ pub(crate) const PERMITS: &[Guise] = &[Guise::OnePermit, Guise::AllPermits];
 const ALL: &[&str] = &[""];
 /// The cases in which another deployment of a store behaves differently. The other cases test shared code.
 const DEPLOYMENT_SPECIFIC: &[&str] =
-    &["claims", "queues", "renewals", "faults", "owners", "startup::r25_an_account"];
+    &["claims", "queues", "renewals", "faults", "jobs", "owners", "startup::r25_an_account"];
 /// Everything except the groups that mostly test the core, which the other stores cover.
 const ENGINE_SPECIFIC: &[&str] = &[
     "admission",
     "cancel",
     "claims",
     "faults",
+    "jobs",
     "maintenance",
     "once",
     "operators",
@@ -55,6 +56,7 @@ const WITHOUT_EXPIRY: &[&str] = &[
     "operators::a_forced_release_frees",
     "once::a_run",
     "once::only",
+    "jobs::",
 ];
 
 /// Returns the prefixes of a contender's cases that run in the quick tests.

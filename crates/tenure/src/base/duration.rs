@@ -38,7 +38,7 @@ pub enum ParseError {
 
 impl fmt::Display for ParseError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        const SYNTAX: &str = "write whole numbers with units, such as 500ms, 30s, 5m or 1h30m";
+        const SYNTAX: &str = "write whole numbers with units, such as 500ms, 30s, 1h30m or 7d";
         match self {
             ParseError::Empty => write!(f, "is empty; {SYNTAX}"),
             ParseError::Negative => f.write_str("must not be negative"),
@@ -76,6 +76,21 @@ pub fn parse(text: &str) -> Result<Duration, ParseError> {
     Ok(total)
 }
 
+/// Formats a duration as [`parse`] reads it, such as `1h30m`. Any rest below a microsecond is dropped.
+#[must_use]
+pub fn format(duration: Duration) -> String {
+    let mut rest = duration.as_nanos();
+    let mut parts = Vec::new();
+    for (name, unit) in UNITS.iter().rev() {
+        let count = rest / unit.as_nanos();
+        rest %= unit.as_nanos();
+        if count > 0 {
+            parts.push(format!("{count}{name}"));
+        }
+    }
+    if parts.is_empty() { "0s".to_owned() } else { parts.concat() }
+}
+
 /// Removes one number and its unit from the start of `text`, and returns their value.
 fn take_component(text: &mut &str) -> Result<Duration, ParseError> {
     let (number, rest) = text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
@@ -98,6 +113,13 @@ fn take_component(text: &mut &str) -> Result<Duration, ParseError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_formatted_duration_is_read_back() {
+        for text in ["0s", "1ms500us", "1h30m", "31d"] {
+            assert_eq!(format(parse(text).unwrap()), text);
+        }
+    }
 
     #[test]
     fn numbers_with_units_are_added_up() {

@@ -182,7 +182,7 @@ impl Tenure {
         }
     }
 
-    fn with_context(&self, operation: &'static str, error: Error) -> Error {
+    pub(crate) fn with_context(&self, operation: &'static str, error: Error) -> Error {
         error.called(operation).engine(self.guarantees().engine)
     }
 }

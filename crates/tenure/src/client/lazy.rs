@@ -128,6 +128,10 @@ impl Engine for Lazy {
         self.engine()?.list(starts_with, after).await
     }
 
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+        self.engine()?.list_records(starts_with, after).await
+    }
+
     async fn prune(&self, idle: Duration, after: Option<Cursor>) -> Result<PrunePage> {
         self.engine()?.prune(idle, after).await
     }

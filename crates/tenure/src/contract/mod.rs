@@ -127,7 +127,9 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
     async fn release(&self, stake: &Stake) -> Result<Released>;
 
     /// Stores a run record with the key, atomically with a check that the stake still holds the key. The record
-    /// outlives the lock.
+    /// outlives the lock, and must be as durable as a fencing token when this method returns.
+    ///
+    /// If the record [is older than](Record::is_older_than) the stored one, the call must succeed and change nothing.
     ///
     /// # Errors
     /// `Lost` if the stake does not hold the key.
@@ -140,6 +142,15 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
     /// Returns one page of the held keys that start with a prefix. It may scan the store, so it is not meant for hot
     /// paths.
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page>;
+
+    /// Like [`list`](Engine::list), for the keys that have a run record. The record may have expired.
+    ///
+    /// # Errors
+    /// The default implementation returns `Unsupported`.
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+        let _ = (starts_with, after);
+        Err(cannot_list_records().operation("list").engine(self.promises().engine))
+    }
 
     /// Returns the time since the Unix epoch, by the clock that timestamps this key's run records.
     ///
@@ -177,4 +188,8 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
     /// session expired or a key was deleted. Tenure then renews that stake immediately to find out. An engine that
     /// detects losses only through renewals ignores the callback.
     fn on_doubt(&self, doubt: Doubt);
+}
+
+pub(crate) fn cannot_list_records() -> Error {
+    Error::new(ErrorKind::Unsupported, "this engine cannot list run records")
 }

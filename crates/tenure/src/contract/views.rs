@@ -58,7 +58,7 @@ pub struct Cursor(pub String);
 /// A page of a listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
-    /// The held keys, in no particular order.
+    /// The keys, in no particular order.
     pub keys: Vec<Key>,
     /// Where the next page starts, or `None` on the last page.
     pub next: Option<Cursor>,

@@ -111,6 +111,10 @@ impl Engine for RuntimeBound {
         self.read(self.engine.list(starts_with, after)).await
     }
 
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+        self.read(self.engine.list_records(starts_with, after)).await
+    }
+
     async fn time(&self, key: &Key) -> Result<Duration> {
         self.read(self.engine.time(key)).await
     }

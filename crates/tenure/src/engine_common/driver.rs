@@ -50,6 +50,14 @@ pub(crate) trait Driver: Debug + Any + Send + Sync {
 
     fn list(&self, starts_with: &str, after: Option<Cursor>) -> impl Future<Output = Result<Page>> + Send;
 
+    fn list_records(
+        &self,
+        _starts_with: &str,
+        _after: Option<Cursor>,
+    ) -> impl Future<Output = Result<Page>> + Send {
+        std::future::ready(Err(crate::contract::cannot_list_records()))
+    }
+
     fn time(&self, key: &Key) -> impl Future<Output = Result<Duration>> + Send;
 
     /// Deletes nothing by default, which suits a store that keeps neither run records nor unused keys.
@@ -122,6 +130,11 @@ impl<D: Driver> Engine for D {
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
         let page = Driver::list(self, starts_with, after).await;
+        page.map_err(|error| error.operation("list").within(Driver::promises(self).engine))
+    }
+
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+        let page = Driver::list_records(self, starts_with, after).await;
         page.map_err(|error| error.operation("list").within(Driver::promises(self).engine))
     }
 

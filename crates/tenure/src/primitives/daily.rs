@@ -3,17 +3,19 @@
 //! Each run belongs to one calendar date, and each date has one run. The tick of a run stores that date and the
 //! configured time, so that an edit of the schedule neither repeats nor skips a run.
 
+use std::fmt;
 use std::time::Duration;
 
 use jiff::civil::{Date, Time};
-use jiff::tz::{AmbiguousOffset, TimeZone, TimeZoneDatabase};
+use jiff::tz::{AmbiguousOffset, TimeZone};
 use jiff::{Span, Timestamp};
 
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::primitives::run_record::DAY_DIGITS;
+use crate::primitives::zone::Zone;
 
 /// By default, a day begins this much before the named time, because schedulers and clocks are not exact.
-const DEFAULT_SLACK: Duration = Duration::from_secs(300);
+pub(super) const DEFAULT_SLACK: Duration = Duration::from_secs(300);
 /// A run that moves across midnight by at most this many seconds remains the run of the same night, although its date
 /// changes. Otherwise a move from 23:00 to 01:00 would run the job twice within two hours.
 const MAX_NIGHTLY_SHIFT: i64 = 6 * 3600;
@@ -25,17 +27,15 @@ const MINUTES_PER_DAY: i64 = 24 * 60;
 #[derive(Clone, Debug)]
 pub(crate) struct Daily {
     at: Time,
-    zone: TimeZone,
-    /// The zone's primary IANA name.
-    name: String,
+    zone: Zone,
 }
 
-/// A parsed daily tick, such as `2026-12-21T01:00:03.0200005Z[Europe/Berlin]`.
-struct Tick<'a> {
+/// A parsed tick of a daily or cron job, such as `2026-12-21T01:00:03.0200005Z[Europe/Berlin]`.
+pub(super) struct Tick<'a> {
     /// When the run began, in seconds since the Unix epoch.
-    began: i64,
-    zone: &'a str,
-    /// This is `None` in the ticks of released versions.
+    pub(super) began: i64,
+    pub(super) zone: &'a str,
+    /// This is `None` for a cron job, and in the ticks of version 0.1.0.
     day: Option<Day>,
 }
 
@@ -60,40 +60,34 @@ impl Daily {
                 "write it as HH:MM, such as 02:00",
             )
         })?;
-        let unknown = || {
-            let what = format!("there is no time zone \"{}\"", zone.escape_debug());
-            invalid(what, "use an IANA name, such as Europe/Berlin")
-        };
-        let zone = TimeZoneDatabase::bundled().get(zone.trim()).map_err(|_| unknown())?;
-        let name = zone.primary_iana_name().ok_or_else(unknown)?.to_owned();
-        Ok(Daily { at, zone, name })
+        Ok(Daily { at, zone: Zone::named(zone)? })
+    }
+
+    /// Returns the schedule of the run with this tick, if the tick describes it.
+    pub(super) fn of(tick: &Tick<'_>) -> Option<Daily> {
+        Some(Daily { at: tick.day?.at, zone: Zone::named(tick.zone).ok()? })
+    }
+
+    pub(super) fn zone(&self) -> &Zone {
+        &self.zone
+    }
+
+    /// Returns the named time on the day after that of a run, in seconds since the Unix epoch.
+    pub(super) fn next_due(&self, last: &Tick<'_>) -> Option<i64> {
+        Some(self.occurrence_on(last.day?.date.tomorrow().ok()?))
     }
 
     /// Returns the tick of a run that begins at `now`, the time since the Unix epoch.
     pub(crate) fn tick_at(&self, now: Duration, slack: Option<Duration>) -> Result<String> {
-        let now = i64::try_from(now.as_secs()).ok().and_then(|seconds| Timestamp::from_second(seconds).ok());
-        let now = now.ok_or_else(|| {
-            Error::new(ErrorKind::Internal, "the store's clock is outside the range of valid dates")
-        })?;
+        let now = valid_second(now)?;
         let slack = slack_seconds(slack);
-        Ok(self.tick(now.as_second(), self.date_at(now.as_second() + slack), slack))
+        Ok(self.tick(now, self.date_at(now + slack), slack))
     }
 
     fn tick(&self, began: i64, date: Date, slack: i64) -> String {
         let date_digit = (SAME_DATE_DIGIT + i64::from((date - utc_date(began)).get_days())).clamp(0, 9);
-        let day = format!("{:02}{:02}{:02}{date_digit}", self.at.hour(), self.at.minute(), slack % 60);
-        let began = Timestamp::from_second(began).unwrap_or_default().to_string();
-        format!("{}.{day}Z[{}]", began.trim_end_matches('Z'), self.name)
-    }
-
-    /// Rejects a last run whose days were counted in another time zone.
-    pub(crate) fn check_zone(&self, last: &str) -> Result<()> {
-        let Some(Tick { zone, .. }) = parse_tick(last).filter(|tick| !self.has_zone_of(tick)) else {
-            return Ok(());
-        };
-        let what = format!("the days of this job are counted in the time zone {zone}, not {}", self.name);
-        let advice = "name that zone, or allow the change once with --change-tz (change_zone in Rust)";
-        Err(Error::new(ErrorKind::Invalid, what).advice(advice))
+        let day = format!(".{:02}{:02}{:02}{date_digit}", self.at.hour(), self.at.minute(), slack % 60);
+        dated_tick(began, &day, &self.zone)
     }
 
     /// Returns the tick that the last run would have had under this schedule, if it ran in another time zone.
@@ -120,8 +114,8 @@ impl Daily {
         if self.has_zone_of(run) && run.day.is_none_or(|day| self.differs_by_seconds(day, slack)) {
             return self.date_at(run.began + slack);
         }
-        let zone = TimeZoneDatabase::bundled().get(run.zone).unwrap_or_else(|_| self.zone.clone());
-        let former = Daily { at: run.day.map_or(self.at, |day| day.at), zone, name: run.zone.to_owned() };
+        let zone = Zone::named(run.zone).unwrap_or_else(|_| self.zone.clone());
+        let former = Daily { at: run.day.map_or(self.at, |day| day.at), zone };
         let date = run.day.map_or_else(|| former.date_at(run.began + slack), |day| day.date);
         let scheduled = former.occurrence_on(date);
         let latest = self.date_at(scheduled.saturating_add(MAX_NIGHTLY_SHIFT));
@@ -137,14 +131,14 @@ impl Daily {
     }
 
     fn has_zone_of(&self, tick: &Tick<'_>) -> bool {
-        tick.zone == self.name || primary_zone_name(tick.zone) == self.name
+        self.zone.has_name(tick.zone)
     }
 
     /// Returns the date of the last occurrence of the named time that is not after `moment`.
     fn date_at(&self, moment: i64) -> Date {
         let here = Timestamp::from_second(moment).unwrap_or_default();
         // Where clocks go back over midnight, tomorrow may have begun already.
-        let mut date = self.zone.to_datetime(here).date().tomorrow().unwrap_or(Date::MAX);
+        let mut date = self.zone.rules().to_datetime(here).date().tomorrow().unwrap_or(Date::MAX);
         while self.occurrence_on(date) > here.as_second()
             && let Ok(before) = date.yesterday()
         {
@@ -156,12 +150,12 @@ impl Daily {
     /// Returns when the named time occurs on a day. If it occurs twice, this is the first occurrence. If it is skipped,
     /// this is the end of the gap.
     fn occurrence_on(&self, day: Date) -> i64 {
-        let time = self.zone.to_ambiguous_timestamp(day.to_datetime(self.at));
+        let time = self.zone.rules().to_ambiguous_timestamp(day.to_datetime(self.at));
         let is_skipped = matches!(time.offset(), AmbiguousOffset::Gap { .. });
         let Ok(earlier) = time.earlier() else { return i64::MAX };
         let at = if is_skipped {
             // `earlier` applies the new offset, and so lies before the transition.
-            self.zone.following(earlier).next().map_or(earlier, |change| change.timestamp())
+            self.zone.rules().following(earlier).next().map_or(earlier, |change| change.timestamp())
         } else {
             earlier
         };
@@ -169,10 +163,24 @@ impl Daily {
     }
 }
 
-/// Returns the current name of a zone. An older tick may carry a name that has since been replaced.
-fn primary_zone_name(zone: &str) -> String {
-    let known = TimeZoneDatabase::bundled().get(zone).ok();
-    known.and_then(|zone| zone.primary_iana_name().map(str::to_owned)).unwrap_or_else(|| zone.to_owned())
+impl fmt::Display for Daily {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:02}:{:02} {}", self.at.hour(), self.at.minute(), self.zone.name())
+    }
+}
+
+/// Converts a reading of the store's clock to seconds since the Unix epoch.
+pub(super) fn valid_second(now: Duration) -> Result<i64> {
+    let second = i64::try_from(now.as_secs()).ok().filter(|second| Timestamp::from_second(*second).is_ok());
+    second.ok_or_else(|| {
+        Error::new(ErrorKind::Internal, "the store's clock is outside the range of valid dates")
+    })
+}
+
+/// Returns the tick of a run that began at a second. `fraction` is empty, or starts with a dot.
+pub(super) fn dated_tick(began: i64, fraction: &str, zone: &Zone) -> String {
+    let began = Timestamp::from_second(began).unwrap_or_default().to_string();
+    format!("{}{fraction}Z[{}]", began.trim_end_matches('Z'), zone.name())
 }
 
 fn time_of_day(text: &str) -> Option<Time> {
@@ -185,7 +193,7 @@ fn time_of_day(text: &str) -> Option<Time> {
     Time::new(number(hour)?, number(minute)?, 0, 0).ok()
 }
 
-fn parse_tick(text: &str) -> Option<Tick<'_>> {
+pub(super) fn parse_tick(text: &str) -> Option<Tick<'_>> {
     let (time, zone) = text.strip_suffix(']')?.split_once('[')?;
     let began = time.parse::<Timestamp>().ok()?.as_second();
     let day = time.split_once('.').and_then(|(_, digits)| parse_day(digits.strip_suffix('Z')?, began));
@@ -214,7 +222,7 @@ fn slack_seconds(slack: Option<Duration>) -> i64 {
 }
 
 /// Returns a duration in whole seconds, rounded up.
-fn ceil_seconds(span: Duration) -> i64 {
+pub(super) fn ceil_seconds(span: Duration) -> i64 {
     i64::try_from(span.as_secs() + u64::from(span.subsec_nanos() > 0)).unwrap_or(i64::MAX / 4)
 }
 
@@ -300,7 +308,7 @@ mod tests {
             assert!(has_run(older, 60, "2026-12-21T00:56:00Z"));
             assert!(!has_run(older, 61, "2026-12-21T00:56:00Z"));
         }
-        let error = daily.check_zone("2026-12-20T22:00:00Z[UTC]").unwrap_err().to_string();
+        let error = daily.zone.check("UTC").unwrap_err().to_string();
         assert!(error.contains("in the time zone UTC, not Europe/Berlin"), "{error}");
     }
 

@@ -70,6 +70,7 @@ pub struct Lock {
     mode: Mode,
     /// Whether this lock belongs to an election. Each candidate then gets its own hold, and the value may be longer.
     for_election: bool,
+    for_job: bool,
     ttl: Duration,
     renewal: bool,
     value: Arc<[u8]>,
@@ -104,6 +105,7 @@ impl Lock {
             key: Key::new(key),
             mode,
             for_election: false,
+            for_job: false,
             ttl,
             renewal: true,
             value: Arc::default(),
@@ -116,6 +118,11 @@ impl Lock {
 
     pub(crate) fn for_election(self) -> Lock {
         self.with_settings(|lock| lock.for_election = true)
+    }
+
+    /// Makes this the lock of a job, so that each acquisition has its own owner and its own place in the store's queue.
+    pub(crate) fn for_job(self) -> Lock {
+        self.with_settings(|lock| lock.for_job = true)
     }
 
     pub(crate) fn with_mode(&self, mode: Mode) -> Lock {
@@ -203,6 +210,18 @@ impl Lock {
     /// Returns how long the policy waits for an unavailable store, if it does.
     pub(crate) fn outage_wait(&self) -> Option<Duration> {
         self.policy?.outage_wait()
+    }
+
+    pub(crate) fn has_policy(&self) -> bool {
+        self.policy.is_some()
+    }
+
+    /// Acquires the lock of a job, within `wait` if that is given. The job has already warned of a deadlock.
+    pub(crate) async fn acquire_for_job(&self, wait: Option<Duration>) -> Result<Lease> {
+        let wait_mode = if wait == Some(Duration::ZERO) { WaitMode::TryOnce } else { WaitMode::Wait };
+        let attempt = self.observed("acquire", self.join_queue(wait_mode, wait)).await?;
+        attempt
+            .map_err(|busy| busy.into_error().prefixed("the wait timed out while the job's lock was still "))
     }
 
     /// Sets the value that other clients see when they inspect the holder. The value is empty by default. If it is
@@ -449,7 +468,7 @@ impl Lock {
             gate: self.policy.map(gate).transpose()?,
         };
         // Only exclusive holds can be passed from task to task.
-        let queues = if self.mode == Mode::Exclusive && !self.for_election {
+        let queues = if self.mode == Mode::Exclusive && !self.for_election && !self.for_job {
             Queues::Shared(core.queue(&key, self.mode, settings.gate.as_deref()))
         } else {
             Queues::Private(Arc::default())

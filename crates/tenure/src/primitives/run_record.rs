@@ -1,17 +1,21 @@
 //! The run record of a job that runs once: its stored format, and what callers see of it.
 
+mod details;
+
 use std::fmt;
 use std::time::Duration;
 
+pub(super) use self::details::Details;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::contract::{Record, View};
+use crate::base::key::Owner;
+use crate::contract::{Holder, Record, View};
 
-/// What separates the host of a record from its expiry. The SQL and Lua that prune records also look for it.
-const KEEP_MARKER: &str = ";keep=";
 /// The number of digits in which the tick of a daily run describes its day.
 pub(super) const DAY_DIGITS: usize = 7;
 /// The age of the run in a [blank](RunRecord::blank) record. It exceeds any period.
 const BLANK_AGE: Duration = Duration::from_secs(1000 * 365 * 86_400);
+/// The cause of a run whose end was never recorded.
+const DIED: &str = "the process died or lost its lock";
 
 /// The state of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -45,26 +49,40 @@ pub struct LastRun {
     pub started_ago: Duration,
     /// The process and host that ran the job, as `pid@host`.
     pub host: String,
-    /// The run's tick, if it had one. For a daily job, this is the run's start time and the time zone.
+    /// The run's tick, if it had one. For a daily or cron job, this is the run's start time and the time zone.
     pub tick: Option<String>,
 }
-
-impl LastRun {}
 
 impl View {
     /// Returns the last run of the job with this key, or `None` if it has never run or its record has expired.
     #[must_use]
     pub fn last_run(&self) -> Option<LastRun> {
-        Some(RunRecord::read(self, JobLock::of(self)).ok()??.last_run())
+        Some(RunRecord::read(self, JobLock::AsInView).ok()??.last_run())
     }
 }
 
 impl Record {
     /// Returns how long the store must keep this record after it was written, if it may then delete the record
-    /// unconditionally. This is `None` for a record without an expiry, and for the record of a run in progress.
+    /// unconditionally. This is `None` for a record without an expiry, and for the record of a run in progress. It is
+    /// also `None` for a record that expires immediately, which must still keep [older](Record::is_older_than) ones
+    /// out.
     #[must_use]
     pub fn ttl(&self) -> Option<Duration> {
-        RunRecord::decode(&self.0).ok().filter(|record| record.state != RunState::Running)?.keep
+        let record = RunRecord::decode(&self.0).ok().filter(|record| record.state != RunState::Running)?;
+        record.details.keep.filter(|keep| !keep.is_zero())
+    }
+
+    /// Returns whether the same owner wrote this record before `stored`. Such a write has arrived late, and must not
+    /// replace `stored`.
+    #[must_use]
+    pub fn is_older_than(&self, stored: &Record) -> bool {
+        let write_of = |record: &Record| {
+            let details = RunRecord::decode(&record.0).ok()?.details;
+            details.owner.zip(details.write)
+        };
+        write_of(self)
+            .zip(write_of(stored))
+            .is_some_and(|(own, stored)| own.0 == stored.0 && own.1 < stored.1)
     }
 
     /// Returns whether this record has expired at the given age, provided that its key has no holder.
@@ -74,50 +92,43 @@ impl Record {
     }
 }
 
-/// Whether a client other than the reader of a record holds the job's lock, and so may still be running the job.
+/// Who holds the job's lock while its record is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum JobLock {
-    Held,
-    NoOtherHolder,
-}
-
-impl JobLock {
-    pub(super) fn of(view: &View) -> JobLock {
-        if view.holders.is_empty() { JobLock::NoOtherHolder } else { JobLock::Held }
-    }
+    AsInView,
+    /// No run can be in progress.
+    HeldByReader,
 }
 
 /// The record of a run, as it is stored with the key. The format is stable, because other versions read it.
 ///
-/// The format is `run1 <running|done|failed> <duration in ms> <pid@host> <tick>`, where the tick is optional. The tick
-/// of a daily run is its start by the store's clock, with the time zone: `2026-12-21T01:00:03Z[Europe/Berlin]`.
-///
-/// Released versions reject additional fields, so two later additions use text on which no decision of theirs depends:
-///
-/// - If the record expires, `;keep=<ms>` follows the host. The time counts from the write of the record.
-/// - The fraction of a second in a daily tick describes the day to which the run belongs. The module `daily` defines
-///   it.
+/// The format is `run1 <running|done|failed> <ms from the start to the write> <pid@host><details> <tick>`, where the
+/// [`details`] and the tick are optional. The tick of a daily or cron job is its start by the store's clock, with the
+/// time zone: `2026-12-21T01:00:03Z[Europe/Berlin]`. A daily job adds a fraction of a second, which the module `daily`
+/// defines.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct RunRecord {
     state: RunState,
     took: Duration,
     host: String,
+    pub(super) details: Details,
     tick: String,
-    keep: Option<Duration>,
 }
 
 impl RunRecord {
     /// Returns the record of a run of this process that begins now.
-    pub(super) fn started(tick: &str, keep: Option<Duration>) -> RunRecord {
+    pub(super) fn started(tick: &str, details: Details, succeeded_ago: Option<Duration>) -> RunRecord {
         let host =
             crate::base::process::escaped_label(|character| !character.is_whitespace() && character != ';');
-        RunRecord { state: RunState::Running, took: Duration::ZERO, host, tick: tick.to_owned(), keep }
+        let details = Details { success: succeeded_ago, ..details };
+        RunRecord { state: RunState::Running, took: Duration::ZERO, host, details, tick: tick.to_owned() }
     }
 
     /// Returns a record that stands for no run at all. It expires immediately. Versions that know no expiry see a run
     /// without a tick that failed long ago, which suppresses nothing.
     pub(super) fn blank() -> RunRecord {
-        RunRecord::started("", Some(Duration::ZERO)).ended(RunState::Failed, BLANK_AGE)
+        let details = Details { keep: Some(Duration::ZERO), ..Details::default() };
+        RunRecord::started("", details, None).ended(RunState::Failed, BLANK_AGE)
     }
 
     /// Reads the record of a key, unless there is none or it has expired. The record of a run in progress never
@@ -125,9 +136,12 @@ impl RunRecord {
     pub(super) fn read(view: &View, job_lock: JobLock) -> Result<Option<StoredRun>> {
         let Some((record, age)) = &view.note else { return Ok(None) };
         let mut record = RunRecord::decode(&record.0)?;
-        // A `running` record without a holder belongs to a run that died.
-        if record.state == RunState::Running && job_lock == JobLock::NoOtherHolder {
+        let is_held =
+            job_lock == JobLock::AsInView && view.holders.iter().any(|holder| record.may_be_of(holder));
+        let has_died = record.state == RunState::Running && !is_held;
+        if has_died {
             record.state = RunState::Failed;
+            record.details.cause = Some(DIED.to_owned());
         }
         if record.state != RunState::Running && record.is_expired(*age) {
             return Ok(None);
@@ -135,24 +149,34 @@ impl RunRecord {
         Ok(Some(StoredRun { record, age: *age }))
     }
 
+    fn may_be_of(&self, holder: &Holder) -> bool {
+        // Released versions record no owner. Stores escape a host's name in different ways, but not the process ID.
+        let pid = |label: &str| label.split_once('@').and_then(|(pid, _)| pid.parse::<u32>().ok());
+        match self.details.owner {
+            Some(owner) => holder.owner == Some(owner),
+            None => holder.host.as_deref().and_then(pid).is_none_or(|holder| pid(&self.host) == Some(holder)),
+        }
+    }
+
     fn is_expired(&self, age: Duration) -> bool {
-        self.keep.is_some_and(|keep| age >= keep)
+        self.details.keep.is_some_and(|keep| age >= keep)
     }
 
+    /// Returns the record of the run's end. If that end is already recorded, the run keeps its duration.
     pub(super) fn ended(&self, state: RunState, took: Duration) -> RunRecord {
-        RunRecord { state, took, ..self.clone() }
+        let ran = (self.state == state).then(|| self.details.ran.unwrap_or(self.took));
+        RunRecord { state, took, details: Details { ran, ..self.details.clone() }, ..self.clone() }
     }
 
-    pub(super) fn encode(&self) -> String {
-        let state = match self.state {
-            RunState::Running => "running",
-            RunState::Done => "done",
-            RunState::Failed => "failed",
-        };
+    /// Returns the record as an owner's write with this number stores it.
+    pub(super) fn numbered(&self, owner: Owner, write: u32) -> Record {
+        let details = Details { owner: Some(owner), write: Some(write), ..self.details.clone() };
+        Record(RunRecord { details, ..self.clone() }.encode().into())
+    }
+
+    fn encode(&self) -> String {
         let tick = if self.tick.is_empty() { String::new() } else { format!(" {}", self.tick) };
-        let millis = self.keep.map(|keep| keep.as_nanos().div_ceil(1_000_000));
-        let keep = millis.map(|millis| format!("{KEEP_MARKER}{millis}")).unwrap_or_default();
-        format!("run1 {state} {} {}{keep}{tick}", self.took.as_millis(), self.host)
+        format!("run1 {} {} {}{}{tick}", self.state, self.took.as_millis(), self.host, self.details)
     }
 
     pub(super) fn decode(record: &[u8]) -> Result<RunRecord> {
@@ -165,9 +189,10 @@ impl RunRecord {
                 _ => return None,
             };
             let took = Duration::from_millis(words.next()?.parse().ok()?);
-            let (host, keep) = split_expiry(words.next()?);
+            let host = words.next()?;
+            let (host, details) = host.split_once(';').unwrap_or((host, ""));
             let tick = words.next().unwrap_or_default().to_owned();
-            Some(RunRecord { state, took, host: host.to_owned(), tick, keep })
+            Some(RunRecord { state, took, host: host.to_owned(), details: Details::parse(details), tick })
         };
         read().ok_or_else(|| {
             Error::new(ErrorKind::NotALock, "the record stored with the key is not a run record")
@@ -193,6 +218,42 @@ impl StoredRun {
         &self.record.tick
     }
 
+    pub(super) fn details(&self) -> &Details {
+        &self.record.details
+    }
+
+    /// Whether the record names its owner, which those of released versions do not.
+    pub(super) fn has_owner(&self) -> bool {
+        self.details().owner.is_some()
+    }
+
+    /// Returns how long the run took or has taken so far, unless its end is unknown.
+    pub(super) fn duration(&self) -> Option<Duration> {
+        match self.state() {
+            RunState::Running => Some(self.started_ago()),
+            _ if self.has_died() => None,
+            _ => Some(self.details().ran.unwrap_or(self.record.took)),
+        }
+    }
+
+    pub(super) fn has_died(&self) -> bool {
+        self.details().cause.as_deref() == Some(DIED)
+    }
+
+    /// Returns the expiry that the run was given, which [`rewritten`](StoredRun::rewritten) shortens in the record.
+    pub(super) fn configured_keep(&self) -> Option<Duration> {
+        let shortened_by = self.record.took.saturating_sub(self.duration().unwrap_or_default());
+        Some(self.details().keep?.saturating_add(shortened_by))
+    }
+
+    /// Returns how long ago the last successful run ended, which may be an earlier one.
+    pub(super) fn succeeded_ago(&self) -> Option<Duration> {
+        match self.state() {
+            RunState::Done => Some(self.started_ago().saturating_sub(self.duration()?)),
+            _ => Some(self.started_ago().saturating_add(self.details().success?)),
+        }
+    }
+
     #[cfg(feature = "daily")]
     pub(super) fn with_tick(self, tick: String) -> StoredRun {
         StoredRun { record: RunRecord { tick, ..self.record }, ..self }
@@ -211,15 +272,10 @@ impl StoredRun {
     /// the age of a record, so the age moves into its other fields.
     pub(super) fn rewritten(&self, elapsed: Duration) -> RunRecord {
         let age = self.age + elapsed;
-        let keep = self.record.keep.map(|keep| keep.saturating_sub(age));
-        RunRecord { took: self.record.took + age, keep, ..self.record.clone() }
+        let keep = self.details().keep.map(|keep| keep.saturating_sub(age));
+        let details = Details { keep, ran: self.duration(), ..self.details().clone() };
+        RunRecord { took: self.record.took + age, details, ..self.record.clone() }
     }
-}
-
-/// Separates the host of a record from its expiry.
-fn split_expiry(word: &str) -> (&str, Option<Duration>) {
-    let split = word.rsplit_once(KEEP_MARKER).and_then(|(host, millis)| Some((host, millis.parse().ok()?)));
-    split.map_or((word, None), |(host, millis)| (host, Some(Duration::from_millis(millis))))
 }
 
 /// Removes the description of the day from a daily tick, because it means nothing to users.
@@ -235,23 +291,41 @@ fn without_day(tick: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::contract::Wake;
+    use crate::contract::{Mode, Wake};
+
+    fn started(tick: &str) -> RunRecord {
+        RunRecord { host: "77@web-1".into(), ..RunRecord::started(tick, Details::default(), None) }
+    }
+
+    fn view(record: Record, age: Duration, owners: &[u128]) -> View {
+        let holder = |id: &u128| Holder {
+            owner: Some(Owner::from_id(*id)),
+            mode: Mode::Exclusive,
+            remaining: Duration::ZERO,
+            raw: None,
+            host: Some(format!("{id}@web_1")),
+            since_unix_ms: None,
+            value: Vec::new(),
+        };
+        let holders = owners.iter().map(holder).collect();
+        View { holders, waiters: vec![], note: Some((record, age)), physical: vec![], wake: Wake::never() }
+    }
 
     #[test]
     fn golden_records() {
-        let record =
-            RunRecord { host: "77@web-1".into(), ..RunRecord::started("2026-12-17T02:00 UTC", None) };
+        let record = started("2026-12-17T02:00 UTC");
         assert_eq!(record.encode(), "run1 running 0 77@web-1 2026-12-17T02:00 UTC");
         let ended = record.ended(RunState::Done, Duration::from_millis(1_234));
         assert_eq!(ended.encode(), "run1 done 1234 77@web-1 2026-12-17T02:00 UTC");
-        let without = RunRecord { tick: String::new(), ..record.ended(RunState::Failed, Duration::ZERO) };
+        let without = started("").ended(RunState::Failed, Duration::ZERO);
         assert_eq!(without.encode(), "run1 failed 0 77@web-1");
         // A name is stored verbatim: otherwise it could compare as a later tick.
-        let spaced = RunRecord { tick: " a ".into(), ..record.clone() };
-        let expiring = RunRecord { keep: Some(Duration::from_micros(60_000_001)), ..ended.clone() };
+        let spaced = started(" a ");
+        let mut expiring = ended.clone();
+        expiring.details.keep = Some(Duration::from_micros(60_000_001));
         assert_eq!(expiring.encode(), "run1 done 1234 77@web-1;keep=60001 2026-12-17T02:00 UTC");
         // Text in a tick is never taken for an expiry.
-        let lookalike = RunRecord { tick: "a;keep=0".into(), ..record.clone() };
+        let lookalike = started("a;keep=0");
         for record in [record, ended, without, spaced, lookalike, RunRecord::blank()] {
             assert_eq!(RunRecord::decode(record.encode().as_bytes()).unwrap(), record);
         }
@@ -261,17 +335,56 @@ mod tests {
     }
 
     #[test]
-    fn the_start_precedes_the_record_and_a_dead_run_has_failed() {
+    fn golden_details() {
+        let mut record = started("7").ended(RunState::Failed, Duration::from_millis(5));
+        let seconds = |seconds| Some(Duration::from_secs(seconds));
+        record.details = Details {
+            owner: Some(Owner::from_id(0xab)),
+            write: Some(2),
+            has_named_tick: true,
+            every: seconds(1),
+            cron: Some("0 2 * * MON".to_owned()),
+            slack: seconds(2),
+            exit_status: Some(3),
+            cause: Some("ä;keep=0\n".to_owned()),
+            ran: seconds(4),
+            success: seconds(5),
+            keep: seconds(6),
+        };
+        let text = "run1 failed 5 77@web-1;owner=000000000000000000000000000000ab;write=0000000002;by=tick;\
+                    every=1000;cron=0%202%20*%20*%20MON;slack=2000;exit=3;cause=%C3%A4%3Bkeep%3D0%0A;ran=4000;\
+                    success=5000;keep=6000 7";
+        assert_eq!(record.encode(), text);
+        assert_eq!(RunRecord::decode(text.replace(";exit", ";later=1;exit").as_bytes()).unwrap(), record);
+    }
+
+    #[test]
+    fn only_an_earlier_write_of_the_same_owner_is_older() {
+        let write = |owner, number| started("").numbered(Owner::from_id(owner), number);
+        assert!(write(1, 9).is_older_than(&write(1, 10)));
+        for stored in [write(1, 9), write(1, 8), write(2, 10), Record(started("").encode().into())] {
+            assert!(!write(1, 9).is_older_than(&stored), "{stored:?}");
+        }
+    }
+
+    #[test]
+    fn the_start_precedes_the_record() {
         let age = Duration::from_secs(5);
         let took = Duration::from_secs(60);
-        let read = |record: &RunRecord, job_lock| {
-            let note = Some((Record(record.encode().into()), age));
-            let view = View { holders: vec![], waiters: vec![], note, physical: vec![], wake: Wake::never() };
-            RunRecord::read(&view, job_lock).unwrap().unwrap().last_run()
-        };
-        let record = RunRecord::started("", None);
-        assert_eq!(read(&record.ended(RunState::Done, took), JobLock::NoOtherHolder).started_ago, age + took);
-        assert_eq!(read(&record, JobLock::Held).state, RunState::Running);
-        assert_eq!(read(&record, JobLock::NoOtherHolder).state, RunState::Failed);
+        let record = Record(started("").ended(RunState::Done, took).encode().into());
+        assert_eq!(view(record, age, &[]).last_run().unwrap().started_ago, age + took);
+    }
+
+    #[test]
+    fn a_run_is_in_progress_only_while_its_owner_holds_the_lock() {
+        let state =
+            |record: &Record, owners| view(record.clone(), Duration::ZERO, owners).last_run().unwrap().state;
+        let current = started("").numbered(Owner::from_id(1), 1);
+        assert_eq!(state(&current, &[1]), RunState::Running);
+        assert_eq!(state(&current, &[2]), RunState::Failed);
+        let released = Record(started("").encode().into());
+        assert_eq!(state(&released, &[77]), RunState::Running);
+        assert_eq!(state(&released, &[2]), RunState::Failed);
+        assert_eq!(state(&released, &[]), RunState::Failed);
     }
 }

@@ -1,5 +1,6 @@
 //! Jobs that run once per period.
 
+mod callers;
 mod records;
 
 use std::time::Duration;

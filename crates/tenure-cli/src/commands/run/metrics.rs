@@ -2,7 +2,8 @@
 
 use std::cell::Cell;
 use std::fmt::Write as _;
-use std::io;
+use std::fs::File;
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -10,6 +11,7 @@ use tenure::Moment;
 
 use crate::exit::Exit;
 use crate::output::log;
+use crate::output::names::metric_label;
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
@@ -46,11 +48,25 @@ impl RunMetrics {
         self.granted.set(Some((Moment::now(), SystemTime::now())));
     }
 
+    pub(super) fn was_granted(&self) -> bool {
+        self.granted.get().is_some()
+    }
+
     /// Writes the file. A failure is reported, but does not change the exit status.
     pub(super) fn write(&self, path: &Path, key: &str, exit: Exit) {
-        let text = previous_text(path).map(|previous| self.text(&previous, key, exit, SystemTime::now()));
-        if let Err(error) = text.and_then(|text| replace(path, &text)) {
-            log::message(&format!("--metrics-file {}: {error}", path.display()));
+        let report = |problem: &str| log::message(&format!("--metrics-file {}: {problem}", path.display()));
+        let written = previous_text(path).and_then(|mut previous| {
+            let label = format!("{{key=\"{}\"}} ", metric_label(key));
+            if !previous.is_empty() && !previous.contains(&label) {
+                report(
+                    "the file had the metrics of another key, which are now lost; give each key its own file",
+                );
+                previous.clear();
+            }
+            replace(path, &self.text(&previous, key, exit, SystemTime::now()))
+        });
+        if let Err(error) = written {
+            report(&error.to_string());
         }
     }
 
@@ -68,7 +84,7 @@ impl RunMetrics {
             Some(waited.as_secs_f64()),
             Some(lost),
         ];
-        let key = key.replace('\\', r"\\").replace('"', "\\\"");
+        let key = metric_label(key);
         let mut text = String::new();
         for ((name, help), value) in METRICS.into_iter().zip(values) {
             let Some(value) = value else { continue };
@@ -81,15 +97,31 @@ impl RunMetrics {
     }
 }
 
-/// Reads the file that an earlier invocation wrote. Fails for a device, a pipe or a large file, which must not be
-/// replaced.
+/// Reads the file that an earlier invocation wrote. Fails for anything else, which must not be replaced.
 fn previous_text(path: &Path) -> io::Result<String> {
-    match path.metadata() {
-        Ok(metadata) if !metadata.is_file() => Err(io::Error::other("it must be a regular file")),
-        Ok(metadata) if metadata.len() > MAX_FILE_BYTES => {
-            Err(io::Error::other("the existing file exceeds the limit of 1 MiB, so it was not replaced"))
+    let reject = |reason| Err(io::Error::other(reason));
+    match path.symlink_metadata() {
+        Ok(metadata) if metadata.is_symlink() => {
+            return reject("it must be a regular file, but is a symbolic link");
         }
-        _ => Ok(std::fs::read_to_string(path).unwrap_or_default()),
+        Ok(metadata) if !metadata.is_file() => return reject("it must be a regular file"),
+        Ok(metadata) if metadata.len() > MAX_FILE_BYTES => {
+            return reject("the existing file exceeds the limit of 1 MiB, so it was not replaced");
+        }
+        Ok(_) => {}
+        // If the path is unusable, writing reports why.
+        Err(_) => return Ok(String::new()),
+    }
+    let text = String::from_utf8_lossy(&std::fs::read(path)?).trim().to_owned();
+    let is_ours = |line: &str| {
+        ["tenure_run_", "# HELP tenure_run_", "# TYPE tenure_run_"]
+            .iter()
+            .any(|start| line.starts_with(start))
+    };
+    if text.lines().all(is_ours) {
+        Ok(text)
+    } else {
+        reject("the existing file has other content, so it was not replaced")
     }
 }
 
@@ -104,7 +136,10 @@ fn replace(path: &Path, text: &str) -> io::Result<()> {
     let mut name = path.as_os_str().to_owned();
     name.push(format!(".{}", std::process::id()));
     let new = PathBuf::from(name);
-    let replaced = std::fs::write(&new, text).and_then(|()| std::fs::rename(&new, path));
+    // Writing to a link that has this name would change the link's target.
+    let _ = std::fs::remove_file(&new);
+    let replaced =
+        File::create_new(&new)?.write_all(text.as_bytes()).and_then(|()| std::fs::rename(&new, path));
     replaced.inspect_err(|_| drop(std::fs::remove_file(&new)))
 }
 

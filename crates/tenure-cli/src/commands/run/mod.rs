@@ -13,7 +13,7 @@ use tenure::{Once, Tenure};
 use crate::args::engine_url::EngineArgs;
 use crate::args::lock::LockArgs;
 use crate::args::{duration, heading};
-use crate::client::acquire::acquire_locks;
+use crate::client::acquire::{acquire_locks, with_holder};
 use crate::client::held::Held;
 use crate::client::retry::RetryBudget;
 use crate::client::session::Session;
@@ -37,6 +37,7 @@ Examples:
   tenure run --wait 10m --max-hold 1h k -- make      # limit the wait and the run time
   tenure run --busy-code 0 --no-wait k -- ./job      # for cron: a busy lock is not a failure
   tenure run --daily-at 02:00 nightly -- ./job       # once a day, on one of many machines
+  tenure run --schedule '0 2 1 * *' bills -- ./bill  # once a month, on one of many machines
   tenure run --once-per 1h sync -- ./sync.sh         # once an hour, on one of many machines
   tenure run --shared index -- ./search              # share the lock with other readers
   tenure run --permits 1 --of 4 gpu -- ./render      # at most four at a time
@@ -67,6 +68,10 @@ pub(crate) struct Run {
 
     #[command(flatten)]
     pub(crate) once: OnceArgs,
+
+    /// Store TEXT with the lock, such as the reason for holding it. `tenure who` and busy messages show it.
+    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true, help_heading = heading::LOCK)]
+    pub(crate) value: String,
 
     /// Choose what happens to the command if the lock is lost or cannot be renewed.
     ///
@@ -102,7 +107,8 @@ pub(crate) struct Run {
 
     /// Write the outcome to PATH for the textfile collector of the Prometheus node exporter.
     ///
-    /// The file is written even if the command was not run.
+    /// The file is written even if the command was not run. Each key needs its own file. A symbolic link, or a file
+    /// with other content, is reported and not replaced.
     #[arg(long, value_name = "PATH", help_heading = heading::OUTPUT)]
     pub(crate) metrics_file: Option<PathBuf>,
 
@@ -123,6 +129,9 @@ pub(crate) async fn run(args: Run) -> Exit {
     let exit = connect_and_run(&args, &metrics).await.unwrap_or_else(log::report);
     if let Some(path) = &args.metrics_file {
         metrics.write(path, &args.lock.key, exit);
+    }
+    if let Some(code) = args.once.skip_code.filter(|_| exit == Exit::OK && !metrics.was_granted()) {
+        return Exit::Status(code);
     }
     match (exit, args.busy_code, args.lost_code) {
         (Exit::NotAcquired, Some(code), _) | (Exit::Lost, _, Some(code)) => Exit::Status(code),
@@ -165,7 +174,7 @@ async fn run_under_lock(
     if args.max_hold.is_some_and(|max_hold| max_hold < job.at_least) {
         return Err(Exit::Usage.because("--max-hold must not be shorter than --hold-at-least"));
     }
-    let once = args.once.job(&session.tenure, key, ttl);
+    let once = args.once.job(&session.tenure, key)?.map(|job| job.ttl(ttl).value(&args.value));
     // A program that cannot start must not use up the period's only run.
     if once.is_some()
         && let Err(error) = job.check_program()
@@ -192,11 +201,15 @@ async fn acquire(
     let key = &args.lock.key;
     args.lock.check_wait(tenure).await?;
     if let Some(job) = once {
-        let beginning = retries.retry(|remaining| once::begin(&job, args.lock.wait.map(|_| remaining)));
-        let begun = waiting::reporting(tenure, key, None, beginning).await?;
+        let beginning =
+            retries.retry(|remaining| once::begin(&job, args.lock.wait_limit().map(|_| remaining)));
+        let begun = match waiting::reporting(tenure, key, None, beginning).await {
+            Ok(begun) => begun,
+            Err(error) => return Err(with_holder(tenure, error).await),
+        };
         return Ok(args.once.hold_or_skip(key, begun, args.command.verbosity()));
     }
-    let locks = args.lock.locks(tenure, "run", "");
-    let acquiring = acquire_locks(&args.lock, &locks, retries);
+    let locks = args.lock.locks(tenure, "run", &args.value);
+    let acquiring = acquire_locks(tenure, &args.lock, &locks, retries);
     waiting::reporting(tenure, key, Some(&locks), acquiring).await.map(Some)
 }

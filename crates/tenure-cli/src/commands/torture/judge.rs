@@ -26,7 +26,7 @@ Exit statuses:
   0      all guarantees held
   1      a guarantee was violated
   64     invalid usage
-  69     the history cannot be read, or the report cannot be written";
+  69     the history is incomplete or cannot be read, or the report cannot be written";
 
 /// `tenure judge`.
 #[derive(Args)]
@@ -52,7 +52,7 @@ pub(crate) fn judge(args: &Judge) -> Result<Exit, Failure> {
     checked.map_err(|error| Exit::Unavailable.because(format!("judge: {}: {error}", args.file.display())))
 }
 
-/// The metadata of a run, which is the first line of a saved history. The serialized names are part of the file format.
+/// The metadata of a run. The serialized names are part of the file format.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct RunInfo {
     pub(super) engine: String,
@@ -69,24 +69,41 @@ pub(super) struct RunInfo {
     pub(super) spared: Vec<String>,
 }
 
+/// The first line of a saved history.
+#[derive(Serialize, Deserialize)]
+struct Header {
+    #[serde(flatten)]
+    info: RunInfo,
+    /// The number of lines that follow. Released versions do not write it.
+    lines: Option<usize>,
+}
+
 impl RunInfo {
     pub(super) fn save(&self, history: &History, file: &Path) -> io::Result<()> {
-        let lines: Vec<String> =
-            [serde_json::to_string(self)?].into_iter().chain(saved::lines(history)).collect();
+        let mut lines: Vec<String> = saved::lines(history).collect();
+        lines.insert(0, serde_json::to_string(&Header { info: self.clone(), lines: Some(lines.len()) })?);
         std::fs::write(file, lines.join("\n") + "\n")
     }
 
     fn load(file: &Path) -> io::Result<(RunInfo, History)> {
         let mut lines = HistoryLines::open(file)?;
         let header = lines.next().transpose()?.unwrap_or_default();
-        let info = serde_json::from_str(&header).map_err(|error| {
+        let Header { info, lines: expected } = serde_json::from_str(&header).map_err(|error| {
             io::Error::other(format!("the file is not a history from `tenure torture`: {error}"))
         })?;
         let mut reading = Ok(());
         let events = lines.map_while(|line| line.map_err(|error| reading = Err(error)).ok());
-        let history = saved::read_stream(events).map_err(io::Error::other);
+        let mut found = 0;
+        let history = saved::read_stream(events.inspect(|_| found += 1)).map_err(io::Error::other);
         reading?;
-        Ok((info, history?))
+        let history = history?;
+        if found < expected.unwrap_or(1) {
+            return Err(io::Error::other(format!(
+                "the history is incomplete: it ends after line {}",
+                found + 1
+            )));
+        }
+        Ok((info, history))
     }
 
     pub(super) fn expectations(&self) -> Expectations {

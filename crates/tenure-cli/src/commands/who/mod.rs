@@ -36,10 +36,9 @@ Examples:
   tenure who --physical jobs/nightly      # also show the key's names in the store
 
 SINCE is the time of the acquisition on the holder's clock, and LEFT is the remaining TTL. On SQLite, a lock \
-that has been renewed lasts as long as its process, and LEFT is `until exit`. TOKEN is the store's raw \
-token (`raw_token` in `tenure hold`), if the store keeps it with the holder. For the KEY of a run-once job, the last \
-run is also shown. If no lock is held, a message on standard error says so. On Kubernetes and S3, a message there \
-names the server and the namespace or bucket.
+that has been renewed lasts as long as its process, and LEFT is `until exit`. For the KEY of a \
+run-once job, the last run is also shown; `tenure jobs` has more. If no lock is held, a message on standard error says \
+so. On Kubernetes and S3, a message there names the server and the namespace or bucket.
 
 Exit statuses:
   0      success, even if no lock is held
@@ -155,6 +154,14 @@ async fn snapshot(args: &Who, tenure: &Tenure) -> tenure::Result<Snapshot> {
 
 impl Snapshot {
     fn table(&self, args: &Who) -> String {
+        if let Some(Row { key, holders, waiting: 0, last_run: Some(last_run), .. }) =
+            self.rows.values().next()
+            && args.key.is_some()
+            && holders.is_empty()
+            && !args.physical
+        {
+            return format!("{}: the last run {last_run}", quoted(key));
+        }
         let has_content = |row: &&Row| args.physical || !row.holders.is_empty() || row.last_run.is_some();
         let shown: Vec<&Row> = self.rows.values().filter(has_content).collect();
         if shown.is_empty() { String::new() } else { table::of(&shown, self.ends) }

@@ -44,6 +44,9 @@ pub(crate) struct HolderRow {
     /// The name of a holder that is not a Tenure client, for the table. The JSON output has it as the value.
     #[serde(skip)]
     pub(super) foreign_name: Option<String>,
+    /// The value of a Tenure client, for the table.
+    #[serde(skip)]
+    pub(super) reason: Option<String>,
 }
 
 impl Row {
@@ -104,6 +107,7 @@ impl HolderRow {
             raw_token: holder.raw.map(|raw| raw.to_string()),
             value: Value::of(&holder.value),
             foreign_name: None,
+            reason: holder::reason(holder),
         }
     }
 }

@@ -9,44 +9,40 @@ use crate::output::columns;
 use crate::output::holder::lasts_until_exit;
 use crate::output::names::{escape_controls, quoted, quoted_if_needed};
 
-const HEADINGS: [&str; 8] = ["KEY", "HOST", "PID", "SINCE", "LEFT", "TOKEN", "MODE", "WAITING"];
+const HEADINGS: [&str; 7] = ["KEY", "HOST", "PID", "SINCE", "LEFT", "MODE", "WAITING"];
 
 /// The cell for an unknown or absent value.
 const NONE: &str = "-";
 
 pub(super) fn of(rows: &[&Row], ends: Ends) -> String {
     let mut lines = vec![HEADINGS.map(str::to_owned)];
-    // For each line, the details that follow it: the last run of a job, and the names in the store.
+    // For each line, the details that follow it: the holder's value, the last run of a job, and the names in the store.
     let mut details = vec![String::new()];
     for row in rows {
         if row.holders.is_empty() {
             lines.push(cells(row, None, ends));
+            details.push(String::new());
         }
-        lines.extend(row.holders.iter().map(|holder| cells(row, Some(holder), ends)));
+        for holder in &row.holders {
+            lines.push(cells(row, Some(holder), ends));
+            details.push(holder.reason.iter().map(|reason| format!("\n  with the value {reason}")).collect());
+        }
         let ran = row.last_run.iter().map(|ran| format!("\n  the last run {ran}"));
         let name = |name: &String| if escape_controls(name) == *name { name.clone() } else { quoted(name) };
         let names = row.physical.iter().flatten().map(|physical| format!("\n  stored as {}", name(physical)));
-        details.resize(lines.len() - 1, String::new());
-        details.push(ran.chain(names).collect());
+        if let Some(last) = details.last_mut() {
+            last.extend(ran.chain(names));
+        }
     }
     let aligned = columns::align(&lines);
     aligned.into_iter().zip(details).map(|(line, names)| line + &names).collect::<Vec<_>>().join("\n")
 }
 
-fn cells(row: &Row, holder: Option<&HolderRow>, ends: Ends) -> [String; 8] {
+fn cells(row: &Row, holder: Option<&HolderRow>, ends: Ends) -> [String; 7] {
     let none = || NONE.to_owned();
     let Some(holder) = holder else {
         let free = "nobody".to_owned();
-        return [
-            quoted_if_needed(&row.key),
-            free,
-            none(),
-            none(),
-            none(),
-            none(),
-            none(),
-            row.waiting.to_string(),
-        ];
+        return [quoted_if_needed(&row.key), free, none(), none(), none(), none(), row.waiting.to_string()];
     };
     let host = match (&holder.host.host, &holder.owner) {
         (Some(host), _) => escape_controls(host),
@@ -71,7 +67,6 @@ fn cells(row: &Row, holder: Option<&HolderRow>, ends: Ends) -> [String; 8] {
         holder.host.pid.map_or_else(none, |pid| pid.to_string()),
         since.unwrap_or_else(none),
         left,
-        holder.raw_token.clone().unwrap_or_else(none),
         mode,
         row.waiting.to_string(),
     ]
@@ -100,12 +95,13 @@ mod tests {
         let held = Row::of(&Key::new("jobs/1").unwrap(), "redis", &view()).with_physical_names(&view());
         let free = Row::of(&Key::new("a\u{202e}b").unwrap(), "redis", &view()).free();
         let expected = "\
-KEY          HOST                   PID  SINCE                 LEFT  TOKEN             MODE       WAITING
-jobs/1       db-1                   42   2025-12-01T02:30:05Z  27s   1764500000000000  1 of 3     1
-jobs/1       (not a Tenure client)  -    -                     27s   -                 exclusive  1
+KEY          HOST                   PID  SINCE                 LEFT  MODE       WAITING
+jobs/1       db-1                   42   2025-12-01T02:30:05Z  27s   1 of 3     1
+  with the value \"build 7\"
+jobs/1       (not a Tenure client)  -    -                     27s   exclusive  1
   the last run started 1m05s ago by process 42 on db-1 for tick \"7\" and succeeded
   stored as p:jobs/1
-$'a\\u202eb'  nobody                 -    -                     -     -                 -          0
+$'a\\u202eb'  nobody                 -    -                     -     -          0
   the last run started 1m05s ago by process 42 on db-1 for tick \"7\" and succeeded";
         assert_eq!(of(&[&held, &free], Ends::Term), expected);
     }

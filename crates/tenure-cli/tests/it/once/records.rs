@@ -52,7 +52,8 @@ fn the_zone_of_a_daily_job_can_be_changed() {
     run(&[]).exits(0).prints("ran\n");
     run(&["--tz=Europe/Berlin"]).exits(64).says("--change-tz");
     assert_skipped(&run(&["--tz=Europe/Berlin", "--change-tz"]), "and succeeded");
-    assert_skipped(&run(&["--tz=Europe/Berlin"]), "Z[Europe/Berlin]");
+    assert_skipped(&run(&["--tz=Europe/Berlin"]), "and succeeded");
+    assert!(last_run(&bench.url(), "job")["tick"].as_str().unwrap().ends_with("Z[Europe/Berlin]"));
 }
 
 #[test]

@@ -29,6 +29,7 @@ pub(super) fn run_all(engine: &str, fleet: &Fleet) {
         if guarantees["notes"] == true {
             once_per_period(first, second);
             once_per_tick(first, second);
+            once_per_day(first, second);
             if released.has_run_option("--keep-for") {
                 expiring_records(first, second);
             }
@@ -164,6 +165,17 @@ fn once_per_tick(first: &Client, second: &Client) {
     second.run(&["--tick=10", key], "echo ran").exits(0).prints("ran\n");
     first.run(&["--tick=10", key], "echo ran").exits(0).prints("");
     first.run(&["--tick=9", key], "echo ran").exits(0).prints("");
+}
+
+fn once_per_day(first: &Client, second: &Client) {
+    // The day begins long after the test has ended.
+    let hour = (std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() / 3600 + 6) % 24;
+    let job = [format!("--daily-at={hour:02}:00"), first.key("day")];
+    let job = job.each_ref().map(String::as_str);
+    first.run(&job, "exit 3").exits(3);
+    second.run(&job, "echo ran").exits(0).prints("");
+    second.run(&[&["--retry-failed"], &job[..]].concat(), "echo ran").exits(0).prints("ran\n");
+    first.run(&[&["--retry-failed"], &job[..]].concat(), "echo ran").exits(0).prints("");
 }
 
 fn expiring_records(first: &Client, second: &Client) {

@@ -183,6 +183,11 @@ impl driver::Driver for CasEngine {
         self.spawn(|client| async move { client.list(&starts_with, after).await }).await?
     }
 
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+        let starts_with = starts_with.to_owned();
+        self.spawn(|client| async move { client.list_records(&starts_with, after).await }).await?
+    }
+
     async fn time(&self, key: &Key) -> Result<Duration> {
         let key = key.clone();
         self.spawn(|client| async move { client.time(&key).await }).await?

@@ -149,6 +149,9 @@ impl Rules<'_> {
         if self.held_by(owner).is_none() {
             return Step::Reply(Err(not_held()));
         }
+        if self.record().is_some_and(|(stored, _)| record.is_older_than(&stored)) {
+            return Step::Reply(Ok(()));
+        }
         let mut body = self.next_body();
         body.record =
             Some(StoredRecord { data: record.0.clone(), write: self.write, written_at: self.now.estimate });

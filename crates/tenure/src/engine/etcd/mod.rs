@@ -153,6 +153,10 @@ impl Engine for Etcd {
         self.batched.list(starts_with, after).await
     }
 
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+        self.batched.list_records(starts_with, after).await
+    }
+
     async fn time(&self, key: &Key) -> Result<Duration> {
         let time = self.store.time_for_job(key).await;
         time.map_err(|error| error.operation("time").key(key).within(ENGINE))

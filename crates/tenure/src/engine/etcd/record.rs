@@ -22,7 +22,12 @@ pub(super) fn names_start(prefix: &str) -> String {
 }
 
 pub(super) fn name(prefix: &str, key: &Key) -> String {
-    names_start(prefix) + &key.as_str().replace('%', "%25").replace('/', "%2F")
+    names_start_with(prefix, key.as_str())
+}
+
+/// The common start of the names of the records whose keys start with a text.
+pub(super) fn names_start_with(prefix: &str, text: &str) -> String {
+    names_start(prefix) + &text.replace('%', "%25").replace('/', "%2F")
 }
 
 /// The key whose record has this name, if there is one.

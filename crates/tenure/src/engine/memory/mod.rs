@@ -16,7 +16,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::queue::{Entry, live, queue_entry_expiry};
+use self::queue::{Entry, Queue, live, queue_entry_expiry};
 use self::store::Store;
 use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -118,6 +118,20 @@ impl Memory {
             census.listeners += queue.watchers.iter().filter(|watcher| !watcher.is_closed()).count();
         }
         census
+    }
+
+    fn page(&self, starts_with: &str, after: Option<&Cursor>, is_listed: impl Fn(&Queue) -> bool) -> Page {
+        let state = self.store.lock();
+        let listed = state.keys.iter().filter(|(key, queue)| {
+            key.as_str().starts_with(starts_with)
+                && after.is_none_or(|last| key.as_str() > last.0.as_str())
+                && is_listed(queue)
+        });
+        let mut keys: Vec<Key> = listed.map(|(key, _)| key.clone()).take(PAGE_SIZE + 1).collect();
+        let has_more = keys.len() > PAGE_SIZE;
+        keys.truncate(PAGE_SIZE);
+        let next = if has_more { keys.last().map(|last| Cursor(last.as_str().to_owned())) } else { None };
+        Page { keys, next }
     }
 }
 
@@ -221,8 +235,10 @@ impl driver::Driver for Memory {
             if !queue.holders.iter().any(|held| held.owner == stake.owner) {
                 return Err(not_held());
             }
-            queue.note = Some((record.clone(), now));
-            queue.notify_watchers();
+            if !queue.note.as_ref().is_some_and(|(stored, _)| record.is_older_than(stored)) {
+                queue.note = Some((record.clone(), now));
+                queue.notify_watchers();
+            }
             Ok(())
         })
     }
@@ -250,17 +266,13 @@ impl driver::Driver for Memory {
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
         let now = self.store.clock.now();
-        let state = self.store.lock();
-        let held = state.keys.iter().filter(|(key, queue)| {
-            key.as_str().starts_with(starts_with)
-                && after.as_ref().is_none_or(|last| key.as_str() > last.0.as_str())
-                && queue.holders.iter().any(|held| held.expires_at > now)
-        });
-        let mut keys: Vec<Key> = held.map(|(key, _)| key.clone()).take(PAGE_SIZE + 1).collect();
-        let has_more = keys.len() > PAGE_SIZE;
-        keys.truncate(PAGE_SIZE);
-        let next = if has_more { keys.last().map(|last| Cursor(last.as_str().to_owned())) } else { None };
-        Ok(Page { keys, next })
+        Ok(self.page(starts_with, after.as_ref(), |queue| {
+            queue.holders.iter().any(|held| held.expires_at > now)
+        }))
+    }
+
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+        Ok(self.page(starts_with, after.as_ref(), |queue| queue.note.is_some()))
     }
 
     async fn prune(&self, _idle: Duration, _after: Option<Cursor>) -> Result<PrunePage> {

@@ -37,6 +37,7 @@ pub(super) const RENEW: &str = guarded_call!("tenure_renew", "");
 pub(super) const NOTE: &str = guarded_call!("tenure_note", ", ?, ?");
 const LOOK: &str = guarded_call!("tenure_look", "");
 const LIST: &str = guarded_call!("tenure_list", ", ?, ?");
+const LIST_RECORDS: &str = guarded_call!("tenure_list_records", ", ?, ?");
 
 /// The tables of one database.
 #[derive(Debug)]
@@ -94,6 +95,14 @@ impl Tables {
             text.extend(format!("{:04}{name}", name.len()).bytes());
         }
         Call { sql: RENEW, values: vec![Value::Bytes(text)] }
+    }
+
+    /// Runs the query for one page of a listing.
+    async fn page(&self, query: &'static str, starts_with: &str, after: Option<&Cursor>) -> Result<Page> {
+        let Listing { starts_with, after, limit } = Listing::new(&self.prefix, starts_with, after);
+        let values =
+            vec![Value::Bytes(starts_with.into()), Value::Bytes(after.into()), Value::Number(limit.into())];
+        codec::page(&self.call(query, values).await?, &self.prefix)
     }
 }
 
@@ -153,10 +162,11 @@ impl Database for Tables {
     }
 
     async fn list(&self, starts_with: &str, after: Option<&Cursor>) -> Result<Page> {
-        let Listing { starts_with, after, limit } = Listing::new(&self.prefix, starts_with, after);
-        let values =
-            vec![Value::Bytes(starts_with.into()), Value::Bytes(after.into()), Value::Number(limit.into())];
-        codec::page(&self.call(LIST, values).await?, &self.prefix)
+        self.page(LIST, starts_with, after).await
+    }
+
+    async fn list_records(&self, starts_with: &str, after: Option<&Cursor>) -> Result<Page> {
+        self.page(LIST_RECORDS, starts_with, after).await
     }
 
     async fn prune(&self, idle: Duration, _after: Option<&Cursor>) -> Result<PrunePage> {

@@ -55,6 +55,15 @@ impl Tables {
         revision::warn_if_outdated(self.call(Call { sql, values: Vec::new() }).await);
         Ok(())
     }
+
+    /// Runs the query for one page of a listing.
+    async fn page(&self, query: &'static str, starts_with: &str, after: Option<&Cursor>) -> Result<Page> {
+        let prefix = &self.statements.options.prefix;
+        let Listing { starts_with, after, limit } = Listing::new(prefix, starts_with, after);
+        let values = vec![value(starts_with, Type::TEXT), value(after, Type::TEXT), value(limit, Type::INT4)];
+        let rows = self.call(self.statements.call(query, values)).await?;
+        codec::page(&rows, prefix)
+    }
 }
 
 #[async_trait]
@@ -117,11 +126,11 @@ impl Database for Tables {
     }
 
     async fn list(&self, starts_with: &str, after: Option<&Cursor>) -> Result<Page> {
-        let prefix = &self.statements.options.prefix;
-        let Listing { starts_with, after, limit } = Listing::new(prefix, starts_with, after);
-        let values = vec![value(starts_with, Type::TEXT), value(after, Type::TEXT), value(limit, Type::INT4)];
-        let rows = self.call(self.statements.call("select * from @.list($1,$2,$3)", values)).await?;
-        codec::page(&rows, prefix)
+        self.page("select * from @.list($1,$2,$3)", starts_with, after).await
+    }
+
+    async fn list_records(&self, starts_with: &str, after: Option<&Cursor>) -> Result<Page> {
+        self.page("select * from @.list_records($1,$2,$3)", starts_with, after).await
     }
 
     async fn prune(&self, idle: Duration, _after: Option<&Cursor>) -> Result<PrunePage> {

@@ -441,6 +441,12 @@ impl driver::Driver for Redis {
         Ok(Page { keys, next })
     }
 
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+        let mut page = self.keys_with_records(after).await?;
+        page.keys.retain(|key| key.as_str().starts_with(starts_with));
+        Ok(page)
+    }
+
     async fn prune(&self, _idle: Duration, after: Option<Cursor>) -> Result<PrunePage> {
         let Page { keys, next } = self.keys_with_records(after).await?;
         let deletions = keys.iter().map(|key| self.delete_expired_record(key)).collect();

@@ -1,5 +1,5 @@
 //! Deletes the expired run records that the server does not delete by itself: those of runs that never recorded their
-//! end.
+//! end, were withdrawn or were forgotten.
 
 use futures_util::future::join_all;
 

@@ -235,6 +235,27 @@ impl Sqlite {
             }
         }
     }
+
+    /// Makes all committed transactions durable. Commits do not flush, because a power failure ends every holder of a
+    /// lock anyway. A run record must survive it.
+    ///
+    /// The flush happens outside the write lock, so it delays no renewal. SQLite keeps no POSIX lock on the log, so
+    /// closing this descriptor releases none.
+    async fn flush_log(&self) -> Result<()> {
+        let mut log = self.path.clone().into_os_string();
+        log.push("-wal");
+        let runtime = self.background.requests();
+        let flushing = runtime.spawn_blocking(move || std::fs::File::open(log)?.sync_data());
+        let unavailable = |cause: String| {
+            let what = format!("the log of {} could not be flushed: {cause}", self.path.display());
+            Error::new(ErrorKind::Unavailable, what)
+        };
+        tokio::select! {
+            biased;
+            flushed = flushing => flushed.map_err(|_| closed())?.map_err(|error| unavailable(error.to_string())),
+            () = sleep_on(runtime, REQUEST_TIMEOUT) => Err(unavailable("the disk is too slow".to_owned())),
+        }
+    }
 }
 
 impl Drop for Sqlite {
@@ -358,7 +379,8 @@ impl driver::Driver for Sqlite {
     async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
         let request = stake.clone();
         let record = record.clone();
-        self.submit(Priority::Normal, move |transaction| transaction.note(&request, &record)).await
+        self.submit(Priority::Normal, move |transaction| transaction.note(&request, &record)).await?;
+        self.flush_log().await.map_err(Error::maybe)
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
@@ -370,6 +392,14 @@ impl driver::Driver for Sqlite {
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
         let starts_with = starts_with.to_owned();
         self.submit(Priority::Normal, move |transaction| transaction.list(&starts_with, after.as_ref())).await
+    }
+
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+        let starts_with = starts_with.to_owned();
+        self.submit(Priority::Normal, move |transaction| {
+            transaction.list_records(&starts_with, after.as_ref())
+        })
+        .await
     }
 
     async fn prune(&self, _idle: Duration, after: Option<Cursor>) -> Result<PrunePage> {

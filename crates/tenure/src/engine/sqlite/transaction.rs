@@ -440,6 +440,11 @@ impl<'a> Transaction<'a> {
         if self.integer(sql, (key, owner_bytes(stake.owner)))?.is_none_or(|until| until <= self.now) {
             return Err(crate::contract::update::not_held().into());
         }
+        let stored =
+            self.all("SELECT record FROM notes WHERE key = ?1", [key], |row| Ok(Record(row.get(0)?)))?;
+        if stored.iter().any(|stored| record.is_older_than(stored)) {
+            return Ok(());
+        }
         self.run(
             "INSERT OR REPLACE INTO notes VALUES (?1, ?2, ?3)",
             (key, &record.0, number(wall_micros())),
@@ -465,6 +470,16 @@ impl<'a> Transaction<'a> {
             }
         }
         Ok(PrunePage { keys: 0, records, next })
+    }
+
+    /// Returns one page of the keys that have a run record.
+    pub(super) fn list_records(&mut self, starts_with: &str, after: Option<&Cursor>) -> Step<Page> {
+        let after = after.map(|cursor| cursor.0.as_str()).unwrap_or_default();
+        let sql = "SELECT key FROM notes WHERE key >= ?1 AND key <> ?2 ORDER BY key LIMIT ?3";
+        let values = (after.max(starts_with), after, number(PAGE_SIZE as u64));
+        let mut names: Vec<String> = self.all(sql, values, |row| row.get(0))?;
+        names.retain(|name| name.starts_with(starts_with));
+        Ok(Page { next: names.get(PAGE_SIZE - 1).cloned().map(Cursor), keys: keys(names) })
     }
 
     /// Reads the state of a key. It changes nothing, and does not even remove expired rows.

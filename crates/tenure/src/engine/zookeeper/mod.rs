@@ -147,6 +147,10 @@ impl Driver for Zookeeper {
         run_detached(self.0.background(), self.0.clone().list(starts_with.to_owned(), after)).await
     }
 
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+        run_detached(self.0.background(), self.0.clone().list_records(starts_with.to_owned(), after)).await
+    }
+
     async fn prune(&self, _idle: Duration, after: Option<Cursor>) -> Result<PrunePage> {
         run_detached(self.0.background(), self.0.clone().prune(after)).await
     }

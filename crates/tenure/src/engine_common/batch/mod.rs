@@ -205,6 +205,11 @@ pub(crate) trait Database: fmt::Debug + Send + Sync + 'static {
     /// Returns one page of the keys that are held.
     async fn list(&self, starts_with: &str, after: Option<&Cursor>) -> Result<Page>;
 
+    /// Returns one page of the keys that have a run record.
+    async fn list_records(&self, _starts_with: &str, _after: Option<&Cursor>) -> Result<Page> {
+        Err(crate::contract::cannot_list_records())
+    }
+
     /// Deletes one batch of unused keys and expired run records. The default deletes nothing.
     async fn prune(&self, _idle: Duration, _after: Option<&Cursor>) -> Result<PrunePage> {
         Ok(PrunePage::default())
@@ -420,6 +425,10 @@ impl driver::Driver for Batched {
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
         self.queries.run(self.batcher.database.list(starts_with, after.as_ref())).await
+    }
+
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+        self.queries.run(self.batcher.database.list_records(starts_with, after.as_ref())).await
     }
 
     async fn prune(&self, idle: Duration, after: Option<Cursor>) -> Result<PrunePage> {

@@ -1,17 +1,21 @@
 //! A run in progress, and the writes of its record.
 
 use std::future::Future;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use super::LOG_TARGET;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::time::Moment;
-use crate::contract::{Record, Released};
+use crate::base::unpoisoned::Mutex;
+use crate::contract::Released;
 use crate::primitives::lease::Lease;
 use crate::primitives::run_record::{LastRun, RunRecord, RunState, StoredRun};
 
 /// The delay between two attempts to write a record.
 const WRITE_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Longer causes are truncated.
+const MAX_CAUSE_CHARS: usize = 200;
 
 /// The outcome of [`Once::run`](super::Once::run).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,10 +73,10 @@ impl Begun {
 #[derive(Debug)]
 #[must_use = "a run that is dropped has failed"]
 pub struct Run {
-    lease: Lease,
-    record: RunRecord,
-    began: Moment,
+    recorder: Recorder,
     /// Boxing keeps [`Begun`] small.
+    record: Box<Mutex<RunRecord>>,
+    began: Moment,
     previous: Box<Previous>,
 }
 
@@ -83,23 +87,25 @@ pub(super) struct Previous {
     pub(super) read_at: Moment,
 }
 
-impl Previous {
-    /// Writes the record back, so that the job is due exactly when it was before.
-    pub(super) async fn restore(&self, lease: &Lease) -> Result<()> {
-        let elapsed = lease.now().since(self.read_at);
-        let record = self.run.as_ref().map_or_else(RunRecord::blank, |run| run.rewritten(elapsed));
-        write_with_retries(lease, &record).await.map(drop)
-    }
-}
-
 impl Run {
-    pub(super) fn new(lease: Lease, record: RunRecord, began: Moment, previous: Previous) -> Run {
-        Run { lease, record, began, previous: Box::new(previous) }
+    pub(super) fn new(recorder: Recorder, record: RunRecord, began: Moment, previous: Previous) -> Run {
+        Run { recorder, record: Box::new(Mutex::new(record)), began, previous: Box::new(previous) }
     }
 
     /// Returns the lease that is held during the run. It provides the fencing token and reports a loss.
     pub fn lease(&self) -> &Lease {
-        &self.lease
+        &self.recorder.lease
+    }
+
+    /// Sets the exit status that is recorded with the end of the run, for a job that is a program.
+    pub fn set_exit_status(&self, status: u8) {
+        self.record.lock().details.exit_status = Some(status);
+    }
+
+    /// Sets the cause of a failure, which is recorded with the end of the run. Every user of the store can read it. It
+    /// is truncated to 200 characters.
+    pub fn set_cause(&self, cause: &str) {
+        self.record.lock().details.cause = Some(cause.chars().take(MAX_CAUSE_CHARS).collect());
     }
 
     /// Runs the job, and cancels it if the lease is lost. See [`Lease::run`].
@@ -110,7 +116,7 @@ impl Run {
     /// # Cancel safety
     /// Dropping the future drops the job. The run continues.
     pub async fn run<T>(&self, job: impl Future<Output = T>) -> Result<T> {
-        self.lease.run(job).await
+        self.lease().run(job).await
     }
 
     /// Records that the job succeeded, and releases the lock.
@@ -140,8 +146,7 @@ impl Run {
     /// Withdraws a run whose job could not start, and releases the lock. The previous record is restored, so the next
     /// caller runs the job. Do not call this if the job has done anything, because it would then run twice.
     ///
-    /// A caller that arrived during this run has skipped the job, unless it retries failed runs. If the store was
-    /// slow to begin the run, a late copy of that write can still leave the run recorded as failed.
+    /// A caller that arrived during this run has skipped the job, unless it retries failed runs.
     ///
     /// # Errors
     /// As for [`succeed`](Run::succeed).
@@ -150,8 +155,8 @@ impl Run {
     /// Dropping the future releases the lock. The record may show the run as failed.
     #[doc(alias("cancel", "rollback"))]
     pub async fn abandon(self) -> Result<Released> {
-        self.previous.restore(&self.lease).await.map_err(|error| error.called("abandon"))?;
-        self.lease.release().await
+        self.recorder.restore(&self.previous).await.map_err(|error| error.called("abandon"))?;
+        self.recorder.release().await
     }
 
     /// Records that the job succeeded, but keeps the lock. Use it to hold the lock for a while after the work.
@@ -186,15 +191,30 @@ impl Run {
         Ok(outcome)
     }
 
+    /// Like [`complete`](Run::complete), for a job that runs on a blocking thread.
+    pub(super) async fn complete_blocking<T: Send + 'static, E: Send + 'static>(
+        self,
+        job: impl FnOnce(&Lease) -> Result<T, E> + Send + 'static,
+    ) -> Result<JobOutcome<T, E>> {
+        // A closing client must keep the lock until the outcome is recorded.
+        let guard = self.lease().guard_work();
+        let result = self.lease().spawn_blocking(job).await?;
+        let recorded = self.record(final_state(result.is_ok()), "run_blocking").await;
+        drop(guard);
+        let outcome = outcome_of(result, recorded)?;
+        self.release_after_end().await;
+        Ok(outcome)
+    }
+
     async fn run_and_record<T, E>(
         &self,
         job: impl AsyncFnOnce(&Lease) -> Result<T, E>,
     ) -> Result<JobOutcome<T, E>> {
         // A closing client must keep the lock until the outcome is recorded.
-        let _guard = self.lease.guard_work();
+        let _guard = self.lease().guard_work();
         let mut ended_as = None;
         let result = self.run(async {
-            let result = job(&self.lease).await;
+            let result = job(self.lease()).await;
             ended_as = Some(final_state(result.is_ok()));
             result
         });
@@ -204,29 +224,38 @@ impl Run {
             Some(state) => self.record(state, "run").await,
             None => Ok(()),
         };
-        match result? {
-            Ok(value) => recorded.map(|()| JobOutcome::Succeeded(value)).map_err(Error::maybe),
-            // A run without a recorded end also counts as failed, so the job's own error matters more.
-            Err(error) => Ok(JobOutcome::Failed(error)),
-        }
+        outcome_of(result?, recorded)
     }
 
     /// Releases the lock of a run whose outcome is settled, so that a failure is only worth a warning.
     async fn release_after_end(self) {
-        let key = self.lease.key().clone();
-        if let Err(error) = self.lease.release().await {
+        let key = self.lease().key().clone();
+        if let Err(error) = self.recorder.release().await {
             tracing::warn!(target: LOG_TARGET, %key, %error, "the run has ended, but the release failed and is retried in the background");
         }
     }
 
     pub(crate) async fn record(&self, state: RunState, operation: &'static str) -> Result<()> {
-        let record = self.record.ended(state, self.lease.now().since(self.began));
-        write_with_retries(&self.lease, &record).await.map(drop).map_err(|error| error.called(operation))
+        let record = {
+            let mut latest = self.record.lock();
+            *latest = latest.ended(state, self.lease().now().since(self.began));
+            latest.clone()
+        };
+        self.recorder.write(&record).await.map(drop).map_err(|error| error.called(operation))
     }
 
     pub(crate) async fn finish(self, state: RunState, operation: &'static str) -> Result<Released> {
         self.record(state, operation).await?;
-        self.lease.release().await
+        self.recorder.release().await
+    }
+}
+
+/// Combines the result of a job with that of recording it.
+fn outcome_of<T, E>(result: Result<T, E>, recorded: Result<()>) -> Result<JobOutcome<T, E>> {
+    match result {
+        Ok(value) => recorded.map(|()| JobOutcome::Succeeded(value)).map_err(Error::maybe),
+        // A run without a recorded end also counts as failed, so the job's own error matters more.
+        Err(error) => Ok(JobOutcome::Failed(error)),
     }
 }
 
@@ -234,26 +263,53 @@ pub(crate) fn final_state(succeeded: bool) -> RunState {
     if succeeded { RunState::Done } else { RunState::Failed }
 }
 
-/// Writes the record, and retries for one TTL while the store is unavailable. The write is idempotent. On success, this
-/// returns the error of an earlier attempt that may still reach the store, if there was one.
-///
-/// The lease alone does not bound the retries, because a store that is full still renews it.
-pub(super) async fn write_with_retries(lease: &Lease, record: &RunRecord) -> Result<Option<Error>> {
-    let record = Record(record.encode().into());
-    let give_up_at = lease.now() + lease.ttl();
-    let mut unanswered = None;
-    loop {
-        match lease.write_record(&record).await {
-            Err(error)
-                if error.kind() == ErrorKind::Unavailable && lease.is_held() && lease.now() < give_up_at =>
-            {
-                tracing::debug!(target: LOG_TARGET, key = %lease.key(), %error, "the run record was not written; retrying");
-                if error.may_have_taken_effect() {
-                    unanswered = Some(error);
+/// The lock of a job, with the number of records that have been written under it.
+#[derive(Debug)]
+pub(super) struct Recorder {
+    lease: Lease,
+    writes: AtomicU32,
+}
+
+impl Recorder {
+    pub(super) fn new(lease: Lease) -> Recorder {
+        Recorder { lease, writes: AtomicU32::new(0) }
+    }
+
+    /// Writes a record, and retries for one TTL while the store is unavailable. On success, this returns the error of
+    /// an earlier attempt that may still reach the store, if there was one.
+    ///
+    /// The lease alone does not bound the retries, because a store that is full still renews it.
+    pub(super) async fn write(&self, record: &RunRecord) -> Result<Option<Error>> {
+        let lease = &self.lease;
+        let record = record.numbered(lease.owner(), self.writes.fetch_add(1, Ordering::Relaxed) + 1);
+        let give_up_at = lease.now() + lease.ttl();
+        let mut unanswered = None;
+        loop {
+            match lease.write_record(&record).await {
+                Err(error)
+                    if error.kind() == ErrorKind::Unavailable
+                        && lease.is_held()
+                        && lease.now() < give_up_at =>
+                {
+                    tracing::debug!(target: LOG_TARGET, key = %lease.key(), %error, "the run record was not written; retrying");
+                    if error.may_have_taken_effect() {
+                        unanswered = Some(error);
+                    }
+                    tokio::time::sleep(WRITE_RETRY_DELAY).await;
                 }
-                tokio::time::sleep(WRITE_RETRY_DELAY).await;
+                written => return written.map(|()| unanswered),
             }
-            written => return written.map(|()| unanswered),
         }
+    }
+
+    /// Writes the previous record back, so that the job is due exactly when it was before.
+    pub(super) async fn restore(&self, previous: &Previous) -> Result<()> {
+        let elapsed = self.lease.now().since(previous.read_at);
+        let record = previous.run.as_ref().map_or_else(RunRecord::blank, |run| run.rewritten(elapsed));
+        self.write(&record).await.map(drop)
+    }
+
+    pub(super) async fn release(self) -> Result<Released> {
+        self.lease.release().await
     }
 }

@@ -1,9 +1,15 @@
 //! The order of named ticks.
 //!
-//! Two numbers are compared numerically, two versions as versions, and all other pairs byte by byte. The `semver` crate
-//! does not fit, because release tags also have a `v`, two or four numbers, leading zeros, or a suffix from Git.
+//! Ticks that differ in one whole number are compared numerically, two versions as versions, and all other pairs byte
+//! by byte. The `semver` crate does not fit, because release tags also have a `v`, two or four numbers, leading zeros,
+//! or a suffix from Git.
+
+mod numbers;
 
 use std::cmp::Ordering;
+
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::quoted;
 
 /// The maximum number of digits of a major version that is not marked as one. A longer number is probably a time.
 const MAX_MAJOR_DIGITS: usize = 4;
@@ -17,10 +23,29 @@ const RELEASE_WORDS: [&str; 3] = ["final", "ga", "release"];
 /// The words that mark a revision of a release, as in `1.2.0-hotfix1` and `1.2.0.post1`.
 const REVISION_WORDS: [&str; 8] = ["fix", "hotfix", "p", "patch", "post", "r", "rev", "sp"];
 
+/// Returns whether a run for the tick `last` makes one for `this` unnecessary.
+///
+/// # Errors
+/// If `this` would be skipped although it looks like a later tick.
+pub(super) fn covers(last: &str, this: &str) -> Result<bool> {
+    let is_covered = compare(last, this).is_ge();
+    if is_covered && numbers::compare_first_difference(last, this).is_lt() {
+        let what = format!(
+            "the order of the ticks is unclear: {} sorts before the last tick {}, but has a larger number",
+            quoted(this),
+            quoted(last)
+        );
+        let advice = "let ticks differ in only one number, or pad their numbers with zeros; to continue from this \
+                      tick, rewind the job once";
+        return Err(Error::new(ErrorKind::Invalid, what).advice(advice));
+    }
+    Ok(is_covered)
+}
+
 /// Compares two ticks.
 pub(super) fn compare(one: &str, other: &str) -> Ordering {
-    if is_number(one) && is_number(other) {
-        return Part::of(one).cmp(&Part::of(other));
+    if let Some(order) = numbers::compare_counters(one, other) {
+        return order;
     }
     match (Version::parse(one), Version::parse(other)) {
         (Some(one), Some(other)) if one.name == other.name => one.cmp(&other),
@@ -190,8 +215,46 @@ mod tests {
     }
 
     #[test]
+    fn ticks_that_differ_in_one_whole_number_compare_by_it() {
+        for pattern in [
+            "build-#",
+            "r#",
+            "#th",
+            "20261226-#",
+            "2026-12-26.#",
+            "main-#-ä",
+            "job-123456.#",
+            "T09:00:#Z",
+            "web2:1.#",
+        ] {
+            assert_increasing(
+                &["9", "10", "099", "100"].map(|number| pattern.replace('#', number)).join(" "),
+            );
+        }
+    }
+
+    #[test]
+    fn a_tick_that_looks_later_is_rejected_instead_of_skipped() {
+        for (last, this) in [
+            ("V9__init", "V10__users"),
+            ("main-99-a1", "main-100-b2"),
+            ("2026-9-30", "2026-10-1"),
+            ("202612.9", "202612.10"),
+        ] {
+            let error = covers(last, this).unwrap_err().to_string();
+            assert!(error.contains(last) && error.contains(this), "{error}");
+        }
+        for (last, this) in
+            [("V2__b", "V1__a"), ("build-10", "build-9"), ("1.1", "1.05"), ("a", "a"), ("b1", "a1")]
+        {
+            assert!(covers(last, this).unwrap(), "{last} and {this}");
+        }
+        assert!(covers("2026-12-17T02:00:00.5Z", "2026-12-17T02:00:00.25Z").unwrap());
+    }
+
+    #[test]
     fn all_other_pairs_compare_as_text() {
-        assert_increasing("0a1b2c3 10ffe21 1e10000 1e9 2b1 9abcdef a b");
+        assert_increasing("0a1b2c3 10ffe21 1e10000 2b1 9abcdef a b");
         assert_increasing("2026-12-16 2026-12-17 2026-12-17T02:00 2026-12-17T02:00Z 2026-9-1");
         assert_increasing("2026-12-17T02:00:00.25Z 2026-12-17T02:00:00.5Z");
         assert_increasing("1797814803.05 1797814803.125 1797814803.25 1797814803.5 1797814804.1");

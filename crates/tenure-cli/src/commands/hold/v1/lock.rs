@@ -55,7 +55,7 @@ impl LockRequest<'_> {
         let acquiring = async {
             tokio::select! {
                 biased;
-                held = acquire_locks(lock_args, &locks, retries) => Ok(held),
+                held = acquire_locks(self.tenure, lock_args, &locks, retries) => Ok(held),
                 output_failure = self.report_blockers(&locks) => Err(output_failure),
             }
         };

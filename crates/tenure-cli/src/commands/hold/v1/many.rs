@@ -11,7 +11,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clap::Parser;
+use clap::{CommandFactory as _, Parser};
 use futures_util::FutureExt as _;
 use serde_json::Value;
 use tenure::{Key, Tenure};
@@ -131,8 +131,8 @@ impl Many {
         if self.holds.len() >= MAX_HOLDS {
             return Err(format!("at most {MAX_HOLDS} locks can be requested at the same time"));
         }
-        let RequestArgs { options } =
-            crate::args::parse(arguments).map_err(|error| single_line(&error.to_string()))?;
+        let RequestArgs { options } = crate::args::parse(RequestArgs::command(), arguments)
+            .map_err(|error| single_line(&error.to_string()))?;
         for key in options.lock.keys() {
             Key::new(key).map_err(|error| error.to_string())?;
         }

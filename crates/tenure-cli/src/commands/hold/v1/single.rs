@@ -30,7 +30,7 @@ async fn hold_one(options: &Options, session: &mut Session) -> Result<Exit, Fail
         match session.signals.interrupt(closed).await {
             Ok(Exit::OK) if is_input_null() => log::explain(
                 Exit::OK,
-                "no lock is held, because standard input is /dev/null, as it is for a background job in a \
+                "the lock is not kept, because standard input is /dev/null, as it is for a background job in a \
                  script; keep a pipe open, or use `tenure run`",
             ),
             Ok(exit) => exit,

@@ -230,6 +230,7 @@ impl Attempt<'_> {
         let mut job = match &fields.schedule {
             Schedule::Every(period) => job.every(*period),
             Schedule::DailyAt { time, change_zone } => job.daily_at(time).change_zone(*change_zone),
+            Schedule::Cron { schedule, change_zone } => job.schedule(schedule).change_zone(*change_zone),
             Schedule::Tick { name, rewind } => job.tick(name).rewind(*rewind),
         };
         job = job.retry_failed(fields.retry_failed);

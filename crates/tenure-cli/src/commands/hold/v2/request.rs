@@ -74,6 +74,7 @@ pub(super) struct JobFields {
 pub(super) enum Schedule {
     Every(Duration),
     DailyAt { time: String, change_zone: bool },
+    Cron { schedule: String, change_zone: bool },
     Tick { name: String, rewind: bool },
 }
 
@@ -272,12 +273,20 @@ fn policy(fields: &mut Fields) -> Result<Option<Policy>, String> {
 }
 
 fn job(fields: &mut Fields) -> Result<JobFields, String> {
-    let given = (fields.optional("every_ms")?, fields.optional("daily_at")?, fields.optional("tick")?);
-    let schedule = match given {
-        (Some(period), None, None) => Schedule::Every(period),
-        (None, Some(time), None) => Schedule::DailyAt { time, change_zone: fields.flag("change_tz")? },
-        (None, None, Some(name)) => Schedule::Tick { name, rewind: fields.flag("rewind")? },
-        _ => return Err("a job must have exactly one of \"every_ms\", \"daily_at\" and \"tick\"".to_owned()),
+    let every = fields.optional("every_ms")?;
+    let daily_at = fields.optional("daily_at")?;
+    let schedule = match (every, daily_at, fields.optional("schedule")?, fields.optional("tick")?) {
+        (Some(period), None, None, None) => Schedule::Every(period),
+        (None, Some(time), None, None) => Schedule::DailyAt { time, change_zone: fields.flag("change_tz")? },
+        (None, None, Some(schedule), None) => {
+            Schedule::Cron { schedule, change_zone: fields.flag("change_tz")? }
+        }
+        (None, None, None, Some(name)) => Schedule::Tick { name, rewind: fields.flag("rewind")? },
+        _ => {
+            return Err(
+                r#"a job must have exactly one of "every_ms", "daily_at", "schedule" and "tick""#.to_owned()
+            );
+        }
     };
     let slack = if matches!(schedule, Schedule::Tick { .. }) { None } else { fields.optional("slack_ms")? };
     let retry_failed = fields.flag("retry_failed")?;

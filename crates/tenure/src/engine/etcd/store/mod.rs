@@ -267,6 +267,10 @@ impl Database for Store {
         self.list_page(starts_with, after).await
     }
 
+    async fn list_records(&self, starts_with: &str, after: Option<&Cursor>) -> Result<Page> {
+        self.list_record_page(starts_with, after).await
+    }
+
     fn on_doubt(&self, loss_hints: Doubt) {
         *self.loss_hints.lock() = Some(loss_hints);
     }

@@ -1,7 +1,8 @@
 //! Writing, reading and pruning the run records of run-once jobs. [`record`] defines their format.
 //!
 //! A record is written in a transaction that compares the create revision of the holder's entry. A write that arrives
-//! after the lock has ended therefore changes nothing, even if a later holder has reused the entry's name.
+//! after the lock has ended therefore changes nothing, even if a later holder has reused the entry's name. The
+//! transaction also compares the revision of the record that it replaces, so a late write never replaces a newer one.
 //!
 //! A record that may expire is attached to an etcd lease of its own, which nobody renews. Each attempt to write gets a
 //! new lease, so revoking the lease of a replaced record never deletes its successor.
@@ -14,11 +15,9 @@ use super::inspect::{continues_after, cursor_at, name_of, next_name};
 use super::{LOG_TARGET, Store};
 use crate::base::error::{Error, Result};
 use crate::base::key::Key;
-use crate::contract::{Cursor, PrunePage, Record, Stake};
+use crate::contract::{Cursor, Page, PrunePage, Record, Stake};
 use crate::engine::etcd::client::Failure;
-use crate::engine::etcd::client::proto::{
-    Compare, KeyValue, Op, OpResult, RangeRequest, RevokeRequest, TxnRequest,
-};
+use crate::engine::etcd::client::proto::{Compare, KeyValue, Op, RangeRequest, RevokeRequest, TxnRequest};
 use crate::engine::etcd::leases::Lease;
 use crate::engine::etcd::record::{self, DatedRecord};
 
@@ -26,8 +25,8 @@ use crate::engine::etcd::record::{self, DatedRecord};
 const NO_LEASE: i64 = 0;
 /// The longest TTL that etcd grants, in seconds.
 const MAX_LEASE_SECONDS: u64 = 9_000_000_000;
-/// The number of records that one call of [`Store::prune_page`] examines. The server counts all remaining records for
-/// each page, so small pages would keep it busy.
+/// The number of records in a page. The server counts all remaining records for each page, so small pages would keep it
+/// busy.
 const RECORDS_PER_PAGE: i64 = 1000;
 /// The number of records that are pruned concurrently, so that their deletions share the server's disk writes.
 const CONCURRENT_DELETIONS: usize = 16;
@@ -37,7 +36,7 @@ impl Store {
         record::name(&self.prefix, key)
     }
 
-    /// Stores a record if the stake holds the lock, and returns whether it did.
+    /// Stores a record if the stake holds the lock, and returns whether it holds it.
     pub(super) async fn write_record(&self, stake: &Stake, record: &Record) -> Result<bool> {
         let own = self.entries.get(stake.owner);
         // Without a known create revision, the comparison would accept any entry with this name.
@@ -46,27 +45,37 @@ impl Store {
             return Ok(false);
         };
         let name = self.record_name(&stake.key);
-        let mut lease = NO_LEASE;
-        let write = if record.ttl() == Some(Duration::ZERO) {
-            Op::delete(name.as_bytes())
-        } else {
-            lease = self.lease_for(record).await?;
+        let read = RangeRequest::name(name.as_bytes());
+        let mut last_revision = None;
+        loop {
+            let stored = self
+                .requests
+                .send(&read)
+                .await
+                .map_err(|failure| self.record_error(failure.without_effect()))?;
+            let stored = stored.kvs.into_iter().next();
+            let revision = stored.as_ref().map_or(0, |stored| stored.mod_revision);
+            // The record has not changed, so the transaction has failed because the entry is gone.
+            if last_revision.replace(revision) == Some(revision) {
+                return Ok(false);
+            }
+            let replaced =
+                stored.and_then(|stored| Some((DatedRecord::decode(&stored.value)?, stored.lease)));
+            if replaced.as_ref().is_some_and(|(stored, _)| record.is_older_than(&stored.record)) {
+                return Ok(true);
+            }
+            let lease = self.lease_for(record).await?;
             let dated = DatedRecord { date: self.clock.approximate().await, record: record.clone() };
-            Op::put(name.as_bytes(), dated.encode(), lease)
-        };
-        // The read also makes the server reject a user who may write records, but to whom they all seem to be missing.
-        let read_replaced = Op::read(RangeRequest::name(name.as_bytes()));
-        let is_holder = Compare::same_entry(&own.name, own.create_revision);
-        let txn = TxnRequest::conditional(vec![is_holder], vec![read_replaced, write], Vec::new());
-        let txn = self.requests.send(&txn).await.map_err(|failure| self.record_error(failure))?;
-        if txn.succeeded {
-            let replaced = txn.responses.into_iter().next().and_then(OpResult::into_key_value);
-            let replaced = replaced.filter(|replaced| DatedRecord::decode(&replaced.value).is_some());
-            self.revoke_unused(replaced.map_or(NO_LEASE, |replaced| replaced.lease));
-        } else {
+            let is_holder = Compare::same_entry(&own.name, own.create_revision);
+            let is_unchanged = Compare::last_written_at(name.as_bytes(), revision);
+            let write = Op::put(name.as_bytes(), dated.encode(), lease);
+            let txn = TxnRequest::conditional(vec![is_holder, is_unchanged], vec![write], Vec::new());
+            if self.requests.send(&txn).await.map_err(|failure| self.record_error(failure))?.succeeded {
+                self.revoke_unused(replaced.map_or(NO_LEASE, |(_, lease)| lease));
+                return Ok(true);
+            }
             self.revoke_unused(lease);
         }
-        Ok(txn.succeeded)
     }
 
     /// Returns the id of a new lease that ends no sooner than the record expires.
@@ -147,15 +156,31 @@ impl Store {
         Ok(now)
     }
 
-    /// Deletes the expired records among the next page of them.
-    pub(super) async fn prune_page(&self, after: Option<&Cursor>) -> Result<PrunePage> {
-        let all = RangeRequest::directory(record::names_start(&self.prefix).as_bytes());
+    /// Reads the next page of the records whose keys start with a text.
+    async fn record_page(
+        &self,
+        starts_with: &str,
+        after: Option<&Cursor>,
+    ) -> Result<(Vec<KeyValue>, Option<Cursor>)> {
+        let all = RangeRequest::directory(record::names_start_with(&self.prefix, starts_with).as_bytes());
         let key = after.map(name_of).transpose()?.unwrap_or_default().max(all.key.clone());
         let range = RangeRequest { key, limit: RECORDS_PER_PAGE, ..all };
         let page = self.requests.send(&range).await.map_err(|failure| self.record_error(failure))?;
         let next = continues_after(&page).map(|last| cursor_at(&next_name(last)));
+        Ok((page.kvs, next))
+    }
+
+    pub(super) async fn list_record_page(&self, starts_with: &str, after: Option<&Cursor>) -> Result<Page> {
+        let (stored, next) = self.record_page(starts_with, after).await?;
+        let keys = stored.iter().filter_map(|stored| record::key_of(&self.prefix, &stored.key)).collect();
+        Ok(Page { keys, next })
+    }
+
+    /// Deletes the expired records among the next page of them.
+    pub(super) async fn prune_page(&self, after: Option<&Cursor>) -> Result<PrunePage> {
+        let (stored, next) = self.record_page("", after).await?;
         let mut records = 0;
-        for chunk in page.kvs.chunks(CONCURRENT_DELETIONS) {
+        for chunk in stored.chunks(CONCURRENT_DELETIONS) {
             for is_deleted in join_all(chunk.iter().map(|stored| self.prune_record(stored))).await {
                 records += u64::from(is_deleted?);
             }

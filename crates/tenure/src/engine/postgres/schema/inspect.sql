@@ -56,3 +56,12 @@ begin
         order by key_row.key limit most;
 end
 $$;
+
+-- Like `list`, for the keys that have a run record.
+create or replace function @SCHEMA@.list_records(starts text, after text, most int) returns setof text
+language sql stable as $$
+    select run.key from @SCHEMA@.notes run
+        where run.key >= starts and run.key > after and run.key <= starts || repeat(chr(1114111), 256)
+            and starts_with(run.key, starts)
+        order by run.key limit most
+$$;

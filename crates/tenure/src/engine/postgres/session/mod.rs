@@ -227,6 +227,15 @@ impl Sessions {
             true = stalled => Err(reply_overdue().maybe()),
         }
     }
+
+    /// Runs the query for one page of a listing.
+    async fn page(&self, query: &'static str, starts_with: &str, after: Option<&Cursor>) -> Result<Page> {
+        let prefix = &self.shared.options.prefix;
+        let Listing { starts_with, after, limit } = Listing::new(prefix, starts_with, after);
+        let values: [Value<'_>; 3] = [(&starts_with, Type::TEXT), (&after, Type::TEXT), (&limit, Type::INT4)];
+        let rows = self.shared.query(query, &values).await?;
+        codec::page(&rows, prefix)
+    }
 }
 
 /// Releases on behalf of an owner in another client. A queue entry is deleted immediately. For a lock, the other client
@@ -357,11 +366,11 @@ impl driver::Driver for Sessions {
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
-        let prefix = &self.shared.options.prefix;
-        let Listing { starts_with, after, limit } = Listing::new(prefix, starts_with, after.as_ref());
-        let values: [Value<'_>; 3] = [(&starts_with, Type::TEXT), (&after, Type::TEXT), (&limit, Type::INT4)];
-        let rows = self.shared.query("select session_list from @.session_list($1, $2, $3)", &values).await?;
-        codec::page(&rows, prefix)
+        self.page("select session_list from @.session_list($1, $2, $3)", starts_with, after.as_ref()).await
+    }
+
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+        self.page("select * from @.session_list_records($1, $2, $3)", starts_with, after.as_ref()).await
     }
 
     async fn prune(&self, idle: Duration, _after: Option<Cursor>) -> Result<PrunePage> {

@@ -400,6 +400,11 @@ impl driver::Driver for Cluster {
         self.scan(after, |node, cursor| async move { node.redis.list(starts_with, cursor).await }).await
     }
 
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+        self.scan(after, |node, cursor| async move { node.redis.list_records(starts_with, cursor).await })
+            .await
+    }
+
     async fn prune(&self, _idle: Duration, after: Option<Cursor>) -> Result<PrunePage> {
         let Page { keys, next } = self
             .scan(after, |node, cursor| async move { node.redis.keys_with_records(cursor).await })

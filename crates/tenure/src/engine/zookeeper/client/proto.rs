@@ -83,8 +83,8 @@ pub(crate) enum Write {
     SetData(String, Vec<u8>),
     /// Deletes the node if its data has this version.
     DeleteVersion(String, i32),
-    /// Increments the version of a node without data, if it has this version.
-    RaiseVersion(String, i32),
+    /// Replaces the node's data if that has this version, and increments the version.
+    SetDataVersion(String, Vec<u8>, i32),
     /// Checks that the node exists.
     Check(String),
 }
@@ -93,9 +93,11 @@ impl Write {
     /// The approximate encoded size, in bytes.
     pub(crate) fn size(&self) -> usize {
         match self {
-            Write::Create(path, data, _) | Write::SetData(path, data) => path.len() + data.len() + 64,
+            Write::Create(path, data, _)
+            | Write::SetData(path, data)
+            | Write::SetDataVersion(path, data, _) => path.len() + data.len() + 64,
             Write::Delete(path) | Write::Check(path) => path.len() + 16,
-            Write::DeleteVersion(path, _) | Write::RaiseVersion(path, _) => path.len() + 20,
+            Write::DeleteVersion(path, _) => path.len() + 20,
         }
     }
 }
@@ -325,7 +327,7 @@ impl Encoder {
             Write::Create(path, _, CreateMode::Container) => (op::CREATE_CONTAINER, path),
             Write::Create(path, ..) => (op::CREATE, path),
             Write::Delete(path) | Write::DeleteVersion(path, _) => (op::DELETE, path),
-            Write::SetData(path, _) | Write::RaiseVersion(path, _) => (op::SET_DATA, path),
+            Write::SetData(path, _) | Write::SetDataVersion(path, ..) => (op::SET_DATA, path),
             Write::Check(path) => (op::CHECK, path),
         };
         self.operation_header(op);
@@ -348,8 +350,8 @@ impl Encoder {
                 self.bytes(data);
                 self.int(ANY_VERSION);
             }
-            Write::RaiseVersion(_, version) => {
-                self.bytes(&[]);
+            Write::SetDataVersion(_, data, version) => {
+                self.bytes(data);
                 self.int(*version);
             }
             Write::DeleteVersion(_, version) => self.int(*version),

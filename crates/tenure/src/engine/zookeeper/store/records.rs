@@ -8,15 +8,15 @@ use super::{MAX_READ_BATCH, Store};
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::contract::update::not_held;
-use crate::contract::{Cursor, PrunePage, Record, Stake};
+use crate::contract::{Cursor, Page, PrunePage, Record, Stake};
 use crate::engine::zookeeper::client::failure::{Failure, malformed_reply, rejection};
 use crate::engine::zookeeper::client::proto::{CreateMode, Read, ReadResult, Write, code};
 use crate::engine::zookeeper::entry::is_entry;
 use crate::engine::zookeeper::sessions::{Dispatch, Session};
 
-/// How often a write is attempted while other clients create or delete the record's node.
+/// How often a write is attempted while the record's node keeps changing.
 const MAX_ATTEMPTS: usize = 3;
-/// The number of records that one call of `prune` inspects. Each call lists the whole directory.
+/// The number of records in a page. Each page lists the whole directory.
 const RECORDS_PER_PAGE: usize = 4096;
 
 impl Store {
@@ -28,7 +28,8 @@ impl Store {
         self.sessions.elapsed_since(&session, 0).await
     }
 
-    /// Writes a run record. The same transaction checks that the holder's entry still exists.
+    /// Writes a run record. The same transaction checks that the holder's entry still exists, and that the record is
+    /// still the one that was found to be no newer.
     pub(in crate::engine::zookeeper) async fn write_record(
         self: Arc<Self>,
         stake: Stake,
@@ -44,31 +45,37 @@ impl Store {
         let path = names.record(&stake.key);
         let check_entry = Write::Check(state.path);
         for _ in 0..MAX_ATTEMPTS {
-            let update = Write::SetData(path.clone(), record.0.clone());
-            match session.write(Dispatch::Alone, vec![check_entry.clone(), update]).await {
-                Ok(result) => return self.sessions.record_time(&result.writes).map(drop),
-                Err(Failure::Rejected { index: 0, code: code::NO_NODE }) => return Err(not_held()),
-                Err(failure) if failure.is(code::NO_NODE) => {}
-                Err(failure) => return Err(failure.into()),
-            }
-            session.create_with_ancestors(&names.records_directory(), CreateMode::Persistent, &[]).await?;
-            // If another client creates the record first, the next attempt overwrites it.
-            let create = Write::Create(path.clone(), record.0.clone(), CreateMode::Persistent);
-            match session.write(Dispatch::Alone, vec![check_entry.clone(), create]).await {
+            let write = match session.read_one(Read::Data(path.clone())).await?.data()? {
+                Some((stored, _)) if record.is_older_than(&Record(stored.clone())) => return Ok(()),
+                Some((_, stat)) => Write::SetDataVersion(path.clone(), record.0.clone(), stat.version),
+                None => {
+                    session
+                        .create_with_ancestors(&names.records_directory(), CreateMode::Persistent, &[])
+                        .await?;
+                    Write::Create(path.clone(), record.0.clone(), CreateMode::Persistent)
+                }
+            };
+            let is_update = matches!(write, Write::SetDataVersion(..));
+            match session.write(Dispatch::Alone, vec![check_entry.clone(), write]).await {
+                Ok(result) if is_update => return self.sessions.record_time(&result.writes).map(drop),
                 Ok(_) => return Ok(()),
                 Err(Failure::Rejected { index: 0, code: code::NO_NODE }) => return Err(not_held()),
-                Err(failure) if failure.is(code::NODE_EXISTS) || failure.is(code::NO_NODE) => {}
+                Err(Failure::Rejected {
+                    code: code::BAD_VERSION | code::NODE_EXISTS | code::NO_NODE,
+                    ..
+                }) => {}
                 Err(failure) => return Err(failure.into()),
             }
         }
         Err(rejection(code::NODE_EXISTS))
     }
 
-    /// Inspects one page of run records, and deletes those that have expired.
-    pub(in crate::engine::zookeeper) async fn prune(
+    /// Returns one page of the keys that have a run record.
+    pub(in crate::engine::zookeeper) async fn list_records(
         self: Arc<Self>,
+        starts_with: String,
         after: Option<Cursor>,
-    ) -> Result<PrunePage> {
+    ) -> Result<Page> {
         let session = self.sessions.any().await?;
         let names = &self.options().names;
         let listing = vec![Read::Children(names.records_directory())];
@@ -76,14 +83,24 @@ impl Store {
         let children = listing.ok_or_else(malformed_reply)?.children()?.unwrap_or_default();
         let after = after.map(|cursor| cursor.0).unwrap_or_default();
         let mut keys: Vec<Key> = children.iter().filter_map(|name| names.key_of_record(name)).collect();
-        keys.retain(|key| key.as_str() > after.as_str());
+        keys.retain(|key| key.as_str() > after.as_str() && key.as_str().starts_with(&starts_with));
         keys.sort();
         keys.truncate(RECORDS_PER_PAGE);
+        let next = keys.get(RECORDS_PER_PAGE - 1).map(|last| Cursor(last.as_str().to_owned()));
+        Ok(Page { keys, next })
+    }
+
+    /// Inspects one page of run records, and deletes those that have expired.
+    pub(in crate::engine::zookeeper) async fn prune(
+        self: Arc<Self>,
+        after: Option<Cursor>,
+    ) -> Result<PrunePage> {
+        let Page { keys, next } = self.clone().list_records(String::new(), after).await?;
+        let session = self.sessions.any().await?;
         let mut records = 0;
         for keys in keys.chunks(MAX_READ_BATCH) {
             records += self.delete_expired_records(&session, keys).await?;
         }
-        let next = keys.get(RECORDS_PER_PAGE - 1).map(|last| Cursor(last.as_str().to_owned()));
         Ok(PrunePage { keys: 0, records, next })
     }
 
@@ -103,7 +120,7 @@ impl Store {
             if count == 0 {
                 break;
             }
-            writes.push(Write::RaiseVersion(directory.clone(), stat.version));
+            writes.push(Write::SetDataVersion(directory.clone(), Vec::new(), stat.version));
             match session.write(Dispatch::Alone, writes).await {
                 Ok(_) => return Ok(count),
                 Err(failure) if failure.is(code::BAD_VERSION) || failure.is(code::NO_NODE) => {}

@@ -221,6 +221,9 @@ create or replace function @SCHEMA@.session_note(p_lock bigint, p_owner bytea, p
     out pid integer, out stored boolean)
 language plpgsql volatile as $$
 #variable_conflict use_column
+declare
+    -- As in `note`, an older write is ignored. A shared function would need a grant that released clients may lack.
+    marker bytea := decode(';owner=' || encode(p_owner, 'hex') || ';write=', 'escape');
 begin
     pid := pg_backend_pid();
     stored := exists (select from @SCHEMA@.session_holds hold
@@ -228,6 +231,9 @@ begin
     if stored then
         insert into @SCHEMA@.session_notes as run (key, record, stored)
             values (p_key, p_record, @SCHEMA@.session_now())
-            on conflict (key) do update set record = excluded.record, stored = excluded.stored;
+            on conflict (key) do update set record = excluded.record, stored = excluded.stored
+                where not (position(marker in excluded.record) > 0 and position(marker in run.record) > 0
+                    and substring(excluded.record from position(marker in excluded.record) + length(marker) for 10)
+                        < substring(run.record from position(marker in run.record) + length(marker) for 10));
     end if;
 end $$;

@@ -92,6 +92,16 @@ language sql volatile as $$
         order by hold.key limit p_most
 $$;
 
+-- Like `session_list`, for the keys that have a run record.
+create or replace function @SCHEMA@.session_list_records(p_starts text, p_after text, p_most integer)
+    returns setof text
+language sql stable as $$
+    select run.key from @SCHEMA@.session_notes run
+        where run.key >= p_starts and run.key > p_after and run.key <= p_starts || repeat(chr(1114111), 256)
+            and starts_with(run.key, p_starts)
+        order by run.key limit p_most
+$$;
+
 -- Deletes up to `p_most` rows of locks that have not been held for `p_idle`, and returns their number. A
 -- release leaves its row unchanged, so the idle time counts from the end of the TTL.
 --

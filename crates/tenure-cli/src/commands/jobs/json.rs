@@ -1,0 +1,47 @@
+//! A job as a line of `tenure jobs --json`.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use serde::Serialize;
+use tenure::JobStatus;
+
+use crate::output::holder::Host;
+use crate::output::json;
+
+#[derive(Serialize)]
+struct Line<'a> {
+    key: &'a str,
+    state: String,
+    exit_status: Option<u8>,
+    cause: Option<&'a str>,
+    started_at: Option<String>,
+    duration_ms: Option<u64>,
+    #[serde(flatten)]
+    host: Host,
+    tick: Option<&'a str>,
+    last_success_at: Option<String>,
+    schedule: Option<&'a str>,
+    next_due_at: Option<String>,
+    overdue: bool,
+}
+
+pub(super) fn line(job: &JobStatus) -> String {
+    json::line(&Line {
+        key: job.key.as_str(),
+        state: job.state.to_string(),
+        exit_status: job.exit_status,
+        cause: job.cause.as_deref(),
+        started_at: job.started_at.and_then(timestamp),
+        duration_ms: job.duration.map(json::millis),
+        host: Host::parse(Some(&job.host)),
+        tick: job.tick.as_deref(),
+        last_success_at: job.succeeded_at.and_then(timestamp),
+        schedule: job.schedule.as_deref(),
+        next_due_at: job.next_due.and_then(timestamp),
+        overdue: job.is_overdue,
+    })
+}
+
+fn timestamp(time: SystemTime) -> Option<String> {
+    json::timestamp(json::millis(time.duration_since(UNIX_EPOCH).ok()?))
+}

@@ -1,0 +1,104 @@
+//! The output of `tenure jobs --prometheus`.
+//!
+//! The format needs all samples of a metric together, but jobs arrive one by one. Each metric therefore has a buffer,
+//! which moves to a temporary file when it grows large.
+
+use std::io::{self, BufRead as _, BufReader, Seek as _, Write as _};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use tempfile::SpooledTempFile;
+use tenure::{JobStatus, RunState};
+
+use crate::exit::{Exit, Failure};
+use crate::output::names::metric_label;
+use crate::output::streams;
+
+const MAX_BUFFER_BYTES: usize = 1 << 20;
+
+struct Metric {
+    name: &'static str,
+    help: &'static str,
+    value: fn(&JobStatus) -> Option<f64>,
+}
+
+const METRICS: [Metric; 8] = [
+    Metric {
+        name: "tenure_job_failed",
+        help: "1 if the job's last run has failed.",
+        value: |job| Some(f64::from(job.state == RunState::Failed)),
+    },
+    Metric {
+        name: "tenure_job_overdue",
+        help: "1 if the job's next run is late by more than its slack.",
+        value: |job| Some(f64::from(job.is_overdue)),
+    },
+    Metric {
+        name: "tenure_job_running",
+        help: "1 if a run of the job is in progress.",
+        value: |job| Some(f64::from(job.state == RunState::Running)),
+    },
+    Metric {
+        name: "tenure_job_exit_code",
+        help: "Exit status of the job's last run.",
+        value: |job| job.exit_status.map(f64::from),
+    },
+    Metric {
+        name: "tenure_job_duration_seconds",
+        help: "How long the job's last run took, or has taken so far.",
+        value: |job| job.duration.map(|duration| duration.as_secs_f64()),
+    },
+    Metric {
+        name: "tenure_job_last_start_timestamp_seconds",
+        help: "Time at which the job's last run started.",
+        value: |job| unix_seconds(job.started_at?),
+    },
+    Metric {
+        name: "tenure_job_last_success_timestamp_seconds",
+        help: "Time at which the job's last successful run ended.",
+        value: |job| unix_seconds(job.succeeded_at?),
+    },
+    Metric {
+        name: "tenure_job_next_due_timestamp_seconds",
+        help: "Time at which the job's next run is or was due.",
+        value: |job| unix_seconds(job.next_due?),
+    },
+];
+
+/// The samples of each metric.
+pub(super) struct Exposition(Vec<SpooledTempFile>);
+
+impl Exposition {
+    pub(super) fn new() -> Exposition {
+        Exposition(METRICS.iter().map(|_| SpooledTempFile::new(MAX_BUFFER_BYTES)).collect())
+    }
+
+    pub(super) fn add(&mut self, job: &JobStatus) -> Result<(), Failure> {
+        let key = metric_label(job.key.as_str());
+        for (Metric { name, value, .. }, samples) in METRICS.iter().zip(&mut self.0) {
+            if let Some(value) = value(job) {
+                let sample = format!("{name}{{key=\"{key}\"}} {value}\n");
+                samples.write_all(sample.as_bytes()).map_err(buffer_failure)?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn print(self) -> Result<(), Failure> {
+        for (Metric { name, help, .. }, mut samples) in METRICS.iter().zip(self.0) {
+            streams::print(&format!("# HELP {name} {help}\n# TYPE {name} gauge"))?;
+            samples.rewind().map_err(buffer_failure)?;
+            for sample in BufReader::new(samples).lines() {
+                streams::print(&sample.map_err(buffer_failure)?)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn unix_seconds(time: SystemTime) -> Option<f64> {
+    Some(time.duration_since(UNIX_EPOCH).ok()?.as_secs_f64().floor())
+}
+
+fn buffer_failure(error: io::Error) -> Failure {
+    Exit::Unavailable.because(format!("cannot buffer the metrics in a temporary file: {error}"))
+}

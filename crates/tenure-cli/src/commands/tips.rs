@@ -1,0 +1,61 @@
+//! Tips for words and options that users know from other tools. They are not aliases, so each thing keeps one name.
+
+use std::ffi::OsString;
+
+use clap::builder::StyledStr;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+
+const SUBCOMMANDS: [(&[&str], &str); 5] = [
+    (
+        &["status", "list", "ls", "show", "ps", "locks"],
+        "'tenure who' lists the locks, and 'tenure jobs' lists the jobs",
+    ),
+    (&["lock", "acquire", "exec"], "'tenure run KEY -- COMMAND' holds a lock while a command runs"),
+    (&["unlock"], "'tenure release --force KEY' takes a lock from its holder"),
+    (&["cron", "schedule", "once"], "'tenure run --schedule' runs a job once for each scheduled time"),
+    (&["ru", "rnu", "urn"], "a similar subcommand exists: 'run'"),
+];
+
+/// The options of flock and other usual names, for `run` and `hold`.
+const LOCK_OPTIONS: [(&[&str], &str); 5] = [
+    (&["-n", "--nb", "--nonblock", "--nonblocking"], "to try once, use '--no-wait'"),
+    (&["-w", "--timeout"], "to limit the wait, use '--wait DURATION'"),
+    (&["-s"], "for a shared lock, use '--shared'"),
+    (&["-x", "-e", "--exclusive"], "a lock is exclusive by default"),
+    (&["--reason"], "to say why the lock is held, use '--value TEXT'"),
+];
+
+const RUN_OPTIONS: [(&[&str], &str); 3] = [
+    (&["-E", "--conflict-exit-code"], "to set the exit status for a busy lock, use '--busy-code N'"),
+    (&["-c", "--command"], "to run shell code, use: -- sh -c '...'"),
+    (&["-o", "--close"], "to release the lock when the command exits, use '--release-at-exit'"),
+];
+
+const COMMON_OPTIONS: [(&[&str], &str); 1] =
+    [(&["--url", "--store"], "to select the store, use '--engine URL'")];
+
+/// Replaces the parser's guesses with a tip, if the unknown word is a familiar one.
+pub(super) fn improve(mut error: clap::Error, subcommand: Option<&OsString>) -> clap::Error {
+    let word = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
+    let find = |tips: &[(&[&str], &'static str)], word: &str| {
+        tips.iter().find(|(words, _)| words.contains(&word)).map(|(_, tip)| *tip)
+    };
+    let tip = match error.kind() {
+        ErrorKind::InvalidSubcommand => find(&SUBCOMMANDS, &word(ContextKind::InvalidSubcommand)),
+        ErrorKind::UnknownArgument => {
+            let option = word(ContextKind::InvalidArg);
+            let is_in =
+                |names: &[&str]| subcommand.is_some_and(|name| names.iter().any(|known| name == known));
+            find(&COMMON_OPTIONS, &option)
+                .or_else(|| find(&LOCK_OPTIONS, &option).filter(|_| is_in(&["run", "hold"])))
+                .or_else(|| find(&RUN_OPTIONS, &option).filter(|_| is_in(&["run"])))
+        }
+        _ => None,
+    };
+    if let Some(tip) = tip {
+        error.remove(ContextKind::SuggestedSubcommand);
+        error.remove(ContextKind::SuggestedArg);
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![StyledStr::from(tip)]));
+    }
+    error
+}

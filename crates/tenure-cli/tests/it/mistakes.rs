@@ -1,0 +1,85 @@
+//! Likely mistakes of a new user: each is reported, and destroys nothing.
+
+use std::os::unix::fs::symlink;
+
+use crate::support::{Bench, Launch, tenure};
+
+#[test]
+fn a_store_that_was_named_in_the_wrong_way_never_silently_becomes_a_local_lock() {
+    let bench = Bench::new();
+    let run = |words: &[&str]| {
+        let mut run = tenure(&["run"]);
+        run.args(words).env("HOME", bench.file("")).env("XDG_STATE_HOME", bench.file("state"));
+        run
+    };
+    let job = ["k", "--", "echo", "ran"];
+    for url in [bench.url(), bench.sqlite()] {
+        run(&job).env("TENURE_ENGINE", url).exits(64).prints("").says("TENURE_URL");
+    }
+    run(&job).env("TENURE_STORE", bench.url()).exits(0).says("local to this machine");
+    let nested = [&["outer", "--", env!("CARGO_BIN_EXE_tenure"), "run"][..], &job].concat();
+    run(&[&["--engine", &bench.url()][..], &nested].concat()).exits(0).says("an enclosing tenure");
+    run(&nested).exits(0).prints("ran\n").is_silent();
+}
+
+#[test]
+fn a_metrics_file_replaces_neither_a_link_nor_other_content() {
+    let bench = Bench::new();
+    bench.write("real.prom", "");
+    bench.write("other.prom", "backup_size_bytes 7\n");
+    for (link, target) in [("link.prom", "real.prom"), ("dangling.prom", "missing.prom")] {
+        symlink(target, bench.file(link)).unwrap();
+        bench.sh(&["--metrics-file", link, "k"], "true").exits(0).says("symbolic link");
+        assert!(bench.file(link).is_symlink());
+    }
+    bench.sh(&["--metrics-file=other.prom", "k"], "true").exits(0).says("other content");
+    assert_eq!(bench.read("other.prom"), "backup_size_bytes 7\n");
+}
+
+#[test]
+fn a_job_does_not_inherit_the_metrics_of_another() {
+    let bench = Bench::new();
+    bench.sh(&["--metrics-file=job.prom", "a"], "true").exits(0).is_silent();
+    bench.sh(&["--metrics-file=job.prom", "b"], "false").exits(1).says("another key");
+    assert!(!bench.read("job.prom").contains("last_success"));
+}
+
+#[test]
+fn a_familiar_word_or_option_gets_the_name_of_ours() {
+    for (line, tip) in [
+        ("status", "'tenure who'"),
+        ("unlock k", "'tenure release --force KEY'"),
+        ("rnu", "'run'"),
+        ("run -n k -- true", "'--no-wait'"),
+        ("hold -n k", "'--no-wait'"),
+        ("run -w 5 k -- true", "'--wait DURATION'"),
+        ("run --timeout=5 k -- true", "'--wait DURATION'"),
+        ("run k -c true", "sh -c"),
+        ("who --url memory:", "'--engine URL'"),
+        ("run --once-per 1w k -- true", "7d"),
+    ] {
+        tenure(&[]).args(line.split(' ')).exits(64).says(tip).omits("torture-worker");
+    }
+    for words in [&["-h"][..], &["run", "-h"], &["jobs", "--help"]] {
+        assert!(tenure(words).exits(0).out.starts_with("Examples:\n"), "{words:?}");
+    }
+}
+
+#[test]
+fn messages_show_neither_escape_sequences_nor_the_value_of_an_assignment() {
+    let bench = Bench::new();
+    bench.sh(&["--metrics-file=no/\u{1b}[31m", "k"], "true").exits(0).says("no/").omits("\u{1b}");
+    bench.sh(&["--wait=1\u{1b}]0;T\u{7}", "k"], "true").exits(64).omits("\u{1b}").omits("\u{7}");
+    bench.run(&["k", "--", "PGPASSWORD=hunter2", "pg_dump"]).exits(127).says("PGPASSWORD=").omits("hunter2");
+}
+
+#[cfg(feature = "lab")]
+#[test]
+fn an_incomplete_history_gets_no_verdict() {
+    let bench = Bench::new();
+    let header = r#""engine":"redis","term_ms":1,"patience_ms":1,"again":"","faults":{},"spared":[]"#;
+    for count in ["", r#","lines":9"#] {
+        bench.write("history", format!("{{{header}{count}}}\n"));
+        tenure(&["judge"]).arg(bench.file("history")).exits(69).prints("").says("incomplete");
+    }
+}

@@ -1,0 +1,89 @@
+//! When a job is due: cron schedules, the order of ticks, and runs that outlast their period.
+
+use std::process::Command;
+use std::time::Duration;
+
+use crate::support::{Bench, Launch, tenure, until, until_queued};
+
+#[test]
+fn a_cron_job_runs_once_for_each_scheduled_time() {
+    let bench = Bench::new();
+    let run = |words: &[&str]| bench.sh(&[words, &["job"]].concat(), "echo ran").end();
+    let leap_day = ["--schedule=0 2 29 2 *", "--tz=Europe/Berlin"];
+    run(&leap_day).exits(0).prints("ran\n");
+    run(&leap_day).exits(0).prints("");
+    run(&[&leap_day[..], &["--skip-code=9"]].concat()).exits(9).prints("");
+    let job = tenure(&["jobs", "--json", "--engine", &bench.url()]).exits(0).json();
+    assert_eq!(job["schedule"], "0 2 29 2 * Europe/Berlin");
+    assert!(job["next_due_at"].as_str().unwrap().ends_with("-02-29T01:00:00.000Z"), "{job}");
+
+    run(&leap_day[..1]).exits(64).says("Europe/Berlin, not UTC");
+    run(&["--schedule=0 2 * *"]).exits(64).says("five fields");
+    run(&["--schedule=@daily", "--slack=5%"]).exits(64).says("must be a duration");
+    // The edited schedule has a time within the next second.
+    let edited = ["--schedule=* * * * *", "--tz=Europe/Berlin"];
+    until("the edited schedule is due", || {
+        let second = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() % 60;
+        let slack = format!("--slack={}s", 60 - second.max(1));
+        run(&[&edited[..], &[&slack, "--skip-code=9"]].concat()).code() == 0
+    });
+}
+
+#[test]
+fn a_counter_may_gain_a_digit_and_an_unclear_order_is_an_error() {
+    let bench = Bench::new();
+    let run = |tick: &str, key: &str| bench.sh(&["--tick", tick, key], "echo ran").end();
+    for tick in ["build-9", "build-10"] {
+        run(tick, "build").exits(0).prints("ran\n");
+    }
+    run("build-9", "build").exits(0).prints("");
+    run("V9__init", "schema").exits(0).prints("ran\n");
+    run("V10__users", "schema").exits(64).prints("").says("V9__init").says("V10__users").says("--rewind");
+}
+
+#[test]
+fn callers_skip_a_run_that_has_outlasted_its_period() {
+    let bench = Bench::new();
+    let _run = bench.sh(&["--once-per=1s", "job"], "echo > started; exec sleep 600");
+    bench.until_written("started");
+    std::thread::sleep(Duration::from_millis(1100));
+    for options in [&[][..], &["--no-wait"]] {
+        bench.sh(&[options, &["--once-per=1s", "job"]].concat(), "echo ran").exits(0).prints("");
+    }
+}
+
+#[test]
+fn a_later_tick_waits_in_the_queue_unless_its_wait_is_bounded() {
+    let bench = Bench::new();
+    for url in [bench.sqlite(), bench.url()] {
+        let first =
+            bench.sh_on(&url, &["--tick=1", "--value=build 1", "job"], "echo > started; exec sleep 600");
+        bench.until_written("started");
+        let end = bench.sh_on(&url, &["--tick=2", "--no-wait", "job"], "echo ran").exits(75);
+        end.prints("").says(&first.pid()).says("\"build 1\"");
+        let second = bench.sh_on(&url, &["--tick=2", "job"], "echo ran");
+        until_queued(&url, "job");
+        drop(first);
+        second.exits(0).prints("ran\n");
+        bench.remove(&["started"]);
+    }
+}
+
+#[test]
+fn sqlite_flushes_the_record_before_the_command_starts() {
+    let bench = Bench::new();
+    // Another client keeps the file open, so that closing it causes no checkpoint.
+    let _other = bench.sh_on(&bench.sqlite(), &["other"], "echo > started; exec sleep 600");
+    bench.until_written("started");
+    let mut strace = Command::new("strace");
+    strace.args(["-f", "-y", "-s4096", "-e", "trace=pwrite64,fsync,fdatasync,execve", "-o"]);
+    strace.arg(bench.file("calls")).arg(env!("CARGO_BIN_EXE_tenure"));
+    strace.args(["run", "--engine", &bench.sqlite(), "--once-per=1d", "job", "--", "/bin/true"]).exits(0);
+    let calls = bench.read("calls");
+    let flush_follows = |calls: &str, record: &str| {
+        let (_, later) = calls.split_once(record).expect("the record is written");
+        later.lines().any(|call| call.contains("sync(") && call.contains("-wal>"))
+    };
+    let (before, after) = calls.split_once("execve(\"/bin/true\"").unwrap();
+    assert!(flush_follows(before, "run1 running") && flush_follows(after, "run1 done"));
+}

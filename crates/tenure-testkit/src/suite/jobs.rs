@@ -1,0 +1,128 @@
+//! The order in which jobs run and write their records, and what an operator can see of them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tenure::engine::Record;
+use tenure::unpoisoned::Mutex;
+use tenure::{Once, Run, RunState, Tenure};
+use tokio::task::JoinSet;
+
+use super::tools::assertions::assert_only_run_records;
+use super::tools::clients::within;
+use super::tools::keys::{LONG_TTL, key};
+use super::tools::requests::{acquire_free, release};
+use super::tools::scenarios::{wait_for_waiter_count, wait_until_queued};
+use crate::patience::HANG;
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+cases! { jobs:
+
+/// Ticks that arrive in order during a run all run, in that order, whether or not their callers share a client.
+async fn callers_of_a_job_wait_in_order(h) needs [Notes, Queue] {
+    let clients = [h.tenure().await, h.tenure().await];
+    let key = key("ticks");
+    let job = |tick: usize| clients[tick / 2 % 2].once(&key).tick(tick.to_string()).ttl(LONG_TTL);
+    let first = begin(job(0)).await;
+    let ran = Arc::new(Mutex::new(Vec::new()));
+    let mut callers = JoinSet::new();
+    for tick in 1..=5 {
+        let job = job(tick);
+        let ran = ran.clone();
+        callers.spawn(async move {
+            let run = begin(job).await;
+            ran.lock().push(tick);
+            let _ = run.succeed().await.expect("ended");
+        });
+        wait_until_queued(&clients[0], &key, tick).await;
+    }
+    let _ = first.succeed().await.expect("ended");
+    within(HANG, "the runs", callers.join_all()).await;
+    assert_eq!(*ran.lock(), [1, 2, 3, 4, 5]);
+    assert_only_run_records(h).await;
+}
+
+/// A caller leaves the queue once it can skip the job, although the lock is still held.
+async fn a_waiting_caller_skips_as_soon_as_it_can(h) needs [Notes] {
+    let one = h.tenure().await;
+    let other = h.tenure().await;
+    let key = key("retried");
+    let job = |tenure: &Tenure| tenure.once(&key).tick("1").retry_failed(true).ttl(LONG_TTL);
+    let run = begin(job(&one)).await;
+    let waiting = tokio::spawn(job(&other).begin());
+    wait_until_queued(&one, &key, 1).await;
+    run.record_success().await.expect("recorded");
+    let begun = within(HANG, "the skip", waiting).await.expect("no panic").expect("a reply");
+    assert_eq!(begun.into_run().expect_err("it has run").state, RunState::Done);
+    wait_for_waiter_count(&one, &key, 0).await;
+    let _ = run.succeed().await.expect("ended");
+    assert_only_run_records(h).await;
+}
+
+/// A write that arrives after a later one of the same owner changes nothing. Another owner counts from the start.
+async fn r19_a_late_write_never_replaces_a_newer_record(h) needs [Notes] {
+    let engine = h.engine().await;
+    let key = key("late-record");
+    let stored = async || engine.look(&key).await.expect("a view").note.map(|(record, _)| record);
+    // The second is the record of a run that was withdrawn.
+    for (state, expiry) in [("done 5", ""), ("failed 5", ";keep=0"), ("done 5", ";keep=3600000")] {
+        let stake = acquire_free(&*engine, &key, LONG_TTL).await;
+        let record = |state: &str, write: u32, expiry: &str| {
+            Record(format!("run1 {state} 1@host;owner={};write={write:010}{expiry} 7", stake.owner).into())
+        };
+        let running = record("running 0", 9, "");
+        let ended = record(state, 10, expiry);
+        for (written, expected) in [(&running, &running), (&ended, &ended), (&running, &ended)] {
+            engine.note(&stake, written).await.expect("accepted");
+            assert_eq!(stored().await.as_ref(), Some(expected));
+        }
+        release(&*engine, &stake).await;
+    }
+}
+
+/// A run that has died is not in progress, even while another client holds its key.
+async fn a_dead_run_has_failed_while_another_client_holds_the_key(h) needs [Notes] {
+    let tenure = h.tenure().await;
+    let key = key("repaired");
+    let state = async || tenure.job_status(&key).await.expect("a reply").expect("a record").state;
+    let run = begin(tenure.once(&key).every(HOUR).ttl(LONG_TTL)).await;
+    assert_eq!(state().await, RunState::Running);
+    drop(run);
+    let lease = tenure.mutex(&key).ttl(LONG_TTL).acquire().await.expect("acquired");
+    assert_eq!(state().await, RunState::Failed);
+    let _ = lease.release().await.expect("released");
+}
+
+/// A listing has the jobs with its prefix, and neither plain locks nor forgotten jobs.
+async fn jobs_are_listed_and_forgotten(h) needs [Notes] {
+    let tenure = h.tenure().await;
+    let base = key("listed");
+    let [plain, odd, forgotten, outside] = ["/a", "/{*}%_ü/b", "/c", "-d"].map(|name| format!("{base}{name}"));
+    for key in [&plain, &odd, &forgotten, &outside] {
+        let _ = begin(tenure.once(key).every(HOUR).ttl(LONG_TTL)).await.succeed().await.expect("ended");
+    }
+    let lease = tenure.mutex(format!("{base}/lock")).ttl(LONG_TTL).acquire().await.expect("acquired");
+    assert!(tenure.forget_job(&forgotten, HANG).await.expect("a reply"));
+    assert!(!tenure.forget_job(&forgotten, HANG).await.expect("a reply"));
+    assert_eq!(listed(&tenure, &format!("{base}/")).await, BTreeSet::from([plain, odd.clone()]));
+    assert_eq!(listed(&tenure, &format!("{base}/{{*}}%_")).await, BTreeSet::from([odd]));
+    let _ = begin(tenure.once(&forgotten).every(HOUR).ttl(LONG_TTL)).await.succeed().await.expect("ended");
+    let _ = lease.release().await.expect("released");
+}
+
+}
+
+async fn begin(job: Once) -> Run {
+    job.begin().await.expect("a reply").into_run().expect("it is due")
+}
+
+pub(super) async fn listed(tenure: &Tenure, starts_with: &str) -> BTreeSet<String> {
+    let mut keys = BTreeSet::new();
+    let mut jobs = tenure.list_jobs(starts_with);
+    while let Some(job) = jobs.next().await.expect("listed") {
+        keys.insert(job.key.to_string());
+    }
+    keys
+}

@@ -1,0 +1,229 @@
+//! The schedule of a job that runs once for each time that a cron expression matches.
+//!
+//! Each scheduled time *opens* a little early, because schedulers are not exact. A run is due if a time has opened
+//! since the last run began. That rule needs only the start of the last run, so it also covers an edited schedule.
+//!
+//! All times are seconds since the Unix epoch.
+
+use std::iter::successors;
+use std::time::Duration;
+
+use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
+use jiff::Timestamp;
+
+use super::daily::{DEFAULT_SLACK, ceil_seconds, dated_tick};
+use super::zone::Zone;
+use crate::base::error::{Error, ErrorKind, Result};
+
+const FIELDS: usize = 5;
+const MAX_EXPRESSION_BYTES: usize = 256;
+/// The default slack is at most this fraction of the time since the previous scheduled time.
+const DEFAULT_SLACK_DIVISOR: i64 = 10;
+/// Any time after which every valid schedule has a match: the start of 2000.
+const REFERENCE_TIME: i64 = 946_684_800;
+/// How many scheduled times a slack is checked against. A longer slack is also limited for each time.
+const SAMPLED_TIMES: usize = 64;
+
+/// A cron expression in a time zone.
+#[derive(Clone, Debug)]
+pub(crate) struct Cron {
+    expression: String,
+    pattern: Box<croner::Cron>,
+    zone: Zone,
+}
+
+impl Cron {
+    /// Parses `0 2 * * MON` or `0 2 * * MON Europe/Berlin`. The default zone is UTC.
+    pub(crate) fn read(text: &str) -> Result<Cron> {
+        if text.len() > MAX_EXPRESSION_BYTES {
+            let what = format!("a schedule must be at most {MAX_EXPRESSION_BYTES} bytes long");
+            return Err(Error::new(ErrorKind::Invalid, what));
+        }
+        let invalid = |reason: &str| {
+            let what = format!("\"{}\" is not a cron schedule: {reason}", text.trim().escape_debug());
+            Error::new(ErrorKind::Invalid, what).advice(
+                "write the minute, hour, day of the month, month and day of the week, such as \"0 2 * * MON\"",
+            )
+        };
+        let words: Vec<&str> = text.split_whitespace().collect();
+        let count = if text.trim_start().starts_with('@') { 1 } else { FIELDS };
+        let (fields, zone) = match words.split_at_checked(count) {
+            Some((fields, [])) => (fields, Zone::named("UTC")?),
+            Some((fields, [zone])) if zone.starts_with(char::is_alphabetic) && !is_weekday(zone) => {
+                (fields, Zone::named(zone)?)
+            }
+            _ => return Err(invalid("it must have five fields")),
+        };
+        let expression = fields.join(" ");
+        // As in Vixie cron, a fixed time that a clock change skips or repeats counts once. A day must match both of its
+        // fields if one of them starts with a wildcard.
+        let has_wildcard_day =
+            matches!(fields, [_, _, day, _, weekday] if day.starts_with('*') || weekday.starts_with('*'));
+        let parser = CronParser::builder()
+            .seconds(Seconds::Disallowed)
+            .year(Year::Disallowed)
+            .dom_and_dow(has_wildcard_day)
+            .fixed_time_rule(FixedTimeRule::NoWildcard)
+            .build();
+        let pattern = parser
+            .parse(&expression)
+            .map_err(|error| invalid(&error.to_string().escape_debug().to_string()))?;
+        let cron = Cron { expression, pattern: Box::new(pattern), zone };
+        match cron.time_after(REFERENCE_TIME) {
+            Some(_) => Ok(cron),
+            None => Err(invalid("no date matches it")),
+        }
+    }
+
+    pub(crate) fn expression(&self) -> &str {
+        &self.expression
+    }
+
+    pub(crate) fn zone(&self) -> &Zone {
+        &self.zone
+    }
+
+    /// Returns the tick of a run that begins at `now`.
+    pub(crate) fn tick_at(&self, now: i64) -> String {
+        dated_tick(now, "", &self.zone)
+    }
+
+    /// Returns the shortest time between two of the first scheduled times.
+    pub(crate) fn shortest_interval(&self) -> Duration {
+        let times = successors(self.time_after(REFERENCE_TIME), |time| self.time_after(*time));
+        let times: Vec<i64> = times.take(SAMPLED_TIMES).collect();
+        let seconds = times.windows(2).map(|pair| pair[0].abs_diff(pair[1])).min();
+        seconds.map_or(Duration::MAX, Duration::from_secs)
+    }
+
+    /// Returns the first scheduled time that a run which began at `began` does not cover. `slack` is that run's own,
+    /// so an edit of the slack neither repeats nor loses a run.
+    pub(crate) fn next_due(&self, began: i64, slack: Option<Duration>) -> Option<i64> {
+        let next = self.time_after(began)?;
+        // A time opens after the previous one has passed, so at most one future time is open.
+        if self.opening(next, slack) > began { Some(next) } else { self.time_after(next) }
+    }
+
+    /// Returns from when a run counts for a scheduled time.
+    pub(crate) fn opening(&self, time: i64, slack: Option<Duration>) -> i64 {
+        let interval = self.time_before(time).map_or(i64::MAX, |previous| time - previous);
+        let slack = match slack {
+            Some(slack) => ceil_seconds(slack).min(interval - 1),
+            None => ceil_seconds(DEFAULT_SLACK).min(interval / DEFAULT_SLACK_DIVISOR),
+        };
+        time - slack
+    }
+
+    fn time_after(&self, moment: i64) -> Option<i64> {
+        let moment = Timestamp::from_second(moment).ok()?.to_zoned_datetime(self.zone.rules().clone());
+        Some(self.pattern.find_next_occurrence(&moment, false).ok()?.timestamp().as_second())
+    }
+
+    fn time_before(&self, moment: i64) -> Option<i64> {
+        let moment = Timestamp::from_second(moment).ok()?.to_zoned_datetime(self.zone.rules().clone());
+        Some(self.pattern.find_previous_occurrence(&moment, false).ok()?.timestamp().as_second())
+    }
+}
+
+/// Returns whether a word is the last field of a schedule that starts with seconds, as in Spring and Quartz.
+fn is_weekday(word: &str) -> bool {
+    CronParser::new().parse(&format!("* * * * {word}")).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn second(time: &str) -> i64 {
+        format!("{time}:00Z").parse::<Timestamp>().unwrap().as_second()
+    }
+
+    fn is_due(cron: &Cron, last_began: i64, now: i64) -> bool {
+        cron.opening(cron.next_due(last_began, None).unwrap(), None) <= now
+    }
+
+    /// Starts the job every half hour after a run at `from`, and returns its next runs in UTC.
+    fn runs(schedule: &str, from: &str, count: usize) -> String {
+        let cron = Cron::read(schedule).unwrap();
+        let mut last = second(from);
+        let mut runs = Vec::new();
+        for now in (last..).step_by(1800) {
+            if is_due(&cron, last, now) {
+                runs.push(Timestamp::from_second(now).unwrap().to_string()[5..16].to_owned());
+                last = now;
+            }
+            if runs.len() == count {
+                break;
+            }
+        }
+        runs.join(" ")
+    }
+
+    #[test]
+    fn a_late_run_does_not_shift_a_weekly_job() {
+        assert_eq!(runs("0 2 * * MON", "2026-12-23T10:00", 2), "12-28T02:00 01-04T02:00");
+        assert_eq!(runs("@weekly", "2026-12-23T10:00", 1), "12-27T00:00");
+    }
+
+    #[test]
+    fn the_two_day_fields_combine_as_in_a_crontab() {
+        assert_eq!(runs("0 2 */2 * MON", "2027-01-01T00:00", 2), "01-11T02:00 01-25T02:00");
+        assert_eq!(runs("0 2 6 * MON", "2027-01-01T00:00", 2), "01-04T02:00 01-06T02:00");
+    }
+
+    #[test]
+    fn the_end_of_a_month() {
+        assert_eq!(runs("0 2 31 * *", "2027-01-01T00:00", 3), "01-31T02:00 03-31T02:00 05-31T02:00");
+        assert_eq!(runs("0 2 L * *", "2028-01-01T00:00", 3), "01-31T02:00 02-29T02:00 03-31T02:00");
+        assert_eq!(runs("0 0 1 * * Asia/Tokyo", "2027-02-01T00:00", 2), "02-28T15:00 03-31T15:00");
+    }
+
+    #[test]
+    fn a_fixed_time_that_a_clock_change_skips_or_repeats_counts_once() {
+        let berlin = "30 2 * * * Europe/Berlin";
+        assert_eq!(runs(berlin, "2027-03-27T00:00", 3), "03-27T01:30 03-28T01:00 03-29T00:30");
+        assert_eq!(runs(berlin, "2027-10-30T00:00", 3), "10-30T00:30 10-31T00:30 11-01T01:30");
+        let twice = "30 2,14 * * SUN Europe/Berlin";
+        assert_eq!(runs(twice, "2027-03-27T00:00", 2), "03-28T01:00 03-28T12:30");
+        assert_eq!(runs(twice, "2027-10-30T00:00", 2), "10-31T00:30 10-31T13:30");
+    }
+
+    #[test]
+    fn an_hourly_job_runs_every_hour_across_clock_changes() {
+        let hourly = "0 * * * * Europe/Berlin";
+        assert_eq!(runs(hourly, "2027-03-27T23:00", 3), "03-28T00:00 03-28T01:00 03-28T02:00");
+        assert_eq!(runs(hourly, "2027-10-30T23:00", 3), "10-31T00:00 10-31T01:00 10-31T02:00");
+    }
+
+    #[test]
+    fn an_early_run_counts_for_its_time_even_if_the_times_are_close() {
+        for (schedule, interval, slack) in
+            [("0 2 * * *", 86_400, 300), ("*/5 * * * *", 300, 30), ("* * * * *", 60, 6)]
+        {
+            let cron = Cron::read(schedule).unwrap();
+            let time = second("2027-01-05T02:00");
+            assert!(!is_due(&cron, time - interval, time - slack - 1), "{schedule}");
+            assert!(is_due(&cron, time - interval, time - slack), "{schedule}");
+            assert!(!is_due(&cron, time - 1, time + 1), "{schedule}");
+            assert_eq!(cron.next_due(time - 1, None), Some(time + interval), "{schedule}");
+        }
+    }
+
+    #[test]
+    fn invalid_schedules_are_rejected() {
+        for (bad, why) in [
+            ("", "five fields"),
+            ("0 2 * *", "five fields"),
+            ("0 0 2 * * *", "five fields"),
+            ("0 0 2 * * MON-FRI", "five fields"),
+            ("61 2 * * *", "not a cron schedule"),
+            ("0 2 * * FUNDAY", "not a cron schedule"),
+            ("@reboot", "not a cron schedule"),
+            ("0 2 30 2 *", "no date matches"),
+            ("0 2 * * * Mars/Base", "no time zone \"Mars/Base\""),
+        ] {
+            let error = Cron::read(bad).unwrap_err();
+            assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains(why), "{bad}: {error}");
+        }
+    }
+}

@@ -1,0 +1,278 @@
+//! Operator functions for jobs: their status, a listing of all jobs, and forgetting one.
+
+use std::collections::VecDeque;
+use std::time::{Duration, SystemTime};
+
+use futures_util::future::join_all;
+
+use super::run::Recorder;
+use super::schedule::{PERIOD_SLACK_DIVISOR, Rule, Schedule};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::Key;
+use crate::client::Tenure;
+use crate::contract::Cursor;
+#[cfg(feature = "daily")]
+use crate::primitives::daily;
+use crate::primitives::run_record::{JobLock, RunRecord, RunState, StoredRun};
+
+/// How many records of a listing are read concurrently.
+const CONCURRENT_READS: usize = 64;
+
+/// What the run record of a job says about it.
+///
+/// The store's clock measures how long ago a run started, and decides whether a job is overdue. The times of past
+/// events are that long before the present of this machine's clock. Records of versions 0.1.0 and 0.1.1 lack the
+/// period, the exit status, the cause and any earlier success.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct JobStatus {
+    /// The job's key.
+    pub key: Key,
+    /// The state of the last run.
+    pub state: RunState,
+    /// The process and host of the last run, as `pid@host`.
+    pub host: String,
+    /// The tick of the last run, if the job runs by [ticks](super::Once::tick).
+    pub tick: Option<String>,
+    /// When the last run started. It is `None` if the store could not date the run.
+    pub started_at: Option<SystemTime>,
+    /// How long the last run took, or has taken so far. It is `None` if its end was never recorded.
+    pub duration: Option<Duration>,
+    /// The [exit status](super::Run::set_exit_status) of the last run.
+    pub exit_status: Option<u8>,
+    /// [Why](super::Run::set_cause) the last run failed.
+    pub cause: Option<String>,
+    /// When the last successful run ended.
+    pub succeeded_at: Option<SystemTime>,
+    /// The schedule of the last run, for display, such as `every 1h`, `daily at 02:00 UTC` or `0 2 * * MON UTC`.
+    pub schedule: Option<String>,
+    /// When the next run is or was due. It is `None` for a job that runs by ticks.
+    pub next_due: Option<SystemTime>,
+    /// Whether the next run is late by more than its slack, or by more than the default slack if that is longer.
+    pub is_overdue: bool,
+}
+
+/// The jobs of a store, from [`Tenure::list_jobs`].
+#[derive(Debug)]
+pub struct Jobs {
+    tenure: Tenure,
+    starts_with: String,
+    /// The keys of the current page whose records have not been read.
+    unread: Vec<Key>,
+    read: VecDeque<JobStatus>,
+    after: Option<Cursor>,
+    is_last_page: bool,
+}
+
+impl Tenure {
+    /// Returns the status of a job, or `None` if it has no run record.
+    ///
+    /// # Errors
+    /// As for [`inspect`](Tenure::inspect), and `Unsupported` if the engine keeps no run records.
+    ///
+    /// # Cancel safety
+    /// This method only reads.
+    pub async fn job_status(&self, key: impl AsRef<str>) -> Result<Option<JobStatus>> {
+        let with_context = |error: Error| self.with_context("job_status", error);
+        self.check_run_records().map_err(with_context)?;
+        let key = Key::new(key).map_err(with_context)?;
+        let read = || async {
+            let view = self.inspect_as("job_status", &key).await?;
+            let run =
+                RunRecord::read(&view, JobLock::AsInView).map_err(|error| with_context(error).key(&key))?;
+            // Only etcd can lack a clock. It then reports an age of zero, which it never does otherwise.
+            let is_dated =
+                self.guarantees().engine != "etcd" || view.note.is_some_and(|(_, age)| !age.is_zero());
+            Ok::<_, Error>(run.map(|run| (run, is_dated.then(SystemTime::now))))
+        };
+        let mut found = read().await?;
+        // Some stores read the holders and the record separately, so a run that begins or ends meanwhile looks dead.
+        if found.as_ref().is_some_and(|(run, _)| run.has_died()) {
+            found = read().await?;
+        }
+        Ok(found.map(|(run, now)| JobStatus::of(key.clone(), &run, now)))
+    }
+
+    /// Lists the jobs whose keys start with a prefix, one page of the store at a time.
+    ///
+    /// This is meant for operators, not for hot paths. The order is not defined, and Redis can list a job twice.
+    ///
+    /// # Examples
+    /// ```
+    /// # async fn example(tenure: tenure::Tenure) -> tenure::Result<()> {
+    /// let mut jobs = tenure.list_jobs("reports/");
+    /// while let Some(job) = jobs.next().await? {
+    ///     if job.is_overdue || job.state == tenure::RunState::Failed {
+    ///         println!("{} needs attention", job.key);
+    ///     }
+    /// }
+    /// # Ok(()) }
+    /// ```
+    #[must_use = "nothing is read until `next` is called"]
+    pub fn list_jobs(&self, starts_with: &str) -> Jobs {
+        Jobs {
+            tenure: self.clone(),
+            starts_with: starts_with.to_owned(),
+            unread: Vec::new(),
+            read: VecDeque::new(),
+            after: None,
+            is_last_page: false,
+        }
+    }
+
+    /// Discards the run record of a job, and returns whether there was one. The next caller runs the job, whatever its
+    /// schedule or tick. [`prune`](Tenure::prune) frees the record's space.
+    ///
+    /// # Errors
+    /// `TimedOut` if the job's lock is still held after `wait`. Otherwise as for [`Once::begin`](super::Once::begin).
+    ///
+    /// # Cancel safety
+    /// Dropping the future releases the lock. The record may have been discarded.
+    pub async fn forget_job(&self, key: impl AsRef<str>, wait: Duration) -> Result<bool> {
+        let lock = self.mutex(&key).for_job();
+        let forget = async {
+            if self.job_status(&key).await?.is_none() {
+                return Ok(false);
+            }
+            let recorder = Recorder::new(lock.acquire_for_job(Some(wait)).await?);
+            recorder.write(&RunRecord::blank()).await?;
+            recorder.release().await.map(|_| true)
+        };
+        forget.await.map_err(|error| lock.with_context("forget_job", error))
+    }
+
+    pub(super) fn check_run_records(&self) -> Result<()> {
+        if self.guarantees().notes {
+            return Ok(());
+        }
+        let what = "this engine does not support run records, which a run-once job needs";
+        Err(Error::new(ErrorKind::Unsupported, what)
+            .advice("use Redis, PostgreSQL, MySQL, etcd, ZooKeeper, Kubernetes, S3 or SQLite"))
+    }
+}
+
+impl Jobs {
+    /// Returns the next job, or `None` after the last one.
+    ///
+    /// # Errors
+    /// `Unavailable` if the store does not reply, `Unsupported` if the engine cannot list run records, and `Closed`
+    /// after [`Tenure::close`]. Calling it again continues at the same job.
+    ///
+    /// # Cancel safety
+    /// Dropping the future loses no job.
+    pub async fn next(&mut self) -> Result<Option<JobStatus>> {
+        while self.read.is_empty() && !(self.unread.is_empty() && self.is_last_page) {
+            let step =
+                if self.unread.is_empty() { self.list_page().await } else { self.read_records().await };
+            step.map_err(|error| self.tenure.with_context("list_jobs", error))?;
+        }
+        Ok(self.read.pop_front())
+    }
+
+    async fn list_page(&mut self) -> Result<()> {
+        let core = self.tenure.core();
+        core.check_open()?;
+        self.tenure.check_run_records()?;
+        let page = core.listings.run(core.engine.list_records(&self.starts_with, self.after.clone())).await?;
+        self.is_last_page = page.next.is_none();
+        self.after = page.next;
+        self.unread = page.keys;
+        Ok(())
+    }
+
+    async fn read_records(&mut self) -> Result<()> {
+        let count = self.unread.len().min(CONCURRENT_READS);
+        let mut jobs = Vec::new();
+        for status in join_all(self.unread[..count].iter().map(|key| self.tenure.job_status(key))).await {
+            match status {
+                Ok(job) => jobs.extend(job),
+                // The record belongs to another program.
+                Err(error) if error.kind() == ErrorKind::NotALock => {}
+                Err(error) => return Err(error),
+            }
+        }
+        self.unread.drain(..count);
+        self.read.extend(jobs);
+        Ok(())
+    }
+}
+
+/// The run that follows the last one.
+struct NextRun {
+    /// When it is due, if the schedule names that time.
+    at: Option<SystemTime>,
+    /// How long after the start of the last run it is overdue.
+    overdue_after: Duration,
+}
+
+impl JobStatus {
+    /// `now` is `None` if the record is not dated.
+    fn of(key: Key, run: &StoredRun, now: Option<SystemTime>) -> JobStatus {
+        let schedule = Schedule::of(run);
+        let started_at = now.and_then(|now| now.checked_sub(run.started_ago()));
+        let next = next_run(&schedule, run, started_at);
+        JobStatus {
+            key,
+            state: run.state(),
+            host: run.last_run().host,
+            tick: if let Rule::Tick(tick) = &schedule.rule { Some(tick.clone()) } else { None },
+            started_at,
+            duration: run.duration(),
+            exit_status: run.details().exit_status,
+            cause: run.details().cause.clone(),
+            succeeded_at: now.zip(run.succeeded_ago()).and_then(|(now, ago)| now.checked_sub(ago)),
+            schedule: describe(&schedule.rule),
+            next_due: next.as_ref().and_then(|next| next.at),
+            is_overdue: next.is_some_and(|next| run.started_ago() > next.overdue_after),
+        }
+    }
+}
+
+fn describe(rule: &Rule) -> Option<String> {
+    match rule {
+        Rule::Every(period) => Some(format!("every {}", crate::duration::format(*period))),
+        #[cfg(feature = "daily")]
+        Rule::Daily(day) => Some(format!("daily at {day}")),
+        #[cfg(feature = "daily")]
+        Rule::Cron(cron) => Some(format!("{} {}", cron.expression(), cron.zone().name())),
+        _ => None,
+    }
+}
+
+fn next_run(schedule: &Schedule, run: &StoredRun, started_at: Option<SystemTime>) -> Option<NextRun> {
+    let Rule::Every(period) = schedule.rule else { return next_calendar_run(schedule, run) };
+    let tolerance = schedule.slack.unwrap_or_default().max(period / PERIOD_SLACK_DIVISOR);
+    Some(NextRun {
+        at: started_at.and_then(|start| start.checked_add(period)),
+        overdue_after: period.saturating_add(tolerance),
+    })
+}
+
+#[cfg(feature = "daily")]
+fn next_calendar_run(schedule: &Schedule, run: &StoredRun) -> Option<NextRun> {
+    /// A day on which the clocks go back.
+    const LONGEST_DAY: Duration = Duration::from_secs(25 * 3600);
+    let seconds = |seconds: i64| Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
+    let tick = daily::parse_tick(run.tick())?;
+    let (due, default_slack) = match &schedule.rule {
+        Rule::Daily(day) => (day.next_due(&tick)?, daily::DEFAULT_SLACK),
+        Rule::Cron(cron) => {
+            let due = cron.next_due(tick.began, schedule.slack)?;
+            (due, seconds(due - cron.opening(due, None)))
+        }
+        Rule::UntimedDaily(_) => {
+            return Some(NextRun { at: None, overdue_after: LONGEST_DAY + daily::DEFAULT_SLACK * 2 });
+        }
+        _ => return None,
+    };
+    Some(NextRun {
+        at: SystemTime::UNIX_EPOCH.checked_add(seconds(due)),
+        overdue_after: seconds(due - tick.began)
+            .saturating_add(schedule.slack.unwrap_or_default().max(default_slack)),
+    })
+}
+
+#[cfg(not(feature = "daily"))]
+fn next_calendar_run(_schedule: &Schedule, _run: &StoredRun) -> Option<NextRun> {
+    None
+}

@@ -1,0 +1,48 @@
+//! The time zone of a daily or cron schedule.
+
+use jiff::tz::{TimeZone, TimeZoneDatabase};
+
+use crate::base::error::{Error, ErrorKind, Result};
+
+/// A zone of the bundled database, so that all callers of a job have the same rules.
+#[derive(Clone, Debug)]
+pub(crate) struct Zone {
+    rules: TimeZone,
+    /// The zone's primary IANA name.
+    name: String,
+}
+
+impl Zone {
+    pub(super) fn named(name: &str) -> Result<Zone> {
+        let unknown = || {
+            Error::new(ErrorKind::Invalid, format!("there is no time zone \"{}\"", name.escape_debug()))
+                .advice("use an IANA name, such as Europe/Berlin")
+        };
+        let rules = TimeZoneDatabase::bundled().get(name.trim()).map_err(|_| unknown())?;
+        let name = rules.primary_iana_name().ok_or_else(unknown)?.to_owned();
+        Ok(Zone { rules, name })
+    }
+
+    pub(super) fn rules(&self) -> &TimeZone {
+        &self.rules
+    }
+
+    pub(super) fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns whether a stored name stands for this zone. It may since have been replaced by another name.
+    pub(super) fn has_name(&self, stored: &str) -> bool {
+        stored == self.name || Zone::named(stored).is_ok_and(|zone| zone.name == self.name)
+    }
+
+    /// Rejects a last run that was scheduled in another time zone.
+    pub(super) fn check(&self, stored: &str) -> Result<()> {
+        if self.has_name(stored) {
+            return Ok(());
+        }
+        let what = format!("the days of this job are counted in the time zone {stored}, not {}", self.name);
+        let advice = "name that zone, or allow the change once with --change-tz (change_zone in Rust)";
+        Err(Error::new(ErrorKind::Invalid, what).advice(advice))
+    }
+}

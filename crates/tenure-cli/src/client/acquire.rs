@@ -56,12 +56,12 @@ pub(crate) async fn with_holder(tenure: &Tenure, error: Error) -> Failure {
         && let Some(host) = Host::parse(first.host.as_deref()).describe()
     {
         let article = if view.holders.len() == 1 { "the" } else { "one" };
-        match holder::reason(first) {
-            Some(reason) => {
-                message.push_str(&format!("; {article} holder is {host}, with the value {reason}"))
-            }
-            None if first.host.as_ref().is_some_and(|label| message.contains(label)) => {}
-            None => message.push_str(&format!("; {article} holder is {host}")),
+        let is_named = first.host.as_ref().is_some_and(|label| message.contains(label));
+        if !is_named {
+            message.push_str(&format!("; {article} holder is {host}"));
+        }
+        if let Some(reason) = holder::reason(first) {
+            message.push_str(&format!("; that holder's value is {reason}"));
         }
     }
     failure

@@ -5,7 +5,8 @@ use std::ffi::OsString;
 use clap::builder::StyledStr;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
-const SUBCOMMANDS: [(&[&str], &str); 5] = [
+const SUBCOMMANDS: [(&[&str], &str); 6] = [
+    (&["forget"], "'tenure jobs --forget KEY' discards the record of a job"),
     (
         &["status", "list", "ls", "show", "ps", "locks"],
         "'tenure who' lists the locks, and 'tenure jobs' lists the jobs",
@@ -25,7 +26,10 @@ const LOCK_OPTIONS: [(&[&str], &str); 5] = [
     (&["--reason"], "to say why the lock is held, use '--value TEXT'"),
 ];
 
-const RUN_OPTIONS: [(&[&str], &str); 3] = [
+const RUN_OPTIONS: [(&[&str], &str); 6] = [
+    (&["--cron"], "for a cron schedule, use '--schedule CRON'"),
+    (&["--every"], "to run once per period, use '--once-per PERIOD'"),
+    (&["--now"], "to run a job that is not due, use '--force'"),
     (&["-E", "--conflict-exit-code"], "to set the exit status for a busy lock, use '--busy-code N'"),
     (&["-c", "--command"], "to run shell code, use: -- sh -c '...'"),
     (&["-o", "--close"], "to release the lock when the command exits, use '--release-at-exit'"),

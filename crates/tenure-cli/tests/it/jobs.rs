@@ -32,6 +32,7 @@ fn a_failed_job_is_found_repaired_and_forgotten_on_every_engine() {
         }
         let [good, bad] = ["good", "bad"].map(|name| format!("{prefix}{name}"));
         let check = || jobs(&url, &["--check", "--starts-with", &prefix]);
+        check().exits(1).says("no job");
         bench.sh_on(&url, &["--once-per=1d", &good], "true").exits(0);
         bench.sh_on(&url, &["--once-per=1d", &bad], "exit 3").exits(3);
         let end = check().exits(1);

@@ -146,7 +146,7 @@ fn a_tick_runs_once_and_older_ticks_are_skipped() {
     assert_skipped(&tick("2026-12-17T02:00"), "for tick \"2026-12-17T02:00\"");
     assert_skipped(
         &tick("2026-12-16T02:00"),
-        "\"2026-12-16T02:00\" is older than that run's; write ticks in UTC",
+        "\"2026-12-16T02:00\" is not later than that run's; write ticks in UTC",
     );
     assert_eq!(tick("2026-12-18T02:00").out, "ran\n");
 }

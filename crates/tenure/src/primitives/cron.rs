@@ -15,7 +15,14 @@ use super::daily::{DEFAULT_SLACK, ceil_seconds, dated_tick};
 use super::zone::Zone;
 use crate::base::error::{Error, ErrorKind, Result};
 
-const FIELDS: usize = 5;
+/// The name of each field, and its values.
+const FIELDS: [(&str, &str); 5] = [
+    ("minute", "0 to 59"),
+    ("hour", "0 to 23"),
+    ("day of the month", "1 to 31"),
+    ("month", "1 to 12 or JAN to DEC"),
+    ("day of the week", "0 to 7 or SUN to SAT"),
+];
 const MAX_EXPRESSION_BYTES: usize = 256;
 /// The default slack is at most this fraction of the time since the previous scheduled time.
 const DEFAULT_SLACK_DIVISOR: i64 = 10;
@@ -46,10 +53,13 @@ impl Cron {
             )
         };
         let words: Vec<&str> = text.split_whitespace().collect();
-        let count = if text.trim_start().starts_with('@') { 1 } else { FIELDS };
+        let count = if text.trim_start().starts_with('@') { 1 } else { FIELDS.len() };
+        // Spring and Quartz start with the seconds, so their sixth word is a day of the week and not a time zone.
         let (fields, zone) = match words.split_at_checked(count) {
             Some((fields, [])) => (fields, Zone::named("UTC")?),
-            Some((fields, [zone])) if zone.starts_with(char::is_alphabetic) && !is_weekday(zone) => {
+            Some((fields, [zone]))
+                if zone.starts_with(char::is_alphabetic) && !is_valid_field(FIELDS.len() - 1, zone) =>
+            {
                 (fields, Zone::named(zone)?)
             }
             _ => return Err(invalid("it must have five fields")),
@@ -65,9 +75,7 @@ impl Cron {
             .dom_and_dow(has_wildcard_day)
             .fixed_time_rule(FixedTimeRule::NoWildcard)
             .build();
-        let pattern = parser
-            .parse(&expression)
-            .map_err(|error| invalid(&error.to_string().escape_debug().to_string()))?;
+        let pattern = parser.parse(&expression).map_err(|_| invalid(&explain_rejection(fields)))?;
         let cron = Cron { expression, pattern: Box::new(pattern), zone };
         match cron.time_after(REFERENCE_TIME) {
             Some(_) => Ok(cron),
@@ -125,9 +133,25 @@ impl Cron {
     }
 }
 
-/// Returns whether a word is the last field of a schedule that starts with seconds, as in Spring and Quartz.
-fn is_weekday(word: &str) -> bool {
-    CronParser::new().parse(&format!("* * * * {word}")).is_ok()
+fn is_valid_field(index: usize, text: &str) -> bool {
+    let mut fields = ["*"; FIELDS.len()];
+    fields[index] = text;
+    CronParser::new().parse(&fields.join(" ")).is_ok()
+}
+
+/// Names the invalid field, which the parser's own errors do not.
+fn explain_rejection(fields: &[&str]) -> String {
+    if fields.len() == 1 {
+        return "the known names are @hourly, @daily, @weekly, @monthly and @yearly".to_owned();
+    }
+    let invalid = (0..FIELDS.len()).find(|index| !is_valid_field(*index, fields[*index]));
+    invalid.map_or_else(
+        || "its fields cannot be combined".to_owned(),
+        |index| {
+            let (name, values) = FIELDS[index];
+            format!("the {name} must be from {values}, and a range must ascend")
+        },
+    )
 }
 
 #[cfg(test)]
@@ -216,9 +240,9 @@ mod tests {
             ("0 2 * *", "five fields"),
             ("0 0 2 * * *", "five fields"),
             ("0 0 2 * * MON-FRI", "five fields"),
-            ("61 2 * * *", "not a cron schedule"),
-            ("0 2 * * FUNDAY", "not a cron schedule"),
-            ("@reboot", "not a cron schedule"),
+            ("61 2 * * *", "the minute must be from 0 to 59"),
+            ("0 2 * * FUNDAY", "the day of the week must be"),
+            ("@reboot", "the known names are"),
             ("0 2 30 2 *", "no date matches"),
             ("0 2 * * * Mars/Base", "no time zone \"Mars/Base\""),
         ] {

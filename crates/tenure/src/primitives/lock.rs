@@ -220,8 +220,7 @@ impl Lock {
     pub(crate) async fn acquire_for_job(&self, wait: Option<Duration>) -> Result<Lease> {
         let wait_mode = if wait == Some(Duration::ZERO) { WaitMode::TryOnce } else { WaitMode::Wait };
         let attempt = self.observed("acquire", self.join_queue(wait_mode, wait)).await?;
-        attempt
-            .map_err(|busy| busy.into_error().prefixed("the wait timed out while the job's lock was still "))
+        attempt.map_err(|busy| busy.into_error().prefixed("the job's lock is "))
     }
 
     /// Sets the value that other clients see when they inspect the holder. The value is empty by default. If it is

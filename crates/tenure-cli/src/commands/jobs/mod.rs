@@ -39,7 +39,7 @@ runs by --tick is never overdue.
 
 Exit statuses:
   0      success
-  1      with --check, a job has failed, is overdue or has no record; with --forget, a job has no record
+  1      with --check, a job has failed or is overdue; with --check or --forget, no record was found
   64     invalid usage or input
   69     the store is unavailable or rejected the request
   75     with --forget, the job's lock is held
@@ -61,7 +61,9 @@ pub(crate) struct Jobs {
           help_heading = heading::FILTERS)]
     starts_with: String,
 
-    /// Exit with status 1 if a job has failed or is overdue, or if a KEY has no record. The table shows only such jobs.
+    /// Exit with status 1 if a job has failed or is overdue, if a KEY has no record, or if there is no job at all.
+    ///
+    /// The table shows only the jobs that have failed or are overdue.
     #[arg(long)]
     check: bool,
 
@@ -129,6 +131,8 @@ async fn list(args: &Jobs, tenure: &Tenure, engine: &str) -> Result<Exit, Failur
             text => format!(" that starts with {}", quoted(text)),
         };
         log::message(&format!("no job{filter} has a run record on {engine}"));
+        // A monitor with the wrong URL must not report that all is well.
+        is_record_missing = true;
     }
     if args.check && unhealthy > 0 {
         log::message(&format!("jobs that have failed or are overdue: {unhealthy} of {total}"));

@@ -173,9 +173,12 @@ impl OnceArgs {
                 let advice = if is_time {
                     "; write ticks in UTC, because daylight saving time repeats an hour of local time"
                 } else {
-                    "; if the later tick was a mistake, pass --rewind once"
+                    "; if that run's tick was a mistake, pass --rewind once"
                 };
-                log::message(&format!("{skipped}; tick {} is older than that run's{advice}", quoted(tick)));
+                log::message(&format!(
+                    "{skipped}; tick {} is not later than that run's{advice}",
+                    quoted(tick)
+                ));
             }
             _ => log::expected(verbosity, &skipped),
         }

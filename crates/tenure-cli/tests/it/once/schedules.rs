@@ -37,6 +37,8 @@ fn a_counter_may_gain_a_digit_and_an_unclear_order_is_an_error() {
         run(tick, "build").exits(0).prints("ran\n");
     }
     run("build-9", "build").exits(0).prints("");
+    bench.sh(&["--daily-at=02:00", "formerly-daily"], "true").exits(0);
+    run("100", "formerly-daily").exits(0).prints("ran\n");
     run("V9__init", "schema").exits(0).prints("ran\n");
     run("V10__users", "schema").exits(64).prints("").says("V9__init").says("V10__users").says("--rewind");
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::Once;
 use super::run::{Begun, Previous, Recorder, Run};
-use super::schedule::{Rule, Schedule};
+use super::schedule::{Rule, Schedule, is_comparable};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::time::Moment;
 use crate::primitives::lease::Lease;
@@ -167,7 +167,9 @@ impl Once {
 
     /// Waits for a lock that was found `busy`. Returns `None`, after a pause, if its queue is full.
     async fn wait_in_queue(&self, deadline: Option<Moment>, busy: Error) -> Result<Option<Lease>> {
-        let remaining = deadline.map(|deadline| deadline.since(self.now()));
+        // An error shows this time, so it is rounded to milliseconds.
+        let rounded = |time: Duration| time - Duration::from_nanos((time.subsec_nanos() % 1_000_000).into());
+        let remaining = deadline.map(|deadline| rounded(deadline.since(self.now())));
         if remaining == Some(Duration::ZERO) {
             return Err(busy);
         }
@@ -269,7 +271,9 @@ impl Once {
 
     /// Rejects a forced run of an earlier tick, because the later tick would then run again.
     fn check_forced_tick(&self, last: &StoredRun, this_tick: &str) -> Result<()> {
-        if self.schedule.is_timed() || self.rewind || super::tick::compare(last.tick(), this_tick).is_le() {
+        let is_earlier =
+            is_comparable(last, this_tick) && super::tick::compare(last.tick(), this_tick).is_gt();
+        if self.schedule.is_timed() || self.rewind || !is_earlier {
             return Ok(());
         }
         let what = format!("the later tick {} has already run", crate::quoted(last.tick()));

@@ -157,7 +157,7 @@ impl Schedule {
                 last.started_ago()
                     < period.saturating_sub(self.slack.unwrap_or(*period / PERIOD_SLACK_DIVISOR))
             }
-            Rule::Tick(_) => !last.tick().is_empty() && tick::covers(last.tick(), this_tick)?,
+            Rule::Tick(_) => is_comparable(last, this_tick) && tick::covers(last.tick(), this_tick)?,
             #[cfg(feature = "daily")]
             Rule::Daily(day) => day.has_run(last.tick(), last.started_ago(), this_tick, self.slack),
             #[cfg(feature = "daily")]
@@ -169,6 +169,14 @@ impl Schedule {
             }),
         })
     }
+}
+
+/// Returns whether the tick of the last run has an order with a named tick. That of a daily or cron job is a time, so
+/// it says nothing about a counter or a version.
+pub(super) fn is_comparable(last: &StoredRun, named_tick: &str) -> bool {
+    let starts_with_year =
+        named_tick.split_once('-').is_some_and(|(year, _)| year.len() == 4 && year.parse::<u16>().is_ok());
+    !last.tick().is_empty() && (starts_with_year || calendar_rule(last).is_none())
 }
 
 #[cfg(feature = "daily")]

@@ -19,6 +19,10 @@ const SWEEP_DURATION: Duration = Duration::from_millis(5);
 /// The interval between two cancellation times of one worker.
 const STEP: Duration = Duration::from_micros(10);
 
+/// The longest time for which a request may run before it is dropped. It can be queued behind the releases of all
+/// earlier requests of its worker, each of which takes a commit.
+const MAX_DELAY: Duration = HANG.saturating_mul(5);
+
 /// The number of concurrent workers. Their cancellation times are staggered within a step.
 pub(crate) const WORKERS: u32 = 6;
 
@@ -80,7 +84,7 @@ pub(crate) async fn sweep(requests: Vec<Request>) {
 fn sweep_from(mut delay: Duration, request: &Request) -> Vec<bool> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
     let mut outcomes = Vec::new();
-    while delay < SWEEP_DURATION || (!outcomes.contains(&true) && delay < HANG) {
+    while delay < SWEEP_DURATION || (!outcomes.contains(&true) && delay < MAX_DELAY) {
         // Another thread polls the request, so that this thread can cancel it at any time.
         outcomes.push(std::thread::scope(|scope| {
             let (cancel, dropped) = tokio::sync::oneshot::channel::<()>();

@@ -57,9 +57,10 @@ begin
 end
 $$;
 
--- Like `list`, for the keys that have a run record.
+-- Like `list`, for the keys that have a run record. Without the setting, outdated statistics would make
+-- each page sort all remaining records.
 create or replace function @SCHEMA@.list_records(starts text, after text, most int) returns setof text
-language sql stable as $$
+language sql stable set enable_sort = off as $$
     select run.key from @SCHEMA@.notes run
         where run.key >= starts and run.key > after and run.key <= starts || repeat(chr(1114111), 256)
             and starts_with(run.key, starts)

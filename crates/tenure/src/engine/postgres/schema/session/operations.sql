@@ -92,10 +92,10 @@ language sql volatile as $$
         order by hold.key limit p_most
 $$;
 
--- Like `session_list`, for the keys that have a run record.
+-- Like `list_records`, for session locks.
 create or replace function @SCHEMA@.session_list_records(p_starts text, p_after text, p_most integer)
     returns setof text
-language sql stable as $$
+language sql stable set enable_sort = off as $$
     select run.key from @SCHEMA@.session_notes run
         where run.key >= p_starts and run.key > p_after and run.key <= p_starts || repeat(chr(1114111), 256)
             and starts_with(run.key, p_starts)

@@ -26,6 +26,7 @@ pub(super) const PERIOD_SLACK_DIVISOR: u32 = 10;
 #[derive(Clone, Debug)]
 pub(super) enum Rule {
     Unset,
+    #[cfg(feature = "daily")]
     Invalid(Error),
     Every(Duration),
     Tick(String),
@@ -76,6 +77,7 @@ impl Schedule {
     pub(super) fn check(&self) -> Result<()> {
         let invalid = |what: &str| Err(Error::new(ErrorKind::Invalid, what));
         match &self.rule {
+            #[cfg(feature = "daily")]
             Rule::Invalid(error) => Err(error.clone()),
             Rule::Every(period) if period.is_zero() => invalid("the period must be greater than zero"),
             Rule::Every(period) if self.slack.is_some_and(|slack| slack >= *period) => {
@@ -150,9 +152,9 @@ impl Schedule {
     /// If the order of two ticks is unclear.
     pub(super) fn is_covered(&self, last: &StoredRun, this_tick: &str) -> Result<bool> {
         Ok(match &self.rule {
-            Rule::Unset | Rule::Invalid(_) => false,
+            Rule::Unset => false,
             #[cfg(feature = "daily")]
-            Rule::UntimedDaily(_) => false,
+            Rule::Invalid(_) | Rule::UntimedDaily(_) => false,
             Rule::Every(period) => {
                 last.started_ago()
                     < period.saturating_sub(self.slack.unwrap_or(*period / PERIOD_SLACK_DIVISOR))

@@ -1,5 +1,11 @@
 //! Operator functions for jobs: their status, a listing of all jobs, and forgetting one.
 
+#![allow(
+    clippy::disallowed_types,
+    clippy::disallowed_methods,
+    reason = "wall times are only shown, and decide nothing"
+)]
+
 use std::collections::VecDeque;
 use std::time::{Duration, SystemTime};
 

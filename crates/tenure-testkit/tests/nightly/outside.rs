@@ -160,8 +160,7 @@ fn programs_of_bd52f63_keep_working() {
 
 #[test]
 fn programs_of_ec28f570_keep_working() {
-    // This test expects `3600s` in a message that now says `1h`. Its current version checks the same rejections.
-    run_programs_of("ec28f570", &["once::records::an_expiry_that_could_repeat_a_run_is_rejected"]);
+    run_programs_of("ec28f570", &[]);
 }
 
 /// Cargo allows only one copy of SQLite in a program, so Tenure accepts a range of rusqlite versions. The workspace

@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tenure::engine::{
-    Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, Released, Renewed, Stake,
-    View,
+    Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, RecordPage, Released,
+    Renewed, Stake, View,
 };
 use tenure::{Guarantees, Key, Result};
 
@@ -141,7 +141,7 @@ impl Engine for Chaos {
         .await?
     }
 
-    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<RecordPage> {
         let request = (starts_with.to_owned(), after);
         self.send(Copies::Late, request, |inner, (start, after)| async move {
             inner.list_records(&start, after).await

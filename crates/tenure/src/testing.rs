@@ -26,8 +26,8 @@ use async_trait::async_trait;
 
 use crate::base::unpoisoned::Mutex;
 use crate::contract::{
-    Answer, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, Record, Released, Renewed, Stake,
-    View,
+    Answer, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, Record, RecordPage, Released,
+    Renewed, Stake, View,
 };
 use crate::engine::memory::Memory;
 use crate::{Background, Error, ErrorKind, Guarantees, Key, Result, Tenure};
@@ -164,7 +164,7 @@ impl Engine for Connection {
         self.if_available()?.list(starts_with, after).await
     }
 
-    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<RecordPage> {
         self.if_available()?.list_records(starts_with, after).await
     }
 

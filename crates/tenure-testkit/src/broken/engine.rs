@@ -11,8 +11,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::FutureExt as _;
 use tenure::engine::{
-    Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, Record, Released, Renewed,
-    Stake, View, Wake, Woken,
+    Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, Record, RecordPage, Released,
+    Renewed, Stake, View, Wake, Woken,
 };
 use tenure::unpoisoned::Mutex;
 use tenure::{Error, Guarantees, Key, Owner, Result, pushed_term, refresh_interval};
@@ -144,7 +144,7 @@ impl Engine for BrokenEngine {
         self.inner.list(starts_with, after).await
     }
 
-    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<RecordPage> {
         self.inner.list_records(starts_with, after).await
     }
 

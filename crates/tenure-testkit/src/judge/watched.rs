@@ -7,8 +7,8 @@ use async_trait::async_trait;
 use futures_util::FutureExt as _;
 use tenure::engine::simulated_network::observe_server_changes;
 use tenure::engine::{
-    Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, Released, Renewed, Stake,
-    View, Wake, Woken,
+    Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, RecordPage, Released,
+    Renewed, Stake, View, Wake, Woken,
 };
 use tenure::{Guarantees, Key, Moment, Owner, Result};
 
@@ -144,7 +144,7 @@ impl Engine for Watched {
         self.inner.list(starts_with, after).await
     }
 
-    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<RecordPage> {
         self.inner.list_records(starts_with, after).await
     }
 

@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tenure::engine::{
-    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, Released, Renewed, Stake, View,
+    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, RecordPage, Released, Renewed,
+    Stake, View,
 };
 use tenure::unpoisoned::Mutex;
 use tenure::{Error, ErrorKind, Guarantees, Key, Owner, Result};
@@ -251,7 +252,7 @@ impl Engine for Tap {
         self.inner.list(starts_with, after).await
     }
 
-    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<RecordPage> {
         self.inner.list_records(starts_with, after).await
     }
 

@@ -1,6 +1,6 @@
 //! The order in which jobs run and write their records, and what an operator can see of them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -109,6 +109,29 @@ async fn jobs_are_listed_and_forgotten(h) needs [Notes] {
     assert_eq!(listed(&tenure, &format!("{base}/")).await, BTreeSet::from([plain, odd.clone()]));
     assert_eq!(listed(&tenure, &format!("{base}/{{*}}%_")).await, BTreeSet::from([odd]));
     let _ = begin(tenure.once(&forgotten).every(HOUR).ttl(LONG_TTL)).await.succeed().await.expect("ended");
+    let _ = lease.release().await.expect("released");
+}
+
+/// A listing tells a run in progress from one that has died, and dates each run as `job_status` does.
+async fn a_listing_agrees_with_the_status_of_each_job(h) needs [Notes] {
+    let tenure = h.tenure().await;
+    let base = key("states");
+    let job = |name: &str| tenure.once(format!("{base}/{name}")).every(HOUR).ttl(LONG_TTL);
+    let _ = begin(job("done")).await.succeed().await.expect("ended");
+    drop(begin(job("failed")).await);
+    let lease = tenure.mutex(format!("{base}/failed")).ttl(LONG_TTL).acquire().await.expect("acquired");
+    let run = begin(job("running")).await;
+    let mut states = HashSet::new();
+    let mut jobs = tenure.list_jobs(base.as_str());
+    while let Some(listed) = jobs.next().await.expect("listed") {
+        assert_eq!(listed.key.as_str(), format!("{base}/{}", listed.state));
+        let alone = tenure.job_status(&listed.key).await.expect("a reply").expect("a record");
+        let [one, other] = [&listed, &alone].map(|job| job.started_at.expect("a date"));
+        assert!(one.max(other) < one.min(other) + HANG, "{listed:?} and {alone:?}");
+        states.insert(listed.state);
+    }
+    assert_eq!(states.len(), 3, "{states:?}");
+    let _ = run.succeed().await.expect("ended");
     let _ = lease.release().await.expect("released");
 }
 

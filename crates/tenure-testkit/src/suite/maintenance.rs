@@ -1,6 +1,5 @@
 //! Pruning and listing never disturb holders, however much the store has accumulated.
 
-use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -45,27 +44,12 @@ async fn r24_holders_are_not_disturbed_in_a_large_store(h) needs [Processors] {
     prune_and_list(h, MANY_JOBS).await;
 }
 
-/// The engine pages through 100,000 records. A listing reads each record, so it covers only three ranges of keys.
+/// A listing pages through 100,000 records, and omits those that have expired.
 async fn r24_all_jobs_are_listed_in_a_large_store(h) needs [Processors, Notes] {
     let jobs = fill(h, MANY_JOBS).await;
-    let tenure = h.tenure().await;
-    let mut keys = BTreeSet::new();
-    let mut after = None;
-    loop {
-        let page = tenure.engine().list_records("order-", after).await.expect("a page");
-        keys.extend(page.keys.iter().map(Key::to_string));
-        after = page.next;
-        if after.is_none() {
-            break;
-        }
-    }
-    let missing = jobs.iter().find(|job| !job.is_expired && !keys.contains(&job.key));
-    assert!(missing.is_none(), "{missing:?} is not among {} keys", keys.len());
-
-    for prefix in ["order-000", "order-009", "order-010"] {
-        let current = jobs.iter().filter(|job| job.key.starts_with(prefix) && !job.is_expired);
-        assert_eq!(listed(&tenure, prefix).await, current.map(|job| job.key.clone()).collect());
-    }
+    let listed = listed(&h.tenure().await, "order-").await;
+    let wrong = jobs.iter().find(|job| listed.contains(&job.key) == job.is_expired);
+    assert!(wrong.is_none(), "{wrong:?}, in a listing of {} jobs", listed.len());
 }
 
 }

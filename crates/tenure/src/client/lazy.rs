@@ -17,7 +17,8 @@ use crate::base::key::Key;
 use crate::base::time::check_ttl;
 use crate::base::unpoisoned::Mutex;
 use crate::contract::{
-    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, Released, Renewed, Stake, View,
+    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, RecordPage, Released, Renewed,
+    Stake, View,
 };
 use crate::engine_common::settings::Settings;
 use crate::registry;
@@ -128,7 +129,7 @@ impl Engine for Lazy {
         self.engine()?.list(starts_with, after).await
     }
 
-    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<RecordPage> {
         self.engine()?.list_records(starts_with, after).await
     }
 

@@ -16,7 +16,7 @@ use async_trait::async_trait;
 pub use self::hints::{Doubt, Wake, Woken};
 pub(crate) use self::requests::check_permits;
 pub use self::requests::{Answer, Busy, Claim, Grant, Mode, Released, Renewed, Stake};
-pub use self::views::{Cursor, Holder, Page, PrunePage, Record, View};
+pub use self::views::{Cursor, Holder, Page, PrunePage, Record, RecordPage, View};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::Guarantees;
 use crate::base::key::Key;
@@ -143,11 +143,12 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
     /// paths.
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page>;
 
-    /// Like [`list`](Engine::list), for the keys that have a run record. The record may have expired.
+    /// Like [`list`](Engine::list), for run records. They must be as current as those of [`look`](Engine::look), and
+    /// may have expired.
     ///
     /// # Errors
     /// The default implementation returns `Unsupported`.
-    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<RecordPage> {
         let _ = (starts_with, after);
         Err(cannot_list_records().operation("list").engine(self.promises().engine))
     }

@@ -64,6 +64,15 @@ pub struct Page {
     pub next: Option<Cursor>,
 }
 
+/// A page of run records.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RecordPage {
+    /// Each key with its run record and that record's age by the store's clock, in no particular order.
+    pub records: Vec<(Key, Record, Duration)>,
+    /// Where the next page starts, or `None` on the last page.
+    pub next: Option<Cursor>,
+}
+
 /// What one call of [`Engine::prune`](super::Engine::prune) has deleted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]

@@ -15,7 +15,8 @@ use crate::base::guarantees::Guarantees;
 use crate::base::key::Key;
 use crate::base::shutdown::{ShutdownWatch, runtime_shut_down};
 use crate::contract::{
-    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, Released, Renewed, Stake, View,
+    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, RecordPage, Released, Renewed,
+    Stake, View,
 };
 
 /// How long a release after the shutdown counts as pending work.
@@ -111,7 +112,7 @@ impl Engine for RuntimeBound {
         self.read(self.engine.list(starts_with, after)).await
     }
 
-    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<RecordPage> {
         self.read(self.engine.list_records(starts_with, after)).await
     }
 

@@ -16,7 +16,8 @@ use crate::base::time::check_ttl;
 use crate::contract::check_permits;
 use crate::contract::interest::Interest;
 use crate::contract::{
-    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, Released, Renewed, Stake, View,
+    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, RecordPage, Released, Renewed,
+    Stake, View,
 };
 
 /// The store-specific part of an [`Engine`], with the same contract. Every `Driver` is an `Engine`, and the blanket
@@ -54,7 +55,7 @@ pub(crate) trait Driver: Debug + Any + Send + Sync {
         &self,
         _starts_with: &str,
         _after: Option<Cursor>,
-    ) -> impl Future<Output = Result<Page>> + Send {
+    ) -> impl Future<Output = Result<RecordPage>> + Send {
         std::future::ready(Err(crate::contract::cannot_list_records()))
     }
 
@@ -133,7 +134,7 @@ impl<D: Driver> Engine for D {
         page.map_err(|error| error.operation("list").within(Driver::promises(self).engine))
     }
 
-    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<RecordPage> {
         let page = Driver::list_records(self, starts_with, after).await;
         page.map_err(|error| error.operation("list").within(Driver::promises(self).engine))
     }

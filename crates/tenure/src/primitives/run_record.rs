@@ -143,10 +143,18 @@ impl RunRecord {
             record.state = RunState::Failed;
             record.details.cause = Some(DIED.to_owned());
         }
-        if record.state != RunState::Running && record.is_expired(*age) {
-            return Ok(None);
-        }
-        Ok(Some(StoredRun { record, age: *age }))
+        Ok(record.with_age(*age))
+    }
+
+    /// Whether the run's end is recorded. Otherwise only the key's holders show whether it is still in progress.
+    pub(super) fn has_ended(&self) -> bool {
+        self.state != RunState::Running
+    }
+
+    /// Returns the run of a record of this age, unless the record has expired.
+    pub(super) fn with_age(self, age: Duration) -> Option<StoredRun> {
+        let is_expired = self.has_ended() && self.is_expired(age);
+        (!is_expired).then_some(StoredRun { record: self, age })
     }
 
     fn may_be_of(&self, holder: &Holder) -> bool {

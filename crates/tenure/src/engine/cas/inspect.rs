@@ -11,7 +11,7 @@ use super::names::{cell_name, maps_to_itself};
 use super::rules::Rules;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
-use crate::contract::{Cursor, Page, PrunePage, View, Wake, Woken};
+use crate::contract::{Cursor, Page, PrunePage, RecordPage, View, Wake, Woken};
 
 /// How many cells of a page are read concurrently. It leaves most of the lane to the client's other calls.
 const CONCURRENT_READS: usize = 16;
@@ -49,25 +49,22 @@ impl Client {
     }
 
     pub(super) async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
-        self.list_if(starts_with, after, |rules| !rules.holders().is_empty()).await
-    }
-
-    pub(super) async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
-        self.list_if(starts_with, after, |rules| rules.record().is_some()).await
-    }
-
-    async fn list_if(
-        &self,
-        starts_with: &str,
-        after: Option<Cursor>,
-        condition: fn(&Rules<'_>) -> bool,
-    ) -> Result<Page> {
         let (cells, next) = self.read_page(after).await?;
-        let listed_key = |cell: &Arc<KnownCell>| {
-            let (key, is_listed) = self.examine(cell, condition)?;
-            (is_listed && key.as_str().starts_with(starts_with)).then_some(key)
+        let held_key = |cell: &Arc<KnownCell>| {
+            let (key, is_held) = self.examine(cell, |rules| !rules.holders().is_empty())?;
+            (is_held && key.as_str().starts_with(starts_with)).then_some(key)
         };
-        Ok(Page { keys: cells.iter().filter_map(listed_key).collect(), next })
+        Ok(Page { keys: cells.iter().filter_map(held_key).collect(), next })
+    }
+
+    pub(super) async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<RecordPage> {
+        let (cells, next) = self.read_page(after).await?;
+        let listed = |cell: &Arc<KnownCell>| {
+            let (key, stored) = self.examine(cell, |rules| rules.record())?;
+            let (record, age) = stored?;
+            key.as_str().starts_with(starts_with).then_some((key, record, age))
+        };
+        Ok(RecordPage { records: cells.iter().filter_map(listed).collect(), next })
     }
 
     pub(super) async fn prune(&self, idle: Duration, after: Option<Cursor>) -> Result<PrunePage> {

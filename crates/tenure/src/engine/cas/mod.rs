@@ -52,7 +52,8 @@ use crate::base::url::parse::{checked_prefix, clamp_timeout, invalid};
 use crate::contract::interest::Interest;
 use crate::contract::update::not_held;
 use crate::contract::{
-    Answer, Claim, Cursor, Grant, Mode, Page, PrunePage, Record, Released, Renewed, Stake, View, update,
+    Answer, Claim, Cursor, Grant, Mode, Page, PrunePage, Record, RecordPage, Released, Renewed, Stake, View,
+    update,
 };
 use crate::engine_common::driver;
 
@@ -183,7 +184,7 @@ impl driver::Driver for CasEngine {
         self.spawn(|client| async move { client.list(&starts_with, after).await }).await?
     }
 
-    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<RecordPage> {
         let starts_with = starts_with.to_owned();
         self.spawn(|client| async move { client.list_records(&starts_with, after).await }).await?
     }

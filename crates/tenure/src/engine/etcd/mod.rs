@@ -41,7 +41,8 @@ use crate::base::error::{Error, Result};
 use crate::base::guarantees::{Ends, Guarantees, Wakes};
 use crate::base::key::Key;
 use crate::contract::{
-    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, Released, Renewed, Stake, View,
+    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, RecordPage, Released, Renewed,
+    Stake, View,
 };
 use crate::engine_common::batch::Batched;
 pub use crate::engine_common::credentials::Credentials;
@@ -153,7 +154,7 @@ impl Engine for Etcd {
         self.batched.list(starts_with, after).await
     }
 
-    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<RecordPage> {
         self.batched.list_records(starts_with, after).await
     }
 

@@ -25,8 +25,8 @@ use crate::base::key::{Key, Owner};
 use crate::base::time::{MAX_TTL, MIN_TTL};
 use crate::contract::update::not_held;
 use crate::contract::{
-    Answer, Claim, Cursor, Engine, Grant, Holder, Page, PrunePage, Record, Released, Renewed, Stake, View,
-    Wake, update,
+    Answer, Claim, Cursor, Engine, Grant, Holder, Page, PrunePage, Record, RecordPage, Released, Renewed,
+    Stake, View, Wake, update,
 };
 use crate::engine_common::{admission, driver};
 
@@ -271,8 +271,15 @@ impl driver::Driver for Memory {
         }))
     }
 
-    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
-        Ok(self.page(starts_with, after.as_ref(), |queue| queue.note.is_some()))
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<RecordPage> {
+        let Page { keys, next } = self.page(starts_with, after.as_ref(), |queue| queue.note.is_some());
+        let now = self.store.clock.now();
+        let state = self.store.lock();
+        let listed = |key: Key| {
+            let (record, stored) = state.keys.get(&key)?.note.clone()?;
+            Some((key, record, now.since(stored)))
+        };
+        Ok(RecordPage { records: keys.into_iter().filter_map(listed).collect(), next })
     }
 
     async fn prune(&self, _idle: Duration, _after: Option<Cursor>) -> Result<PrunePage> {

@@ -13,7 +13,7 @@ use super::writable::guarded_call;
 use crate::base::error::Result;
 use crate::base::guarantees::Guarantees;
 use crate::base::key::Key;
-use crate::contract::{Claim, Cursor, Doubt, Mode, Page, PrunePage, Record, Stake};
+use crate::contract::{Claim, Cursor, Doubt, Mode, Page, PrunePage, Record, RecordPage, Stake};
 use crate::engine_common::batch::{Capacity, Database, RenewReply, Reply, Request, Snapshot};
 use crate::engine_common::renewal_check::RenewalCheck;
 use crate::engine_common::sql::codec::{self, Arguments, Columns, Listing, micros, owner_bytes};
@@ -37,7 +37,7 @@ pub(super) const RENEW: &str = guarded_call!("tenure_renew", "");
 pub(super) const NOTE: &str = guarded_call!("tenure_note", ", ?, ?");
 const LOOK: &str = guarded_call!("tenure_look", "");
 const LIST: &str = guarded_call!("tenure_list", ", ?, ?");
-const LIST_RECORDS: &str = guarded_call!("tenure_list_records", ", ?, ?");
+const RECORD_PAGE: &str = guarded_call!("tenure_record_page", ", ?, ?");
 
 /// The tables of one database.
 #[derive(Debug)]
@@ -98,11 +98,16 @@ impl Tables {
     }
 
     /// Runs the query for one page of a listing.
-    async fn page(&self, query: &'static str, starts_with: &str, after: Option<&Cursor>) -> Result<Page> {
+    async fn page(
+        &self,
+        query: &'static str,
+        starts_with: &str,
+        after: Option<&Cursor>,
+    ) -> Result<Vec<MySqlRow>> {
         let Listing { starts_with, after, limit } = Listing::new(&self.prefix, starts_with, after);
         let values =
             vec![Value::Bytes(starts_with.into()), Value::Bytes(after.into()), Value::Number(limit.into())];
-        codec::page(&self.call(query, values).await?, &self.prefix)
+        self.call(query, values).await
     }
 }
 
@@ -162,11 +167,13 @@ impl Database for Tables {
     }
 
     async fn list(&self, starts_with: &str, after: Option<&Cursor>) -> Result<Page> {
-        self.page(LIST, starts_with, after).await
+        let rows = self.page(LIST, starts_with, after).await?;
+        codec::page(&rows, &self.prefix)
     }
 
-    async fn list_records(&self, starts_with: &str, after: Option<&Cursor>) -> Result<Page> {
-        self.page(LIST_RECORDS, starts_with, after).await
+    async fn list_records(&self, starts_with: &str, after: Option<&Cursor>) -> Result<RecordPage> {
+        let rows = self.page(RECORD_PAGE, starts_with, after).await?;
+        codec::record_page(&rows, &self.prefix)
     }
 
     async fn prune(&self, idle: Duration, _after: Option<&Cursor>) -> Result<PrunePage> {

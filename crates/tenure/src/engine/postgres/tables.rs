@@ -13,7 +13,7 @@ use super::{prune, revision, schema};
 use crate::base::error::Result;
 use crate::base::guarantees::{Guarantees, Wakes};
 use crate::base::key::Key;
-use crate::contract::{Claim, Cursor, Doubt, Mode, Page, PrunePage, Record, Stake};
+use crate::contract::{Claim, Cursor, Doubt, Mode, Page, PrunePage, Record, RecordPage, Stake};
 use crate::engine_common::batch::{Capacity, Database, RenewReply, Reply, Request, Snapshot};
 use crate::engine_common::renewal_check::RenewalCheck;
 use crate::engine_common::sql::codec::{self, Listing, owner_bytes};
@@ -57,12 +57,11 @@ impl Tables {
     }
 
     /// Runs the query for one page of a listing.
-    async fn page(&self, query: &'static str, starts_with: &str, after: Option<&Cursor>) -> Result<Page> {
+    async fn page(&self, query: &'static str, starts_with: &str, after: Option<&Cursor>) -> Result<Vec<Row>> {
         let prefix = &self.statements.options.prefix;
         let Listing { starts_with, after, limit } = Listing::new(prefix, starts_with, after);
         let values = vec![value(starts_with, Type::TEXT), value(after, Type::TEXT), value(limit, Type::INT4)];
-        let rows = self.call(self.statements.call(query, values)).await?;
-        codec::page(&rows, prefix)
+        self.call(self.statements.call(query, values)).await
     }
 }
 
@@ -126,11 +125,13 @@ impl Database for Tables {
     }
 
     async fn list(&self, starts_with: &str, after: Option<&Cursor>) -> Result<Page> {
-        self.page("select * from @.list($1,$2,$3)", starts_with, after).await
+        let rows = self.page("select * from @.list($1,$2,$3)", starts_with, after).await?;
+        codec::page(&rows, &self.statements.options.prefix)
     }
 
-    async fn list_records(&self, starts_with: &str, after: Option<&Cursor>) -> Result<Page> {
-        self.page("select * from @.list_records($1,$2,$3)", starts_with, after).await
+    async fn list_records(&self, starts_with: &str, after: Option<&Cursor>) -> Result<RecordPage> {
+        let rows = self.page("select * from @.record_page($1,$2,$3)", starts_with, after).await?;
+        codec::record_page(&rows, &self.statements.options.prefix)
     }
 
     async fn prune(&self, idle: Duration, _after: Option<&Cursor>) -> Result<PrunePage> {

@@ -23,7 +23,7 @@ mod handshake;
 mod identity;
 mod lock;
 mod options;
-mod prune;
+mod records;
 pub mod redlock;
 mod renew;
 mod replicas;
@@ -62,8 +62,8 @@ use crate::base::time::drift;
 use crate::contract::events::EventSender;
 use crate::contract::update::not_held;
 use crate::contract::{
-    Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, Record, Released, Renewed,
-    Stake, View, Wake, update,
+    Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, Record, RecordPage, Released,
+    Renewed, Stake, View, Wake, update,
 };
 pub use crate::engine_common::credentials::Credentials;
 use crate::engine_common::mailboxes::{self, Mailboxes};
@@ -441,16 +441,14 @@ impl driver::Driver for Redis {
         Ok(Page { keys, next })
     }
 
-    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
-        let mut page = self.keys_with_records(after).await?;
-        page.keys.retain(|key| key.as_str().starts_with(starts_with));
-        Ok(page)
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<RecordPage> {
+        self.record_page(starts_with, after, self).await
     }
 
     async fn prune(&self, _idle: Duration, after: Option<Cursor>) -> Result<PrunePage> {
         let Page { keys, next } = self.keys_with_records(after).await?;
         let deletions = keys.iter().map(|key| self.delete_expired_record(key)).collect();
-        prune::collect(deletions, next).await
+        records::collect_deletions(deletions, next).await
     }
 
     async fn time(&self, _key: &Key) -> Result<Duration> {

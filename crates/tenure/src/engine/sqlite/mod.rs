@@ -49,8 +49,8 @@ use crate::base::unpoisoned::Mutex;
 use crate::contract::interest::Interest;
 use crate::contract::update::not_held;
 use crate::contract::{
-    Answer, Busy, Claim, Cursor, Engine, Grant, Page, PrunePage, Record, Released, Renewed, Stake, View,
-    Wake, update,
+    Answer, Busy, Claim, Cursor, Engine, Grant, Page, PrunePage, Record, RecordPage, Released, Renewed,
+    Stake, View, Wake, update,
 };
 use crate::engine_common::driver;
 
@@ -394,7 +394,7 @@ impl driver::Driver for Sqlite {
         self.submit(Priority::Normal, move |transaction| transaction.list(&starts_with, after.as_ref())).await
     }
 
-    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<RecordPage> {
         let starts_with = starts_with.to_owned();
         self.submit(Priority::Normal, move |transaction| {
             transaction.list_records(&starts_with, after.as_ref())

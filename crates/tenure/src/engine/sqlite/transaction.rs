@@ -24,8 +24,8 @@ use crate::base::error::{Error, ErrorKind};
 use crate::base::key::{Key, Owner, Token};
 use crate::base::time::{pushed_term, refresh_interval};
 use crate::contract::{
-    Answer, Busy, Claim, Cursor, Grant, Holder, Mode, Page, PrunePage, Record, Released, Renewed, Stake,
-    View, Wake,
+    Answer, Busy, Claim, Cursor, Grant, Holder, Mode, Page, PrunePage, Record, RecordPage, Released, Renewed,
+    Stake, View, Wake,
 };
 use crate::engine_common::admission;
 
@@ -472,14 +472,20 @@ impl<'a> Transaction<'a> {
         Ok(PrunePage { keys: 0, records, next })
     }
 
-    /// Returns one page of the keys that have a run record.
-    pub(super) fn list_records(&mut self, starts_with: &str, after: Option<&Cursor>) -> Step<Page> {
+    /// Returns one page of run records.
+    pub(super) fn list_records(&mut self, starts_with: &str, after: Option<&Cursor>) -> Step<RecordPage> {
         let after = after.map(|cursor| cursor.0.as_str()).unwrap_or_default();
-        let sql = "SELECT key FROM notes WHERE key >= ?1 AND key <> ?2 ORDER BY key LIMIT ?3";
+        let sql = "SELECT key, record, stored FROM notes WHERE key >= ?1 AND key <> ?2 ORDER BY key LIMIT ?3";
         let values = (after.max(starts_with), after, number(PAGE_SIZE as u64));
-        let mut names: Vec<String> = self.all(sql, values, |row| row.get(0))?;
-        names.retain(|name| name.starts_with(starts_with));
-        Ok(Page { next: names.get(PAGE_SIZE - 1).cloned().map(Cursor), keys: keys(names) })
+        let now = wall_micros();
+        let mut rows: Vec<(String, Record, Duration)> = self.all(sql, values, |row| {
+            Ok((row.get(0)?, Record(row.get(1)?), Duration::from_micros(now.saturating_sub(count(row, 2)?))))
+        })?;
+        rows.retain(|(name, ..)| name.starts_with(starts_with));
+        let next = rows.get(PAGE_SIZE - 1).map(|(name, ..)| Cursor(name.clone()));
+        let records =
+            rows.into_iter().filter_map(|(name, record, age)| Some((Key::new(name).ok()?, record, age)));
+        Ok(RecordPage { records: records.collect(), next })
     }
 
     /// Reads the state of a key. It changes nothing, and does not even remove expired rows.

@@ -34,8 +34,8 @@ use crate::base::guarantees::{Ends, Guarantees, Wakes};
 use crate::base::key::Key;
 use crate::base::time::{MAX_TTL, MIN_TTL};
 use crate::contract::{
-    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, Released, Renewed, Stake, View,
-    update,
+    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, RecordPage, Released, Renewed,
+    Stake, View, update,
 };
 pub use crate::engine_common::credentials::Credentials;
 use crate::engine_common::driver::{self, Driver};
@@ -147,7 +147,7 @@ impl Driver for Zookeeper {
         run_detached(self.0.background(), self.0.clone().list(starts_with.to_owned(), after)).await
     }
 
-    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<RecordPage> {
         run_detached(self.0.background(), self.0.clone().list_records(starts_with.to_owned(), after)).await
     }
 

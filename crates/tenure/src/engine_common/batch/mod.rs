@@ -62,8 +62,8 @@ use crate::base::unpoisoned::Mutex;
 use crate::contract::interest::{AttemptKind, Interest};
 use crate::contract::update::not_held;
 use crate::contract::{
-    Answer, Busy, Claim, Cursor, Doubt, Grant, Holder, Page, PrunePage, Record, Released, Renewed, Stake,
-    View, Wake, update,
+    Answer, Busy, Claim, Cursor, Doubt, Grant, Holder, Page, PrunePage, Record, RecordPage, Released,
+    Renewed, Stake, View, Wake, update,
 };
 
 /// How long a client does not call the routine for updates after it has found it missing. A waiter that polls fetches
@@ -206,7 +206,7 @@ pub(crate) trait Database: fmt::Debug + Send + Sync + 'static {
     async fn list(&self, starts_with: &str, after: Option<&Cursor>) -> Result<Page>;
 
     /// Returns one page of the keys that have a run record.
-    async fn list_records(&self, _starts_with: &str, _after: Option<&Cursor>) -> Result<Page> {
+    async fn list_records(&self, _starts_with: &str, _after: Option<&Cursor>) -> Result<RecordPage> {
         Err(crate::contract::cannot_list_records())
     }
 
@@ -427,7 +427,7 @@ impl driver::Driver for Batched {
         self.queries.run(self.batcher.database.list(starts_with, after.as_ref())).await
     }
 
-    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<RecordPage> {
         self.queries.run(self.batcher.database.list_records(starts_with, after.as_ref())).await
     }
 

@@ -6,7 +6,7 @@ use super::errors::bad_reply;
 use super::pool::CallError;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::{Key, Owner, Token};
-use crate::contract::{Cursor, Holder, Mode, Page, Record};
+use crate::contract::{Cursor, Holder, Mode, Page, Record, RecordPage};
 use crate::engine_common::admission;
 use crate::engine_common::batch::{Blocker, RenewReply, Reply, Request, Snapshot};
 
@@ -258,15 +258,39 @@ impl Listing {
 
 /// Decodes the reply to a [`Listing`] query, and strips the client's key `prefix` from the names.
 pub(crate) fn page(rows: &[impl Columns], prefix: &str) -> Result<Page> {
-    let page_size = usize::from(PAGE_SIZE);
-    let mut names = Vec::with_capacity(rows.len().min(page_size));
-    for row in rows.iter().take(page_size) {
-        let name = String::from_utf8(row.bytes(0)?.unwrap_or_default());
-        let name = name.map_err(|_| bad_reply("a name that is not valid UTF-8"))?;
-        names.push(name.strip_prefix(prefix).map(str::to_owned).unwrap_or(name));
+    let keys = keyed_rows(rows, prefix)?.into_iter().map(|(key, _)| key).collect();
+    Ok(Page { keys, next: next_cursor(rows, prefix)? })
+}
+
+/// Like [`page`], for rows that also have a run record and its age.
+pub(crate) fn record_page(rows: &[impl Columns], prefix: &str) -> Result<RecordPage> {
+    let mut records = Vec::new();
+    for (key, row) in keyed_rows(rows, prefix)? {
+        records.push((key, Record(row.bytes(1)?.unwrap_or_default()), row.duration(2)?.unwrap_or_default()));
     }
-    let next = if rows.len() > page_size { names.last().cloned().map(Cursor) } else { None };
-    Ok(Page { keys: names.into_iter().filter_map(|name| Key::new(name).ok()).collect(), next })
+    Ok(RecordPage { records, next: next_cursor(rows, prefix)? })
+}
+
+/// Returns the rows of a page whose names are valid keys.
+fn keyed_rows<'a, R: Columns>(rows: &'a [R], prefix: &str) -> Result<Vec<(Key, &'a R)>> {
+    let mut keyed = Vec::new();
+    for row in rows.iter().take(PAGE_SIZE.into()) {
+        if let Ok(key) = Key::new(listed_name(row, prefix)?) {
+            keyed.push((key, row));
+        }
+    }
+    Ok(keyed)
+}
+
+fn next_cursor(rows: &[impl Columns], prefix: &str) -> Result<Option<Cursor>> {
+    let page_size = usize::from(PAGE_SIZE);
+    (rows.len() > page_size).then(|| listed_name(&rows[page_size - 1], prefix).map(Cursor)).transpose()
+}
+
+fn listed_name(row: &impl Columns, prefix: &str) -> Result<String> {
+    let name = String::from_utf8(row.bytes(0)?.unwrap_or_default());
+    let name = name.map_err(|_| bad_reply("a name that is not valid UTF-8"))?;
+    Ok(name.strip_prefix(prefix).map(str::to_owned).unwrap_or(name))
 }
 
 /// Returns the number in the first column of the first row.

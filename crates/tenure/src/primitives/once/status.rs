@@ -16,12 +16,12 @@ use super::schedule::{PERIOD_SLACK_DIVISOR, Rule, Schedule};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::client::Tenure;
-use crate::contract::Cursor;
+use crate::contract::{Cursor, Record};
 #[cfg(feature = "daily")]
 use crate::primitives::daily;
 use crate::primitives::run_record::{JobLock, RunRecord, RunState, StoredRun};
 
-/// How many records of a listing are read concurrently.
+/// How many jobs of a listing are inspected concurrently.
 const CONCURRENT_READS: usize = 64;
 
 /// What the run record of a job says about it.
@@ -63,8 +63,7 @@ pub struct JobStatus {
 pub struct Jobs {
     tenure: Tenure,
     starts_with: String,
-    /// The keys of the current page whose records have not been read.
-    unread: Vec<Key>,
+    /// The remaining jobs of the current page.
     read: VecDeque<JobStatus>,
     after: Option<Cursor>,
     is_last_page: bool,
@@ -86,9 +85,7 @@ impl Tenure {
             let view = self.inspect_as("job_status", &key).await?;
             let run =
                 RunRecord::read(&view, JobLock::AsInView).map_err(|error| with_context(error).key(&key))?;
-            // Only etcd can lack a clock. It then reports an age of zero, which it never does otherwise.
-            let is_dated =
-                self.guarantees().engine != "etcd" || view.note.is_some_and(|(_, age)| !age.is_zero());
+            let is_dated = view.note.is_some_and(|(_, age)| self.is_known_age(age));
             Ok::<_, Error>(run.map(|run| (run, is_dated.then(SystemTime::now))))
         };
         let mut found = read().await?;
@@ -119,7 +116,6 @@ impl Tenure {
         Jobs {
             tenure: self.clone(),
             starts_with: starts_with.to_owned(),
-            unread: Vec::new(),
             read: VecDeque::new(),
             after: None,
             is_last_page: false,
@@ -147,6 +143,11 @@ impl Tenure {
         forget.await.map_err(|error| lock.with_context("forget_job", error))
     }
 
+    /// Only etcd can lack a clock. It then reports an age of zero, which it never does otherwise.
+    fn is_known_age(&self, age: Duration) -> bool {
+        !age.is_zero() || self.guarantees().engine != "etcd"
+    }
+
     pub(super) fn check_run_records(&self) -> Result<()> {
         if self.guarantees().notes {
             return Ok(());
@@ -167,39 +168,51 @@ impl Jobs {
     /// # Cancel safety
     /// Dropping the future loses no job.
     pub async fn next(&mut self) -> Result<Option<JobStatus>> {
-        while self.read.is_empty() && !(self.unread.is_empty() && self.is_last_page) {
-            let step =
-                if self.unread.is_empty() { self.list_page().await } else { self.read_records().await };
-            step.map_err(|error| self.tenure.with_context("list_jobs", error))?;
+        while self.read.is_empty() && !self.is_last_page {
+            self.read_page().await.map_err(|error| self.tenure.with_context("list_jobs", error))?;
         }
         Ok(self.read.pop_front())
     }
 
-    async fn list_page(&mut self) -> Result<()> {
+    /// Reads the next page. It changes `self` only after its last await, so a failed or cancelled call loses no job.
+    async fn read_page(&mut self) -> Result<()> {
         let core = self.tenure.core();
         core.check_open()?;
         self.tenure.check_run_records()?;
         let page = core.listings.run(core.engine.list_records(&self.starts_with, self.after.clone())).await?;
+        let now = SystemTime::now();
+        let mut jobs = VecDeque::new();
+        for chunk in page.records.chunks(CONCURRENT_READS) {
+            let statuses = chunk.iter().map(|(key, record, age)| self.status(key, record, *age, now));
+            for status in join_all(statuses).await {
+                match status {
+                    Ok(job) => jobs.extend(job),
+                    // The record belongs to another program.
+                    Err(error) if error.kind() == ErrorKind::NotALock => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
         self.is_last_page = page.next.is_none();
         self.after = page.next;
-        self.unread = page.keys;
+        self.read = jobs;
         Ok(())
     }
 
-    async fn read_records(&mut self) -> Result<()> {
-        let count = self.unread.len().min(CONCURRENT_READS);
-        let mut jobs = Vec::new();
-        for status in join_all(self.unread[..count].iter().map(|key| self.tenure.job_status(key))).await {
-            match status {
-                Ok(job) => jobs.extend(job),
-                // The record belongs to another program.
-                Err(error) if error.kind() == ErrorKind::NotALock => {}
-                Err(error) => return Err(error),
-            }
+    /// Interprets a record that had this `age` at `now`. Only a run without a recorded end needs a request.
+    async fn status(
+        &self,
+        key: &Key,
+        record: &Record,
+        age: Duration,
+        now: SystemTime,
+    ) -> Result<Option<JobStatus>> {
+        let record = RunRecord::decode(&record.0)?;
+        if !record.has_ended() {
+            return self.tenure.job_status(key).await;
         }
-        self.unread.drain(..count);
-        self.read.extend(jobs);
-        Ok(())
+        let now = self.tenure.is_known_age(age).then_some(now);
+        Ok(record.with_age(age).map(|run| JobStatus::of(key.clone(), &run, now)))
     }
 }
 

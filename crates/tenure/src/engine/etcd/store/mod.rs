@@ -78,7 +78,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::Guarantees;
 use crate::base::key::{Key, Owner};
 use crate::base::unpoisoned::Mutex;
-use crate::contract::{Claim, Cursor, Doubt, Page, PrunePage, Record, Stake};
+use crate::contract::{Claim, Cursor, Doubt, Page, PrunePage, Record, RecordPage, Stake};
 use crate::engine_common::batch::{Capacity, Database, RenewReply, Reply, Request, Snapshot};
 use crate::engine_common::mailboxes::Mailboxes;
 use crate::engine_common::renewal_connections::RenewalConnections;
@@ -267,7 +267,7 @@ impl Database for Store {
         self.list_page(starts_with, after).await
     }
 
-    async fn list_records(&self, starts_with: &str, after: Option<&Cursor>) -> Result<Page> {
+    async fn list_records(&self, starts_with: &str, after: Option<&Cursor>) -> Result<RecordPage> {
         self.list_record_page(starts_with, after).await
     }
 

@@ -15,7 +15,7 @@ use super::inspect::{continues_after, cursor_at, name_of, next_name};
 use super::{LOG_TARGET, Store};
 use crate::base::error::{Error, Result};
 use crate::base::key::Key;
-use crate::contract::{Cursor, Page, PrunePage, Record, Stake};
+use crate::contract::{Cursor, PrunePage, Record, RecordPage, Stake};
 use crate::engine::etcd::client::Failure;
 use crate::engine::etcd::client::proto::{Compare, KeyValue, Op, RangeRequest, RevokeRequest, TxnRequest};
 use crate::engine::etcd::leases::Lease;
@@ -170,10 +170,19 @@ impl Store {
         Ok((page.kvs, next))
     }
 
-    pub(super) async fn list_record_page(&self, starts_with: &str, after: Option<&Cursor>) -> Result<Page> {
+    pub(super) async fn list_record_page(
+        &self,
+        starts_with: &str,
+        after: Option<&Cursor>,
+    ) -> Result<RecordPage> {
         let (stored, next) = self.record_page(starts_with, after).await?;
-        let keys = stored.iter().filter_map(|stored| record::key_of(&self.prefix, &stored.key)).collect();
-        Ok(Page { keys, next })
+        let now = self.clock.approximate().await;
+        let listed = |stored: &KeyValue| {
+            let dated = DatedRecord::decode(&stored.value)?;
+            let age = dated.age(now);
+            Some((record::key_of(&self.prefix, &stored.key)?, dated.record, age))
+        };
+        Ok(RecordPage { records: stored.iter().filter_map(listed).collect(), next })
     }
 
     /// Deletes the expired records among the next page of them.

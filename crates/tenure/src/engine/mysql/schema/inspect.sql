@@ -44,13 +44,14 @@ begin
     order by name limit p_most;
 end
 //
--- Like tenure_list, for the keys that have a run record.
-create procedure tenure_list_records(in p_starts varbinary(1280), in p_after varbinary(1280), in p_most int)
+-- Like tenure_list, for run records and their ages.
+create procedure tenure_record_page(in p_starts varbinary(1280), in p_after varbinary(1280), in p_most int)
 begin
+    declare v_now bigint default timestampdiff(microsecond, timestamp'1970-01-01 00:00:00', utc_timestamp(6));
     call tenure_check_writable();
     set p_starts = coalesce(p_starts, ''), p_after = coalesce(p_after, '');
     -- No character of UTF-8 contains the byte FF.
-    select name from tenure_notes
+    select name, record, greatest(v_now - stored_us, 0) as age_us from tenure_notes
         where name >= p_starts and name > p_after and name < concat(p_starts, x'FF')
         order by name limit p_most;
 end

@@ -57,12 +57,20 @@ begin
 end
 $$;
 
--- Like `list`, for the keys that have a run record. Without the setting, outdated statistics would make
+-- Like `list`, for run records and their ages. Without the setting, outdated statistics would make
 -- each page sort all remaining records.
-create or replace function @SCHEMA@.list_records(starts text, after text, most int) returns setof text
-language sql stable set enable_sort = off as $$
-    select run.key from @SCHEMA@.notes run
+create or replace function @SCHEMA@.record_page(starts text, after text, most int)
+returns table(key text, record bytea, age_us int8)
+language plpgsql stable set enable_sort = off as $$
+declare
+    now bigint := @SCHEMA@.clock();
+begin
+    if current_setting('transaction_read_only')::boolean then
+        raise read_only_sql_transaction using message = 'the server is read-only';
+    end if;
+    return query select run.key, run.record, greatest(now - run.stored, 0) from @SCHEMA@.notes run
         where run.key >= starts and run.key > after and run.key <= starts || repeat(chr(1114111), 256)
             and starts_with(run.key, starts)
-        order by run.key limit most
+        order by run.key limit most;
+end
 $$;

@@ -46,8 +46,8 @@ use crate::base::key::{Key, Owner};
 use crate::contract::interest::Interest;
 use crate::contract::update::not_held;
 use crate::contract::{
-    Answer, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, Record, Released, Renewed, Stake,
-    View, Wake, update,
+    Answer, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, Record, RecordPage, Released,
+    Renewed, Stake, View, Wake, update,
 };
 use crate::engine_common::driver;
 use crate::engine_common::renewal_check::RenewalCheck;
@@ -229,12 +229,16 @@ impl Sessions {
     }
 
     /// Runs the query for one page of a listing.
-    async fn page(&self, query: &'static str, starts_with: &str, after: Option<&Cursor>) -> Result<Page> {
+    async fn page(
+        &self,
+        query: &'static str,
+        starts_with: &str,
+        after: Option<&Cursor>,
+    ) -> Result<Vec<tokio_postgres::Row>> {
         let prefix = &self.shared.options.prefix;
         let Listing { starts_with, after, limit } = Listing::new(prefix, starts_with, after);
         let values: [Value<'_>; 3] = [(&starts_with, Type::TEXT), (&after, Type::TEXT), (&limit, Type::INT4)];
-        let rows = self.shared.query(query, &values).await?;
-        codec::page(&rows, prefix)
+        self.shared.query(query, &values).await
     }
 }
 
@@ -366,11 +370,16 @@ impl driver::Driver for Sessions {
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
-        self.page("select session_list from @.session_list($1, $2, $3)", starts_with, after.as_ref()).await
+        let rows = self
+            .page("select session_list from @.session_list($1, $2, $3)", starts_with, after.as_ref())
+            .await?;
+        codec::page(&rows, &self.shared.options.prefix)
     }
 
-    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
-        self.page("select * from @.session_list_records($1, $2, $3)", starts_with, after.as_ref()).await
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<RecordPage> {
+        let rows =
+            self.page("select * from @.session_record_page($1, $2, $3)", starts_with, after.as_ref()).await?;
+        codec::record_page(&rows, &self.shared.options.prefix)
     }
 
     async fn prune(&self, idle: Duration, _after: Option<Cursor>) -> Result<PrunePage> {

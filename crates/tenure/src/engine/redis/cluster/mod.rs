@@ -30,7 +30,7 @@ use crate::base::guarantees::Guarantees;
 use crate::base::key::Key;
 use crate::contract::interest::{AttemptKind, Interest};
 use crate::contract::{
-    Answer, Claim, Cursor, Doubt, Grant, Page, PrunePage, Record, Released, Renewed, Stake, View,
+    Answer, Claim, Cursor, Doubt, Grant, Page, PrunePage, Record, RecordPage, Released, Renewed, Stake, View,
 };
 use crate::engine_common::credentials::Credentials;
 use crate::engine_common::driver;
@@ -282,13 +282,13 @@ fn no_reply(address: &Address) -> Error {
 
 impl Cluster {
     /// Returns one page of a scan of all nodes.
-    async fn scan<F>(
+    async fn scan<T, F>(
         &self,
         after: Option<Cursor>,
         scan_node: impl FnOnce(Arc<Node>, Option<Cursor>) -> F,
-    ) -> Result<Page>
+    ) -> Result<(Vec<T>, Option<Cursor>)>
     where
-        F: Future<Output = Result<Page>>,
+        F: Future<Output = Result<(Vec<T>, Option<Cursor>)>>,
     {
         let addresses = self.nodes.addresses();
         // The nodes are scanned in sorted order. A cursor has the form `<address>/<that node's cursor>`.
@@ -306,13 +306,13 @@ impl Cluster {
                 }
             }
         };
-        let Some(address) = addresses.get(index) else { return Ok(Page { keys: Vec::new(), next: None }) };
-        let page = scan_node(self.nodes.at(address), Some(Cursor(cursor.to_owned()))).await?;
-        let next = match page.next {
+        let Some(address) = addresses.get(index) else { return Ok((Vec::new(), None)) };
+        let (found, next) = scan_node(self.nodes.at(address), Some(Cursor(cursor.to_owned()))).await?;
+        let next = match next {
             Some(Cursor(cursor)) => Some(Cursor(format!("{address}/{cursor}"))),
             None => addresses.get(index + 1).map(|next| Cursor(format!("{next}/0"))),
         };
-        Ok(Page { keys: page.keys, next })
+        Ok((found, next))
     }
 
     async fn delete_expired_record(&self, key: &Key) -> Result<u64> {
@@ -397,20 +397,27 @@ impl driver::Driver for Cluster {
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
-        self.scan(after, |node, cursor| async move { node.redis.list(starts_with, cursor).await }).await
+        let scan = self.scan(after, |node, cursor| async move {
+            node.redis.list(starts_with, cursor).await.map(|page| (page.keys, page.next))
+        });
+        scan.await.map(|(keys, next)| Page { keys, next })
     }
 
-    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
-        self.scan(after, |node, cursor| async move { node.redis.list_records(starts_with, cursor).await })
-            .await
+    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<RecordPage> {
+        let scan = self.scan(after, |node, cursor| async move {
+            node.redis.record_page(starts_with, cursor, self).await.map(|page| (page.records, page.next))
+        });
+        scan.await.map(|(records, next)| RecordPage { records, next })
     }
 
     async fn prune(&self, _idle: Duration, after: Option<Cursor>) -> Result<PrunePage> {
-        let Page { keys, next } = self
-            .scan(after, |node, cursor| async move { node.redis.keys_with_records(cursor).await })
+        let (keys, next) = self
+            .scan(after, |node, cursor| async move {
+                node.redis.keys_with_records(cursor).await.map(|page| (page.keys, page.next))
+            })
             .await?;
         let deletions = keys.iter().map(|key| self.delete_expired_record(key)).collect();
-        super::prune::collect(deletions, next).await
+        super::records::collect_deletions(deletions, next).await
     }
 
     async fn time(&self, key: &Key) -> Result<Duration> {

@@ -8,9 +8,9 @@ use super::{MAX_READ_BATCH, Store};
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::contract::update::not_held;
-use crate::contract::{Cursor, Page, PrunePage, Record, Stake};
+use crate::contract::{Cursor, Page, PrunePage, Record, RecordPage, Stake};
 use crate::engine::zookeeper::client::failure::{Failure, malformed_reply, rejection};
-use crate::engine::zookeeper::client::proto::{CreateMode, Read, ReadResult, Write, code};
+use crate::engine::zookeeper::client::proto::{CreateMode, Read, ReadResult, Stat, Write, code};
 use crate::engine::zookeeper::entry::is_entry;
 use crate::engine::zookeeper::sessions::{Dispatch, Session};
 
@@ -70,20 +70,55 @@ impl Store {
         Err(rejection(code::NODE_EXISTS))
     }
 
-    /// Returns one page of the keys that have a run record.
+    /// Returns one page of run records.
     pub(in crate::engine::zookeeper) async fn list_records(
         self: Arc<Self>,
         starts_with: String,
         after: Option<Cursor>,
-    ) -> Result<Page> {
+    ) -> Result<RecordPage> {
         let session = self.sessions.any().await?;
+        // This read is linearizable, so the session's later reads are at least as current.
+        let Page { keys, next } = self.keys_with_records(&session, &starts_with, after).await?;
+        let mut stored = Vec::new();
+        for keys in keys.chunks(MAX_READ_BATCH) {
+            stored.extend(self.read_records(&session, keys).await?);
+        }
+        let mut records = Vec::new();
+        for (key, record, stat) in stored {
+            records.push((key.clone(), record, self.sessions.elapsed_since(&session, stat.mtime).await?));
+        }
+        Ok(RecordPage { records, next })
+    }
+
+    /// Reads the records of `keys`. It omits those that have been deleted, and those that this user may not read.
+    async fn read_records<'a>(
+        &self,
+        session: &Session,
+        keys: &'a [Key],
+    ) -> Result<Vec<(&'a Key, Record, Stat)>> {
+        let names = &self.options().names;
+        let results = session.read(keys.iter().map(|key| Read::Data(names.record(key))).collect()).await?;
+        let found = keys.iter().zip(results).filter_map(|(key, result)| match result {
+            ReadResult::Data(data, stat) => Some((key, Record(data), stat)),
+            _ => None,
+        });
+        Ok(found.collect())
+    }
+
+    /// Returns one page of the keys that have a run record.
+    async fn keys_with_records(
+        &self,
+        session: &Session,
+        starts_with: &str,
+        after: Option<Cursor>,
+    ) -> Result<Page> {
         let names = &self.options().names;
         let listing = vec![Read::Children(names.records_directory())];
-        let listing = self.sessions.read_linearizable(&session, listing).await?.pop();
+        let listing = self.sessions.read_linearizable(session, listing).await?.pop();
         let children = listing.ok_or_else(malformed_reply)?.children()?.unwrap_or_default();
         let after = after.map(|cursor| cursor.0).unwrap_or_default();
         let mut keys: Vec<Key> = children.iter().filter_map(|name| names.key_of_record(name)).collect();
-        keys.retain(|key| key.as_str() > after.as_str() && key.as_str().starts_with(&starts_with));
+        keys.retain(|key| key.as_str() > after.as_str() && key.as_str().starts_with(starts_with));
         keys.sort();
         keys.truncate(RECORDS_PER_PAGE);
         let next = keys.get(RECORDS_PER_PAGE - 1).map(|last| Cursor(last.as_str().to_owned()));
@@ -95,8 +130,8 @@ impl Store {
         self: Arc<Self>,
         after: Option<Cursor>,
     ) -> Result<PrunePage> {
-        let Page { keys, next } = self.clone().list_records(String::new(), after).await?;
         let session = self.sessions.any().await?;
+        let Page { keys, next } = self.keys_with_records(&session, "", after).await?;
         let mut records = 0;
         for keys in keys.chunks(MAX_READ_BATCH) {
             records += self.delete_expired_records(&session, keys).await?;
@@ -134,12 +169,9 @@ impl Store {
     /// Returns a deletion for each record that has expired and whose key has no entries.
     async fn deletions(&self, session: &Session, keys: &[Key]) -> Result<Vec<Write>> {
         let names = &self.options().names;
-        let records = session.read(keys.iter().map(|key| Read::Data(names.record(key))).collect()).await?;
         let mut expired = Vec::new();
-        for (key, result) in keys.iter().zip(records) {
-            // Skip records that have been deleted, and those that this user may not read.
-            let ReadResult::Data(data, stat) = result else { continue };
-            if Record(data).is_expired(self.sessions.elapsed_since(session, stat.mtime).await?) {
+        for (key, record, stat) in self.read_records(session, keys).await? {
+            if record.is_expired(self.sessions.elapsed_since(session, stat.mtime).await?) {
                 expired.push((key, stat.version));
             }
         }

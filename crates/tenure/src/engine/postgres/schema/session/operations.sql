@@ -92,15 +92,21 @@ language sql volatile as $$
         order by hold.key limit p_most
 $$;
 
--- Like `list_records`, for session locks.
-create or replace function @SCHEMA@.session_list_records(p_starts text, p_after text, p_most integer)
-    returns setof text
-language sql stable set enable_sort = off as $$
-    select run.key from @SCHEMA@.session_notes run
+-- Like `record_page`, for session locks.
+create or replace function @SCHEMA@.session_record_page(p_starts text, p_after text, p_most integer)
+    returns table(key text, record bytea, age_us int8)
+language plpgsql stable set enable_sort = off as $$
+declare
+    now bigint := @SCHEMA@.session_now();
+begin
+    if current_setting('transaction_read_only')::boolean then
+        raise read_only_sql_transaction using message = 'the server is read-only';
+    end if;
+    return query select run.key, run.record, greatest(now - run.stored, 0) from @SCHEMA@.session_notes run
         where run.key >= p_starts and run.key > p_after and run.key <= p_starts || repeat(chr(1114111), 256)
             and starts_with(run.key, p_starts)
-        order by run.key limit p_most
-$$;
+        order by run.key limit p_most;
+end $$;
 
 -- Deletes up to `p_most` rows of locks that have not been held for `p_idle`, and returns their number. A
 -- release leaves its row unchanged, so the idle time counts from the end of the TTL.

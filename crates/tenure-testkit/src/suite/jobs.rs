@@ -13,7 +13,7 @@ use super::tools::assertions::assert_only_run_records;
 use super::tools::clients::within;
 use super::tools::keys::{LONG_TTL, key};
 use super::tools::requests::{acquire_free, release};
-use super::tools::scenarios::{wait_for_waiter_count, wait_until_queued};
+use super::tools::scenarios::wait_until_queued;
 use crate::patience::HANG;
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -56,7 +56,7 @@ async fn a_waiting_caller_skips_as_soon_as_it_can(h) needs [Notes] {
     run.record_success().await.expect("recorded");
     let begun = within(HANG, "the skip", waiting).await.expect("no panic").expect("a reply");
     assert_eq!(begun.into_run().expect_err("it has run").state, RunState::Done);
-    wait_for_waiter_count(&one, &key, 0).await;
+    assert_eq!(one.inspect(&key).await.expect("a view").waiters, []);
     let _ = run.succeed().await.expect("ended");
     assert_only_run_records(h).await;
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tenure::{Begun, ErrorKind, RunState};
 
-use super::tools::assertions::assert_only_run_records;
+use super::tools::assertions::{assert_free, assert_only_run_records};
 use super::tools::clients::within;
 use super::tools::keys::{LONG_TTL, key};
 use super::tools::polling::eventually;
@@ -39,8 +39,7 @@ async fn concurrent_starts_run_a_job_once(h) needs [Notes] {
         let runs: u32 = within(HANG, "the end of the tasks", tasks.join_all()).await.iter().sum();
         assert_eq!(runs, 1, "tick {tick}");
     }
-    // A caller that skips the job leaves the queue in the background, like a cancelled acquire.
-    assert_only_run_records(h).await;
+    assert_free(h, &key).await;
 }
 
 /// A day begins at the configured time minus the slack, by the store's clock. An earlier run does not count

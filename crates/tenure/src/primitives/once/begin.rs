@@ -145,14 +145,17 @@ impl Once {
             let acquired = tokio::select! {
                 biased;
                 acquired = self.wait_in_queue(deadline, busy) => acquired,
-                last = self.wait_until_skipped() => return last.map(Finding::Skip),
+                // The other future is dropped before this branch runs.
+                last = self.wait_until_skipped() => return self.skip_after_wait(last?).await,
             };
             match acquired {
                 Ok(Some(lease)) => break lease,
                 Ok(None) => {}
                 Err(error) if error.is_timed_out() => {
-                    let last = self.skip_without_lock().await?;
-                    return Ok(last.map_or(Finding::NotAcquired(error), Finding::Skip));
+                    return match self.skip_without_lock().await? {
+                        Some(last) => self.skip_after_wait(last).await,
+                        None => Ok(Finding::NotAcquired(error)),
+                    };
                 }
                 Err(error) => return Ok(Finding::NotAcquired(error)),
             }
@@ -163,6 +166,17 @@ impl Once {
         let schedule = self.effective_schedule(previous.run.as_ref())?;
         let tick = schedule.current_tick(self.store_time()).await?;
         Ok(Finding::Locked(Box::new(Locked { lease, previous, schedule, tick })))
+    }
+
+    /// Skips the job once the wait that this caller gave up has left the store's queue. The process may exit next, and
+    /// its entry would then delay other callers.
+    ///
+    /// The removal runs in the background, so it survives cancellation. The engine's request timeout bounds each of its
+    /// requests, and the retries of a failed removal are not awaited.
+    async fn skip_after_wait(&self, last: LastRun) -> Result<Finding> {
+        let core = self.lock.tenure().core();
+        core.releases.ended(core, self.lock.key()?).await;
+        Ok(Finding::Skip(last))
     }
 
     /// Waits for a lock that was found `busy`. Returns `None`, after a pause, if its queue is full.

@@ -123,3 +123,23 @@ async fn holding_the_lock_after_a_run_does_not_add_to_its_duration() {
     assert!(status.duration.unwrap().abs_diff(ms(2000)) < ms(100), "{status:?}");
     assert_eq!(status.tick.as_deref(), Some(tick));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_caller_that_skips_has_left_the_queue() {
+    // The short wait ends before the caller first rereads the record.
+    for wait in [HOUR, ms(3)] {
+        let (one, other, _memory) = two_clients();
+        let run = expect_run(&one.once("job").tick("1")).await;
+        let skipping = async {
+            let job = other.once("job").tick("1").retry_failed(true);
+            assert!(job.begin_within(wait).await.unwrap().into_run().is_err());
+            assert_eq!(one.inspect("job").await.unwrap().waiters, []);
+        };
+        let succeeding = async {
+            sleep(ms(1)).await;
+            assert_eq!(one.inspect("job").await.unwrap().waiters.len(), 1);
+            run.record_success().await.unwrap();
+        };
+        tokio::join!(skipping, succeeding);
+    }
+}

@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 use tenure::{Error, ErrorKind, Lock};
 use tokio::task::JoinSet;
 
+use super::clients::within;
 use super::keys::LONG_TTL;
 use crate::patience::HANG;
 
@@ -19,9 +20,11 @@ const SWEEP_DURATION: Duration = Duration::from_millis(5);
 /// The interval between two cancellation times of one worker.
 const STEP: Duration = Duration::from_micros(10);
 
-/// The longest time for which a request may run before it is dropped. It can be queued behind the releases of all
-/// earlier requests of its worker, each of which takes a commit.
-const MAX_DELAY: Duration = HANG.saturating_mul(5);
+/// After this many cancellations in a row, a worker lets one request finish.
+///
+/// A dropped request is still carried out and then released, and the requests for one key take turns. On a store that
+/// is slower than the sweep, all later cancellations would otherwise hit requests that merely wait in that backlog.
+const MAX_BACKLOG: usize = 50;
 
 /// The number of concurrent workers. Their cancellation times are staggered within a step.
 pub(crate) const WORKERS: u32 = 6;
@@ -84,7 +87,8 @@ pub(crate) async fn sweep(requests: Vec<Request>) {
 fn sweep_from(mut delay: Duration, request: &Request) -> Vec<bool> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
     let mut outcomes = Vec::new();
-    while delay < SWEEP_DURATION || (!outcomes.contains(&true) && delay < MAX_DELAY) {
+    let mut backlog = 0;
+    while delay < SWEEP_DURATION || (!outcomes.contains(&true) && delay < HANG) {
         // Another thread polls the request, so that this thread can cancel it at any time.
         outcomes.push(std::thread::scope(|scope| {
             let (cancel, dropped) = tokio::sync::oneshot::channel::<()>();
@@ -101,6 +105,11 @@ fn sweep_from(mut delay: Duration, request: &Request) -> Vec<bool> {
             drop(cancel);
             polling.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).is_some()
         }));
+        backlog = if outcomes.last() == Some(&true) { 0 } else { backlog + 1 };
+        if backlog == MAX_BACKLOG {
+            drop(runtime.block_on(within(HANG, "the grant behind the dropped requests", request())));
+            backlog = 0;
+        }
         // A store that is slower than the sweep needs time to carry out the dropped requests first.
         delay += if delay < SWEEP_DURATION { STEP } else { delay };
     }

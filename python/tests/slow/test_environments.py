@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import os
 import random
 import signal
 import subprocess
@@ -138,8 +139,11 @@ class Load(Case):
         self.assert_program_passes(text)
 
     def test_twenty_thousand_tasks_all_acquire_the_lock(self) -> None:
+        # On a busy machine, the burst outlasts the default TTL. The part `timed-python` runs alone, and uses that TTL.
+        ttl = 30 if os.environ.get("TENURE_FIGURES") == "1" else HOUR
+
         async def work(key: str) -> int:
-            async with self.locks.lock(key) as lease:
+            async with self.locks.lock(key, ttl=ttl) as lease:
                 return lease.token
 
         async def main() -> None:

@@ -27,6 +27,10 @@ pub(super) fn steps(root: &Path, filter: &str) -> Vec<Step> {
     }
     if SUITE_ENGINES.contains(&filter) {
         steps.push(timed_tests("suite").args(&[filter]));
+        // The test script fails if it finds no test.
+        if !["cas", "memory", "sqlite"].contains(&filter) {
+            steps.push(timed_tests("nightly").args(&[&format!("torture::holds_on::{filter}")]));
+        }
     }
     steps.push(nightly_tests(&["suite", "suite_nightly", "nightly", "peers", "languages"]).args(&[filter]));
     let servers = downloaded_servers(root);

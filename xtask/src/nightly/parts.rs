@@ -20,7 +20,7 @@ const SERIAL_PARTS: [(&str, &[&str]); 5] = [
     ("packaged-crates", &["outside::the_program_of_the_readme"]),
     ("dependent-programs", &["outside::"]),
     ("sale-kills", &["many_buyers"]),
-    ("many-clients", &["many::", "sim::"]),
+    ("many-clients", &["many::"]),
 ];
 
 /// The parts whose tests run the programs of the [`RELEASES`], or open their data.
@@ -132,6 +132,8 @@ fn nightly_target_parts() -> Vec<Part> {
         let step = division.take(tests(&["nightly"]).args(&ONE_THREAD), patterns);
         parts.push(Part::new(name, Sharing::Alone, [step]));
     }
+    let simulation = division.take(timed_tests("nightly"), &["sim::"]);
+    parts.push(Part::new("timed-simulation", Sharing::Alone, [simulation]));
     for (name, patterns) in COMPATIBILITY_PARTS {
         let steps = RELEASES.map(build_release).into_iter().chain([division.take(nightly(), patterns)]);
         parts.push(Part::new(name, Sharing::Default, steps));
@@ -178,10 +180,15 @@ fn timed_parts() -> Vec<Part> {
     let mut division = Division::default();
     let mut parts =
         Vec::from(TIMED_ENGINES.map(|engine| part(engine, division.take(timed_tests("suite"), &[engine]))));
+    let mut stores = Division::default();
+    let mut torture = |patterns: &[&str]| stores.take(timed_tests("nightly"), patterns);
     parts.extend([
         part("remaining", division.rest(timed_tests("suite"))),
         part("bursts", timed_tests("suite_nightly").args(&["bursts::"])),
         part("command", timed_tests("it").args(&TIMED_COMMAND_TESTS)),
+        part("torture-sql", torture(&["torture::holds_on::postgres", "torture::holds_on::mysql"])),
+        part("torture-remaining", torture(&["torture::holds_on::"])),
+        part("python", timed_tests("nightly").args(&["python::it_works_with_gevent"])),
         part("readme", Step::new("scripts/check-first-command.sh", &[])),
     ]);
     parts

@@ -45,16 +45,19 @@ fn test_script(targets: &[&str]) -> Step {
 
 /// Like [`tests`], with the settings of the nightly run.
 pub(super) fn nightly_tests(targets: &[&str]) -> Step {
-    tests(targets)
+    with_torture_duration(tests(targets))
         .env("TENURE_NIGHT", "1")
         // Each test keeps several servers busy, so fewer tests run concurrently than in the quick run.
         .env("RUST_TEST_THREADS", &variable_or("RUST_TEST_THREADS", "4"))
-        .env("TENURE_TORTURE_FOR", &variable_or("TENURE_TORTURE_FOR", "1m"))
+}
+
+fn with_torture_duration(step: Step) -> Step {
+    step.env("TENURE_TORTURE_FOR", &variable_or("TENURE_TORTURE_FOR", "1m"))
 }
 
 /// Returns a step that enforces the timing guarantees of a test target.
 pub(super) fn timed_tests(target: &str) -> Step {
-    tests(&[target]).args(&ONE_THREAD).env("TENURE_FIGURES", "1")
+    with_torture_duration(tests(&[target])).args(&ONE_THREAD).env("TENURE_FIGURES", "1")
 }
 
 /// Returns a step that passes `arguments` to the test script, with the [`CLOUD_ENGINES`] and their servers.

@@ -241,12 +241,12 @@ fn each_test_runs_in_exactly_one_part() {
         ("nightly", "wire::redlock", "redlock-faults"),
         ("nightly", "wire::postgres", "postgres-faults"),
         ("nightly", "judged::an_etcd_cluster_is_sound_under_faults", "etcd-faults"),
-        ("nightly", "torture::holds_on::mysql_mariadb", "mysql-faults"),
+        ("nightly", "torture::operations::mysql_mariadb::alone", "mysql-faults"),
         ("nightly", "torture::mistakes_are_found_on_redis", "broken-engines"),
         ("nightly", "mixed_fleet::commit_ec28f570::redis", "mixed-fleet"),
         ("nightly", "outside::programs_of_ec28f570_keep_working", "released-programs"),
         ("nightly", "outside::a_new_program", "dependent-programs"),
-        ("nightly", "sim::a_real_server_is_sound", "many-clients"),
+        ("nightly", "sim::a_real_server_is_sound", "timed-simulation"),
         ("nightly", "a_new_module::a_new_test", "remaining-tests"),
         ("suite_nightly", "redis-tls::claims::a_case", "redis-suite"),
         ("suite_nightly", "cas::claims::a_case", "cas-suite"),
@@ -260,6 +260,19 @@ fn each_test_runs_in_exactly_one_part() {
     ] {
         let running = parts.iter().filter(|part| part.steps.iter().any(|step| selects(step, target, test)));
         assert_eq!(running.map(|part| &part.name).collect::<Vec<_>>(), [expected], "{test}");
+    }
+}
+
+#[test]
+fn torture_runs_are_repeated_alone_with_their_timing_guarantees() {
+    let parts = parts::all(&crate::root());
+    for (test, expected) in [
+        ("torture::holds_on::mysql_mariadb", ["mysql-faults", "timed-torture-sql"]),
+        ("torture::holds_on::etcd3", ["etcd-faults", "timed-torture-remaining"]),
+    ] {
+        let running =
+            parts.iter().filter(|part| part.steps.iter().any(|step| selects(step, "nightly", test)));
+        assert_eq!(running.map(|part| &part.name).collect::<Vec<_>>(), expected);
     }
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::Value;
+use tenure_testkit::patience::{HANG, figures_count};
 use tenure_testkit::server::{MariadbServer, PostgresServer};
 
 use crate::support::{Bench, Launch, Running, init, tenure, until};
@@ -66,7 +67,12 @@ fn assert_guarantees_hold(store: &str, seed: u32) {
     let seed = seed.to_string();
     let words =
         ["torture", "--local", store, "--for", &span, "--workers", "6", "--kind", "mixed", "--seed", &seed];
-    tenure(&words).launch().end_within(Duration::from_secs(3600)).exits(0);
+    let mut torture = tenure(&words);
+    // A busy machine schedules the workers late. The `timed-torture` parts run alone, and allow no delay.
+    if !figures_count() {
+        torture.args(["--slack", &format!("{HANG:?}")]);
+    }
+    torture.launch().end_within(Duration::from_secs(3600)).exits(0);
 }
 
 /// The run removes its rows from the user's database, even if it is interrupted.

@@ -11,6 +11,7 @@ mod build;
 mod check;
 mod command;
 mod compare;
+mod distance;
 mod growth;
 mod instructions;
 mod options;
@@ -21,6 +22,7 @@ mod sale;
 mod store;
 mod table;
 mod worker;
+mod writes;
 
 use self::build::Programs;
 use self::options::{Action, HELP, Options};

@@ -43,7 +43,7 @@ pub(super) fn lints(root: &Path) -> Result<(), String> {
     let folder = work_folder(root).join("check");
     let _ = fs::remove_dir_all(&folder);
     let mut options =
-        Options::parse(root, "peers", &[["--runs", "1", "--round-ms", "200"], TRIAL_ROWS].concat())?;
+        Options::parse(root, "peers", &[["--runs", "1", "--round-ms", "400"], TRIAL_ROWS].concat())?;
     options.results = folder.join("peers.jsonl");
     options.plots = folder;
     super::run_peers(root, &options)

@@ -5,12 +5,13 @@ use std::time::{Duration, Instant};
 use tenure_measure::cpu;
 
 use super::build::{Program, Programs};
-use super::command;
+use super::distance::Proxy;
 use super::options::Options;
 use super::results::{Figures, Recorder};
 use super::rows::{CONTENDING_CLIENTS, Contender, Row, Runner, Workload};
 use super::store::Store;
 use super::worker::{Request, Worker};
+use super::{command, writes};
 
 /// The load under which a JVM compiles the fastest.
 const WARM_UP_TASKS: u32 = 64;
@@ -74,7 +75,7 @@ struct Session<'a> {
 
 impl<'a> Session<'a> {
     fn start(name: &str, programs: &'a Programs, round: Duration) -> Result<Session<'a>, String> {
-        let store = Store::start_warm(programs, name, round)?;
+        let store = Store::start_warm(programs, name, round / 2)?;
         Ok(Session { jvm: None, store, programs, round })
     }
 
@@ -110,10 +111,15 @@ impl<'a> Session<'a> {
                 worker.run(&Request { duration: self.round / 4, ..request }, &self.store)?;
                 worker.run_with_children(&request, &self.store)
             }
-            // Each run has a new process, so that one unlucky placement of threads does not affect all runs.
             Runner::Worker(program, library) => {
-                let mut worker = Worker::start(self.programs.command(*program, &self.store.url))?;
-                worker.run_warm(&self.request(row, library), self.round / 4, &self.store)
+                let request = self.request(row, library);
+                match row.workload {
+                    Workload::Distant => self.run_at_distance(*program, &request),
+                    Workload::Contended | Workload::ContendedKeys(_) => {
+                        self.run_counting_writes(*program, &request)
+                    }
+                    _ => self.run_process(*program, &self.store.url, &request),
+                }
             }
             Runner::Baseline => {
                 command::baseline(tenure, &self.store, self.request(row, "").count, self.round)
@@ -126,6 +132,31 @@ impl<'a> Session<'a> {
         }
     }
 
+    /// Each run has a new process, so that one unlucky placement of threads does not affect all runs.
+    fn run_process(&self, program: Program, url: &str, request: &Request) -> Result<Figures, String> {
+        Worker::start(self.programs.command(program, url))?.run_warm(request, self.round / 8, &self.store)
+    }
+
+    fn run_at_distance(&self, program: Program, request: &Request) -> Result<Figures, String> {
+        let (proxy, added) =
+            Proxy::calibrated(&self.store.url).map_err(|error| format!("the proxy: {error}"))?;
+        let mut figures = self.run_process(program, &proxy.url(), request)?;
+        figures.insert("added_ms".to_owned(), added.as_secs_f64() * 1e3);
+        Ok(figures)
+    }
+
+    /// Adds a database's writes per acquisition. They can be read only between processes, so the warm-up counts too.
+    fn run_counting_writes(&self, program: Program, request: &Request) -> Result<Figures, String> {
+        let url = &self.store.url;
+        let before = writes::total(url)?;
+        let mut figures = self.run_process(program, url, request)?;
+        if let Some(((name, before), (_, after))) = before.zip(writes::total(url)?) {
+            let cycles = figures["warm_up_cycles"] + figures["cycles"];
+            figures.insert(name.to_owned(), (after - before) / cycles);
+        }
+        Ok(figures)
+    }
+
     fn request(&self, row: &Row, library: &'static str) -> Request {
         let duration = self.round;
         match row.workload {
@@ -136,17 +167,18 @@ impl<'a> Session<'a> {
             Workload::Tasks(count) => Request { library, workload: "free", count, duration },
             Workload::PythonThreads(count) => Request { library, workload: "threads", count, duration },
             Workload::PythonTasks(count) => Request { library, workload: "reused", count, duration },
-            // Polling clients hand off only a few times per second, so they need longer rounds.
-            _ => {
-                Request { library, workload: "contended", count: CONTENDING_CLIENTS, duration: duration * 2 }
+            Workload::Distant => Request { library, workload: "free", count: 1, duration },
+            Workload::ContendedKeys(count) => {
+                Request { library, workload: "contended-keys", count, duration }
             }
+            _ => Request { library, workload: "contended", count: CONTENDING_CLIENTS, duration },
         }
     }
 
     /// After a failure, the next run starts a new JVM.
     fn run_on_jvm(&mut self, row: &Row, library: &'static str) -> Result<Figures, String> {
         let request = self.request(row, library);
-        let warm_up = Request { duration: self.round, ..request };
+        let warm_up = Request { duration: self.round / 2, ..request };
         let mut jvm = match self.jvm.take() {
             Some(jvm) => jvm,
             None => {

@@ -20,6 +20,8 @@ Subcommands:
 Rows:
   STORE/N             N tasks on separate keys
   STORE/contended     Eight clients on one key
+  STORE/contended-N   Four clients on each of N keys
+  redis/distant       One task, with 0.5 ms added to every round trip
   STORE               1, 64 and 256 tasks, and contention
   STORE/handoff       The latency of a handoff; `handoff` selects the stores of docs/benchmarks.md
   STORE/fence         The cost of a fence on sqlite, postgres or mysql; `fence` selects all three
@@ -38,7 +40,7 @@ Options of peers and growth:
   --report            Measure nothing, and make the tables and plots from the results file
   --results FILE      Append the raw results to FILE [default: target/bench/peers.jsonl or growth.jsonl]
   --plots DIR         Write the SVG plots into DIR [default: target/bench]
-  --round-ms N        Measure in rounds of N milliseconds [default: 700 for peers, 500 for growth]
+  --round-ms N        Measure in rounds of N milliseconds [default: 1400 for peers, 500 for growth]
 
 Options of peers:
   --runs N            Report the median of N interleaved runs [default: 3]
@@ -87,7 +89,7 @@ impl Options {
             names: Vec::new(),
             results: work_folder(root).join(format!("{subcommand}.jsonl")),
             plots: work_folder(root),
-            round: Duration::from_millis(if is_peers { 700 } else { 500 }),
+            round: Duration::from_millis(if is_peers { 1400 } else { 500 }),
             runs: if is_peers { 3 } else { 1 },
             counts: 1..=u32::MAX,
             commands: Vec::new(),

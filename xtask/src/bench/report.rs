@@ -16,11 +16,19 @@ fn columns(workload: Workload) -> &'static [(&'static str, &'static str)] {
             ("client_cpu_us", "Client CPU, µs"),
             ("server_cpu_us", "Server CPU, µs"),
         ],
-        Workload::Contended => &[
+        Workload::Distant => &[
+            ("per_second", "Cycles/s"),
+            ("added_ms", "Added to a round trip, ms"),
+            ("client_cpu_us", "Client CPU, µs"),
+            ("server_cpu_us", "Server CPU, µs"),
+        ],
+        Workload::Contended | Workload::ContendedKeys(_) => &[
             ("per_second", "Handoffs/s"),
             ("p99_ms", "p99 wait, ms"),
             ("max_ms", "Longest wait, ms"),
             ("fairness", "Fairness"),
+            ("flushes", "Flushes"),
+            ("commits", "Commits"),
             ("client_cpu_us", "Client CPU, µs"),
             ("server_cpu_us", "Server CPU, µs"),
         ],
@@ -52,9 +60,12 @@ pub(super) fn tables(rows: &[Row], results: &Results) -> String {
 
 fn table(row: &Row, results: &Results) -> String {
     let name = row.name();
-    let columns = columns(row.workload);
+    let mut columns = columns(row.workload).to_vec();
     let (compared, _) = columns[0];
     let subjects = results.subjects(&name);
+    let is_measured =
+        |figure| subjects.iter().any(|subject| results.median(&name, subject, figure).is_some());
+    columns.retain(|(figure, _)| *figure == compared || is_measured(*figure));
     let mut lines = Vec::new();
     for subject in &subjects {
         let mut line = vec![label(&name, subject, results)];

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use super::build::{Program, Programs};
+use super::distance::DISTANCE;
 use super::store::{self, STORES};
 
 pub(super) const TENURE: &str = "Tenure";
@@ -14,11 +15,14 @@ pub(super) const UNBATCHED_BASELINE: &str = "Unbatched baseline";
 
 /// The number of clients that contend for one key.
 pub(super) const CONTENDING_CLIENTS: u32 = 8;
+/// With more tasks, only the Rust peers take part. Some of the others need a thread or a connection for each task.
+const MAX_TASKS_OF_ALL_PEERS: u32 = 256;
 
 /// The rows that are measured by default.
-const DEFAULT_ROWS: &str = "redis/1 redis/64 redis/256 redis/contended redis/handoff cluster/64 \
-    redlock/1 redlock/64 redlock/contended etcd/1 etcd/64 etcd/contended etcd-3/256 zookeeper/64 zookeeper/contended \
-    postgres/32 postgres/contended postgres-session/32 mysql/32 sqlite/64 command/run command/hold";
+const DEFAULT_ROWS: &str = "redis/1 redis/distant redis/64 redis/256 redis/1024 redis/contended redis/handoff \
+    cluster/64 redlock/1 redlock/64 redlock/contended etcd/1 etcd/64 etcd/contended etcd-3/256 etcd-3/1024 \
+    zookeeper/64 zookeeper/contended postgres/32 postgres/contended postgres/contended-64 postgres-session/32 \
+    mysql/32 mysql/contended sqlite/64 command/run command/hold";
 
 /// The names that stand for several rows.
 const GROUPS: [(&str, &str); 4] = [
@@ -38,6 +42,19 @@ struct Peer {
     program: Program,
     library: &'static str,
     stores: &'static [&'static str],
+}
+
+impl Peer {
+    fn runs(&self, workload: Workload) -> bool {
+        match workload {
+            Workload::Contended => true,
+            // The fair lock is slower than Redisson's default lock, and only contention shows what it gains.
+            Workload::Tasks(..=MAX_TASKS_OF_ALL_PEERS) => self.library != "redisson-fair",
+            // An advisory lock needs a connection for each waiter, which is more than the server allows.
+            Workload::ContendedKeys(_) => self.library == "rslock",
+            _ => self.program == Program::Rust,
+        }
+    }
 }
 
 const PEERS: [Peer; 10] = [
@@ -72,7 +89,11 @@ const PEERS: [Peer; 10] = [
 pub(super) enum Workload {
     /// This many tasks of one client lock keys that nobody else wants.
     Tasks(u32),
+    /// One task whose server is `DISTANCE` away.
+    Distant,
     Contended,
+    /// Each of this many keys has waiters in other clients.
+    ContendedKeys(u32),
     Handoff,
     /// A transaction with and without a fence.
     Fence,
@@ -153,10 +174,14 @@ fn parse(name: &str) -> Option<Row> {
             ("tasks", count) => ("redis", Workload::PythonTasks(positive(count)?)),
             _ => return None,
         },
+        ("redis", "distant") => ("redis", Workload::Distant),
         (store, "contended") => (store, Workload::Contended),
         (store, "handoff") => (store, Workload::Handoff),
         (store @ ("sqlite" | "postgres" | "mysql"), "fence") => (store, Workload::Fence),
-        (store, tasks) => (store, Workload::Tasks(positive(tasks)?)),
+        (store, workload) => match workload.strip_prefix("contended-") {
+            Some(keys) => (store, Workload::ContendedKeys(positive(keys)?)),
+            None => (store, Workload::Tasks(positive(workload)?)),
+        },
     };
     let (store, _) = STORES.iter().find(|(known, _)| *known == store)?;
     Some(Row { store, workload })
@@ -166,7 +191,9 @@ impl Row {
     pub(super) fn name(&self) -> String {
         match self.workload {
             Workload::Tasks(tasks) => format!("{}/{tasks}", self.store),
+            Workload::Distant => format!("{}/distant", self.store),
             Workload::Contended => format!("{}/contended", self.store),
+            Workload::ContendedKeys(keys) => format!("{}/contended-{keys}", self.store),
             Workload::Handoff => format!("{}/handoff", self.store),
             Workload::Fence => format!("{}/fence", self.store),
             Workload::Run => "command/run".to_owned(),
@@ -181,7 +208,9 @@ impl Row {
         match self.workload {
             Workload::Tasks(1) => format!("{store}, 1 task"),
             Workload::Tasks(tasks) => format!("{store}, {tasks} tasks"),
+            Workload::Distant => format!("{store}, 1 task, {} ms away", DISTANCE.as_secs_f64() * 1e3),
             Workload::Contended => format!("{store}, contended"),
+            Workload::ContendedKeys(keys) => format!("{store}, {keys} contended keys"),
             Workload::Handoff => format!("{store}, handoff"),
             Workload::Fence => format!("{store}, fence"),
             Workload::Run => format!("`tenure run k -- true` on {store}"),
@@ -199,7 +228,9 @@ impl Row {
             })
         };
         match self.workload {
-            Workload::Tasks(_) | Workload::Contended => self.libraries(programs),
+            Workload::Tasks(_) | Workload::Distant | Workload::Contended | Workload::ContendedKeys(_) => {
+                self.libraries(programs)
+            }
             Workload::Handoff => vec![
                 Contender::new(TENURE, Runner::Handoff(&[])),
                 Contender::new(TENURE_ON_CALLER, Runner::Handoff(&["--beside"])),
@@ -216,7 +247,6 @@ impl Row {
 
     fn libraries(&self, programs: &Programs) -> Vec<Contender> {
         let worker = |label: &str, program, library| Contender::new(label, Runner::Worker(program, library));
-        let is_contended = self.workload == Workload::Contended;
         let mut contenders = vec![
             worker(TENURE, Program::Rust, "tenure"),
             worker(TENURE_ON_CALLER, Program::Rust, "tenure-caller"),
@@ -224,10 +254,7 @@ impl Row {
         if let Some(commit) = &programs.baseline {
             contenders.push(worker(&format!("{TENURE} at {commit}"), Program::EarlierCommit, "tenure"));
         }
-        // The fair lock is slower than Redisson's default lock, and only contention shows what it gains.
-        let takes_part = |peer: &&Peer| {
-            peer.stores.contains(&self.store) && (is_contended || peer.library != "redisson-fair")
-        };
+        let takes_part = |peer: &&Peer| peer.stores.contains(&self.store) && peer.runs(self.workload);
         contenders.extend(
             PEERS.iter().filter(takes_part).map(|peer| worker(peer.label, peer.program, peer.library)),
         );
@@ -240,7 +267,9 @@ impl Row {
             contenders.push(worker("rslock, single thread", Program::RustCurrentThread, "rslock"));
         }
         // `tenure bench` has no baseline for these stores.
-        if !is_contended && !["cluster", "cluster-6", "sqlite"].contains(&self.store) {
+        if matches!(self.workload, Workload::Tasks(_))
+            && !["cluster", "cluster-6", "sqlite"].contains(&self.store)
+        {
             let is_pipelined = matches!(self.store, "redis" | "redlock");
             let label = if is_pipelined { PIPELINED_BASELINE } else { UNBATCHED_BASELINE };
             contenders.push(Contender::new(label, Runner::Baseline));
@@ -264,7 +293,15 @@ mod tests {
         for (group, rows) in GROUPS {
             assert_eq!(names(&[group]).unwrap(), rows);
         }
-        for name in ["redis/0", "redis/many", "etcd/fence", "python/tasks-0", "memcached"] {
+        for name in [
+            "redis/0",
+            "redis/many",
+            "etcd/fence",
+            "etcd/distant",
+            "mysql/contended-0",
+            "python/tasks-0",
+            "memcached",
+        ] {
             assert!(names(&[name]).unwrap_err().contains(name));
         }
     }

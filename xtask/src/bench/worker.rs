@@ -32,7 +32,7 @@ pub(super) struct Request {
 impl Request {
     /// Whether the program sends requests to the store before the round, even if it is warm.
     fn needs_setup(&self) -> bool {
-        !["free", "reused", "threads", "contended"].contains(&self.workload)
+        !["free", "reused", "threads", "contended", "contended-keys"].contains(&self.workload)
     }
 
     fn line(&self) -> String {
@@ -101,8 +101,10 @@ impl Worker {
         warm_up: Duration,
         store: &Store,
     ) -> Result<Figures, String> {
-        self.run(&Request { duration: warm_up, ..*request }, store)?;
-        self.run(request, store)
+        let first = self.run(&Request { duration: warm_up, ..*request }, store)?;
+        let mut figures = self.run(request, store)?;
+        figures.insert("warm_up_cycles".to_owned(), first["cycles"]);
+        Ok(figures)
     }
 
     /// Repeats a request until the rate has stopped rising and the JVM, if there is one, has stopped compiling.

@@ -12,13 +12,19 @@ use crate::libraries::Library;
 
 /// How long a contended lock is held.
 const HOLD_TIME: Duration = Duration::from_millis(1);
+/// How many clients contend for each key if there are several.
+pub(crate) const GROUP_SIZE: usize = 4;
 
 /// Which keys the tasks lock.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Keys {
     NewEachCycle,
     OnePerTask,
+    /// One key for all tasks, which hold it for `HOLD_TIME`.
     Shared,
+    /// One key for each group of `GROUP_SIZE` consecutive tasks. They release it immediately, because spinning on
+    /// many keys would occupy all cores.
+    OnePerGroup,
 }
 
 /// Returns a key prefix that no other round uses.
@@ -34,7 +40,7 @@ pub(crate) async fn run<L: Library>(clients: Vec<L>, keys: Keys, duration: Durat
         keys,
         prefix: unique_prefix(),
         end: Instant::now() + duration,
-        last_holder: AtomicUsize::new(usize::MAX),
+        last_holders: clients.chunks(GROUP_SIZE).map(|_| AtomicUsize::new(usize::MAX)).collect(),
     });
     let mut tasks = JoinSet::new();
     for (task, client) in clients.into_iter().enumerate() {
@@ -60,7 +66,8 @@ struct Round {
     keys: Keys,
     prefix: String,
     end: Instant,
-    last_holder: AtomicUsize,
+    /// The task that last held each contended key.
+    last_holders: Vec<AtomicUsize>,
 }
 
 impl Round {
@@ -72,6 +79,7 @@ impl Round {
                 Keys::NewEachCycle => format!("{}-{task}-{}", self.prefix, tally.cycles),
                 Keys::OnePerTask => format!("{}-{task}", self.prefix),
                 Keys::Shared => self.prefix.clone(),
+                Keys::OnePerGroup => format!("{}-{}", self.prefix, task / GROUP_SIZE),
             };
             let requested = Instant::now();
             client.with_lock(&key, || self.hold(task, requested, &mut tally)).await?;
@@ -81,13 +89,17 @@ impl Round {
 
     fn hold(&self, task: usize, requested: Instant, tally: &mut Tally) {
         let granted = Instant::now();
-        let is_contended = self.keys == Keys::Shared;
-        let is_new_holder = !is_contended || self.last_holder.swap(task, Ordering::Relaxed) != task;
+        let last_holder = match self.keys {
+            Keys::NewEachCycle | Keys::OnePerTask => None,
+            Keys::Shared => Some(&self.last_holders[0]),
+            Keys::OnePerGroup => Some(&self.last_holders[task / GROUP_SIZE]),
+        };
+        let is_new_holder = last_holder.is_none_or(|holder| holder.swap(task, Ordering::Relaxed) != task);
         tally.cycles += 1;
         tally.counted += usize::from(is_new_holder && granted < self.end);
         tally.waits.push(granted - requested);
         // The timers of the four languages differ too much for a sleep of this length.
-        while is_contended && granted.elapsed() < HOLD_TIME {}
+        while self.keys == Keys::Shared && granted.elapsed() < HOLD_TIME {}
     }
 }
 

@@ -1,0 +1,92 @@
+//! A proxy on loopback that makes a Redis server seem further away.
+//!
+//! It holds back each request and forwards replies immediately. It does not read while it holds a request back, so it
+//! suits only clients that have one request in flight per connection.
+
+use std::io::{self, Read, Write};
+use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// What the proxy adds to a round trip.
+pub(super) const DISTANCE: Duration = Duration::from_micros(500);
+const PINGS: usize = 200;
+
+/// Dropping the proxy stops it from accepting connections.
+pub(super) struct Proxy {
+    address: SocketAddr,
+    is_stopped: Arc<AtomicBool>,
+}
+
+impl Proxy {
+    /// Returns a proxy for the server at `url`, and the time that it was measured to add to a round trip.
+    pub(super) fn calibrated(url: &str) -> io::Result<(Proxy, Duration)> {
+        let server = url.trim_start_matches("redis://").parse().map_err(io::Error::other)?;
+        let direct = median_round_trip(server)?;
+        // Forwarding takes time too, and every sleep ends late.
+        let trial = Proxy::start(server, DISTANCE)?;
+        let excess = median_round_trip(trial.address)?.saturating_sub(direct + DISTANCE);
+        let proxy = Proxy::start(server, DISTANCE.saturating_sub(excess))?;
+        let added = median_round_trip(proxy.address)?.saturating_sub(direct);
+        Ok((proxy, added))
+    }
+
+    fn start(server: SocketAddr, delay: Duration) -> io::Result<Proxy> {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+        let proxy = Proxy { address: listener.local_addr()?, is_stopped: Arc::default() };
+        let is_stopped = proxy.is_stopped.clone();
+        thread::spawn(move || {
+            let mut clients = listener.incoming().take_while(|_| !is_stopped.load(Ordering::SeqCst));
+            clients.try_for_each(|client| {
+                let client = client?;
+                let server = TcpStream::connect(server)?;
+                forward(client.try_clone()?, server.try_clone()?, delay)?;
+                forward(server, client, Duration::ZERO)
+            })
+        });
+        Ok(proxy)
+    }
+
+    pub(super) fn url(&self) -> String {
+        format!("redis://{}", self.address)
+    }
+}
+
+impl Drop for Proxy {
+    fn drop(&mut self) {
+        self.is_stopped.store(true, Ordering::SeqCst);
+        // Only a connection wakes the accepting thread.
+        let _ = TcpStream::connect(self.address);
+    }
+}
+
+/// Starts a thread that copies one direction of a connection until either side closes it.
+fn forward(mut from: TcpStream, mut to: TcpStream, delay: Duration) -> io::Result<()> {
+    to.set_nodelay(true)?;
+    thread::spawn(move || {
+        let mut buffer = vec![0; 64 * 1024];
+        while let Ok(length @ 1..) = from.read(&mut buffer) {
+            thread::sleep(delay);
+            if to.write_all(&buffer[..length]).is_err() {
+                break;
+            }
+        }
+        to.shutdown(Shutdown::Both)
+    });
+    Ok(())
+}
+
+fn median_round_trip(address: SocketAddr) -> io::Result<Duration> {
+    let mut stream = TcpStream::connect(address)?;
+    let mut times = Vec::new();
+    for _ in 0..PINGS {
+        let started = Instant::now();
+        stream.write_all(b"PING\r\n")?;
+        stream.read_exact(&mut [0; b"+PONG\r\n".len()])?;
+        times.push(started.elapsed());
+    }
+    times.sort_unstable();
+    Ok(times[PINGS / 2])
+}

@@ -24,6 +24,7 @@ pub(super) fn run_all(engine: &str, fleet: &Fleet) {
         }
         if supports("permits") {
             permits(first, second);
+            unequal_permits(first, second);
             numbered_permits(first, second);
         }
         if guarantees["notes"] == true {
@@ -131,6 +132,30 @@ fn permits(first: &Client, second: &Client) {
     first.assert_busy(one_permit);
     waiter.release();
     small_holder.release();
+}
+
+/// One version changes the permits in use but not the number of holders, and the other must notice.
+fn unequal_permits(first: &Client, second: &Client) {
+    let key = &first.key("unequal");
+    let acquire =
+        |client: &Client, take: u32| client.acquire(&[&format!("--permits={take}"), "--of=10", key]);
+    let assert_free = |free: u32| {
+        first.assert_busy(&[&format!("--permits={}", free + 1), "--of=10", key]);
+        acquire(first, free).release();
+    };
+    let lasting = [acquire(first, 1), acquire(first, 2)];
+    let mut replaced = acquire(second, 2);
+    assert_free(5);
+    for take in [5, 1] {
+        replaced.release();
+        replaced = acquire(second, take);
+        assert_free(7 - take);
+    }
+    replaced.release();
+    assert_free(7);
+    for holder in lasting {
+        holder.release();
+    }
 }
 
 fn numbered_permits(first: &Client, second: &Client) {

@@ -7,6 +7,7 @@ mod handoffs;
 mod logins;
 mod merging;
 mod migration;
+mod permits;
 mod queues;
 mod roles;
 mod services;

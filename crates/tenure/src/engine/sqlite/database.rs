@@ -1,5 +1,6 @@
 //! Opens and validates the database file, and creates its tables.
 
+use std::cell::Cell;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -25,7 +26,7 @@ const BUSY_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long opening the file may wait for other processes.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of prepared statements that are cached.
-const STATEMENT_CACHE_SIZE: usize = 48;
+const STATEMENT_CACHE_SIZE: usize = 64;
 
 const TABLES: &str = "
 CREATE TABLE state (one INTEGER PRIMARY KEY CHECK (one = 1), raw INTEGER NOT NULL, boot TEXT NOT NULL) STRICT;
@@ -42,6 +43,24 @@ CREATE TABLE notes (
     key TEXT PRIMARY KEY, record BLOB NOT NULL, stored INTEGER NOT NULL) STRICT, WITHOUT ROWID;
 ";
 
+/// What keeps requests from reading all holders of a key. Earlier versions do not create it, but
+/// can use a file that has it.
+///
+/// A row of `permit_sums` is either missing or equal to the sum of `take` over the key's holders. This version updates
+/// it, and disables the triggers on its connection because they would slow down exclusive locks. Every other writer
+/// runs them, and so deletes the sums that it makes wrong.
+const HOLDER_INDEXES: &str = "
+CREATE INDEX IF NOT EXISTS shared_by_expiry ON holds (key, until) WHERE mode <> 0;
+CREATE INDEX IF NOT EXISTS shared_by_client ON holds (key, client) WHERE mode <> 0;
+CREATE TABLE IF NOT EXISTS permit_sums (key TEXT PRIMARY KEY, taken INTEGER NOT NULL) STRICT, WITHOUT ROWID;
+CREATE TRIGGER IF NOT EXISTS permits_inserted AFTER INSERT ON holds WHEN new.take <> 0
+    BEGIN DELETE FROM permit_sums WHERE key = new.key; END;
+CREATE TRIGGER IF NOT EXISTS permits_deleted AFTER DELETE ON holds WHEN old.take <> 0
+    BEGIN DELETE FROM permit_sums WHERE key = old.key; END;
+CREATE TRIGGER IF NOT EXISTS permits_updated AFTER UPDATE OF key, take ON holds
+    BEGIN DELETE FROM permit_sums WHERE key = old.key OR key = new.key; END;
+";
+
 /// An open database.
 pub(super) struct Database {
     pub(super) connection: Connection,
@@ -52,6 +71,8 @@ pub(super) struct Database {
     identity: (u64, u64),
     /// The boot to which the times in the file belong, identified by the boot ID of its first client.
     pub(super) boot: Boot,
+    /// Whether the file is known to have the [`HOLDER_INDEXES`].
+    has_holder_indexes: Cell<bool>,
 }
 
 impl Database {
@@ -94,7 +115,14 @@ impl Database {
                 .advice("remove all but one, because each name would get a separate write-ahead log"));
         }
         let identity = (metadata.dev(), metadata.ino());
-        let database = Database { connection, path, if_missing, identity, boot: boot.clone() };
+        let database = Database {
+            connection,
+            path,
+            if_missing,
+            identity,
+            boot: boot.clone(),
+            has_holder_indexes: Cell::new(false),
+        };
         database.prepare().map_err(|failure| failure.explain(&database.path))?;
         Ok(database)
     }
@@ -104,8 +132,26 @@ impl Database {
     pub(super) fn initialize(&mut self, me: &LocalClient) -> Result<()> {
         let prepared = self.create_tables().and_then(|()| self.forget_other_boots(me));
         prepared
-            .and_then(|()| self.connection.busy_timeout(BUSY_TIMEOUT))
+            // Until here, the triggers have deleted the sums of an earlier boot.
+            .and_then(|()| self.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false))
+            .and_then(|_| self.connection.busy_timeout(BUSY_TIMEOUT))
             .map_err(|error| explain(error, &self.path))
+    }
+
+    /// Begins a write transaction. The first one completes a file of an earlier version, so that opening such a file
+    /// need not wait for other writers.
+    pub(super) fn begin(&self) -> Step<()> {
+        self.connection.execute_batch("BEGIN IMMEDIATE")?;
+        if !self.has_holder_indexes.get() {
+            self.connection.execute_batch(HOLDER_INDEXES)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn commit(&self) -> Step<()> {
+        self.connection.execute_batch("COMMIT")?;
+        self.has_holder_indexes.set(true);
+        Ok(())
     }
 
     fn prepare(&self) -> Step<()> {
@@ -179,6 +225,7 @@ impl Database {
         let transaction = self.connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
         if !is_ours(&transaction)? {
             transaction.execute_batch(TABLES)?;
+            transaction.execute_batch(HOLDER_INDEXES)?;
             let now = i64::try_from(wall_micros()).unwrap_or(0);
             transaction.execute("INSERT INTO state VALUES (1, ?1, ?2)", (now, &*self.boot.0))?;
             transaction.pragma_update(None, "user_version", VERSION)?;

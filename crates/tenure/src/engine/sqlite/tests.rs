@@ -1,5 +1,7 @@
 //! Tests for conditions that cannot be produced from outside: a reboot, a suspended machine and a file that disappears.
 
+mod permits;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
@@ -323,8 +325,8 @@ async fn r3_a_request_that_nobody_could_take_up_is_given_up_for_certain() {
 async fn r16_a_failed_batch_changes_nothing_and_its_requests_are_retried_alone() {
     let fixture = Fixture::new();
     let engine = Arc::new(fixture.open().await);
-    let refuse =
-        "CREATE TRIGGER no BEFORE INSERT ON holds WHEN NEW.key = 'bad' BEGIN SELECT RAISE(ABORT, 'no'); END";
+    // Inserting this key fails, because it is not JSON.
+    let refuse = "CREATE INDEX refuse ON holds (json(key)) WHERE key = 'bad'";
     let slow = fixture.after(&format!("{refuse}; BEGIN IMMEDIATE"));
     let asked = ["good", "bad", "well"].map(|key| {
         let engine = engine.clone();

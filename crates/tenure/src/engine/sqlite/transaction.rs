@@ -6,15 +6,18 @@
 //!
 //! The table `holds` contains the locks, `places` contains the queue entries, and `notes` contains the run records.
 
+mod holders;
+
 use std::collections::HashMap;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use rusqlite::types::Type;
-use rusqlite::{OptionalExtension, Params, Row};
+use rusqlite::{OptionalExtension, Params, Row, Statement};
 use rustix::io::Errno;
 
+use self::holders::Holders;
 use super::MAX_QUEUE_LENGTH;
 use super::clients::{ClientId, LocalClient};
 use super::clock::wall_micros;
@@ -68,6 +71,7 @@ pub(super) struct SweepCursor {
 }
 
 /// The columns of a lock or a queue entry that admission needs.
+#[derive(Clone)]
 struct Entry {
     owner: Owner,
     mode: Mode,
@@ -78,7 +82,7 @@ struct Entry {
 
 /// The holders of a key and its first waiter, after all compatible waiters have been admitted.
 struct Settled {
-    holds: Vec<Entry>,
+    holders: Holders,
     head: Option<Entry>,
 }
 
@@ -92,29 +96,37 @@ pub(super) struct Transaction<'a> {
     /// Caches whether other clients are dead.
     dead: HashMap<ClientId, bool>,
     effects: Effects,
+    /// How many instructions SQLite has executed.
+    #[cfg(test)]
+    pub(super) instructions: std::cell::Cell<i32>,
 }
 
 impl Settled {
-    fn hold_of(&self, owner: Owner) -> Option<&Entry> {
-        self.holds.iter().find(|held| held.owner == owner)
-    }
-
-    /// Returns whether an acquire request can be granted now. Only a current holder may pass the queue.
-    fn admits(&self, claim: &Claim) -> bool {
-        let others = self.holds.iter().filter(|held| held.owner != claim.owner).map(|held| held.mode);
-        admission::fits(others, claim.mode) && (self.hold_of(claim.owner).is_some() || self.head.is_none())
+    /// Returns whether an acquire request can be granted now. `held` is its owner's current lock, which lets it pass
+    /// the queue.
+    fn admits(&self, claim: &Claim, held: Option<&Entry>) -> bool {
+        self.holders.have_room_for(claim.mode, held) && (held.is_some() || self.head.is_none())
     }
 
     /// Rejects an acquire request whose mode cannot be combined with the mode in which the key is used.
     fn check(&self, claim: &Claim) -> Result<(), Error> {
-        let all = self.holds.iter().chain(&self.head).map(|entry| (entry.owner, entry.mode));
+        let all = self.holders.earliest().iter().chain(&self.head).map(|entry| (entry.owner, entry.mode));
         admission::check(claim.mode, admission::in_use(all, claim.owner))
     }
 }
 
 impl<'a> Transaction<'a> {
     pub(super) fn new(database: &'a Database, me: &'a LocalClient, now: i64) -> Transaction<'a> {
-        Transaction { database, me, now, counter: None, dead: HashMap::new(), effects: Effects::default() }
+        Transaction {
+            database,
+            me,
+            now,
+            counter: None,
+            dead: HashMap::new(),
+            effects: Effects::default(),
+            #[cfg(test)]
+            instructions: std::cell::Cell::new(0),
+        }
     }
 
     /// Writes the token counter, once for the whole batch, and commits.
@@ -122,7 +134,7 @@ impl<'a> Transaction<'a> {
         if let Some(raw) = self.counter {
             self.run("UPDATE state SET raw = ?1", [number(raw)])?;
         }
-        self.database.connection.execute_batch("COMMIT")?;
+        self.database.commit()?;
         Ok(self.effects)
     }
 
@@ -160,15 +172,11 @@ impl<'a> Transaction<'a> {
 
     /// Removes expired rows, and hands the lock to the waiters that are compatible with the remaining holders.
     fn settle(&mut self, key: &Key) -> Step<Settled> {
-        let sql = "SELECT owner, mode, take, total, client, until, host FROM holds WHERE key = ?1";
-        let mut holds = self.all(sql, [key.as_str()], entry)?;
-        for held in holds.extract_if(.., |held| held.until <= self.now) {
-            self.remove_hold(key, held.owner)?;
-        }
+        let mut holders = self.live_holders(key)?;
         while let Some((head, ttl, value)) = self.head(key)? {
             let is_live = head.until > self.now;
-            if is_live && !admission::fits(holds.iter().map(|held| held.mode), head.mode) {
-                return Ok(Settled { holds, head: Some(head) });
+            if is_live && !holders.have_room_for(head.mode, None) {
+                return Ok(Settled { holders, head: Some(head) });
             }
             self.remove_waiter(key, head.owner)?;
             if is_live && self.may_hand_over_to(head.client) {
@@ -181,10 +189,10 @@ impl<'a> Transaction<'a> {
                     owner: held.owner,
                     grant,
                 });
-                holds.push(held);
+                holders.add(held);
             }
         }
-        Ok(Settled { holds, head: None })
+        Ok(Settled { holders, head: None })
     }
 
     /// Like [`settle`](Transaction::settle), but also removes dead holders. The check costs system calls, so only
@@ -192,8 +200,8 @@ impl<'a> Transaction<'a> {
     fn settle_without_dead_holders(&mut self, key: &Key) -> Step<Settled> {
         loop {
             let settled = self.settle(key)?;
-            let dead: Vec<ClientId> =
-                settled.holds.iter().map(|held| held.client).filter(|client| self.is_dead(*client)).collect();
+            let mut dead = self.clients_of(key, &settled.holders, usize::MAX)?;
+            dead.retain(|client| self.is_dead(*client));
             if dead.is_empty() {
                 return Ok(settled);
             }
@@ -228,7 +236,7 @@ impl<'a> Transaction<'a> {
         let sql = "SELECT key FROM holds WHERE client = ?1 AND EXISTS (SELECT 1 FROM places WHERE places.key = holds.key)
              UNION SELECT key FROM places WHERE client = ?1";
         let names: Vec<String> = self.all(sql, id, |row| row.get(0))?;
-        self.run("DELETE FROM holds WHERE client = ?1", id)?;
+        self.remove_holds_of(client)?;
         self.run("DELETE FROM places WHERE client = ?1", id)?;
         for key in keys(names) {
             self.settle(&key)?;
@@ -253,14 +261,15 @@ impl<'a> Transaction<'a> {
         listen: impl FnOnce() -> io::Result<()>,
     ) -> Step<(Answer, Blockers)> {
         let mut settled = self.settle(&claim.key)?;
-        if !settled.admits(claim) || settled.check(claim).is_err() {
+        let mut held = self.hold_of(&claim.key, &settled.holders, claim.owner)?;
+        if !settled.admits(claim, held.as_ref()) || settled.check(claim).is_err() {
             settled = self.settle_without_dead_holders(&claim.key)?;
+            held = self.hold_of(&claim.key, &settled.holders, claim.owner)?;
         }
         settled.check(claim)?;
-        let held = settled.hold_of(claim.owner);
-        if settled.admits(claim) {
+        if settled.admits(claim, held.as_ref()) {
             let grant = match held {
-                Some(held) => self.claim_again(claim, duration(held.until - self.now))?,
+                Some(held) => self.claim_again(claim, &held)?,
                 None => self.grant(claim)?,
             };
             return Ok((Answer::Granted(grant), Vec::new()));
@@ -273,7 +282,7 @@ impl<'a> Transaction<'a> {
             Some(_) => None,
             None => self.wait(claim, settled.head.is_some())?,
         };
-        let (busy, blockers) = self.busy(&settled, ahead, claim.term);
+        let (busy, blockers) = self.busy(&claim.key, &settled.holders, ahead, claim.term)?;
         Ok((Answer::Busy(busy), blockers))
     }
 
@@ -281,10 +290,9 @@ impl<'a> Transaction<'a> {
     /// if the new mode does not fit beside the other holders.
     pub(super) fn update_lock(&mut self, claim: &Claim) -> Step<Option<Grant>> {
         let settled = self.settle_without_dead_holders(&claim.key)?;
-        let Some(held) = settled.hold_of(claim.owner) else { return Ok(None) };
+        let Some(held) = self.hold_of(&claim.key, &settled.holders, claim.owner)? else { return Ok(None) };
         settled.check(claim)?;
-        let left = duration(held.until - self.now);
-        settled.admits(claim).then(|| self.claim_again(claim, left)).transpose()
+        settled.admits(claim, Some(&held)).then(|| self.claim_again(claim, &held)).transpose()
     }
 
     fn grant(&mut self, claim: &Claim) -> Step<Grant> {
@@ -301,7 +309,7 @@ impl<'a> Transaction<'a> {
 
     /// Handles an acquire request from a current holder, which gets a new value and a new token but keeps its expiry.
     /// If the mode differs, the lock is converted atomically.
-    fn claim_again(&mut self, claim: &Claim, left: Duration) -> Step<Grant> {
+    fn claim_again(&mut self, claim: &Claim, held: &Entry) -> Step<Grant> {
         let raw = self.mint()?;
         let (mode, take, total) = mode_numbers(claim.mode);
         // The column `client` is unchanged, so the lock stays tied to the same process.
@@ -310,9 +318,10 @@ impl<'a> Transaction<'a> {
             sql,
             (claim.key.as_str(), owner_bytes(claim.owner), mode, take, total, number(raw), &claim.value),
         )?;
+        self.adjust_sum(&claim.key, take - permits_of(held.mode))?;
         // A downgrade, or a smaller number of permits, may admit waiters.
         self.settle(&claim.key)?;
-        Ok(Grant { raw, term: left, made: false })
+        Ok(Grant { raw, term: duration(held.until - self.now), made: false })
     }
 
     /// Refreshes the owner's queue entry, or adds one if the request joins the queue. Returns the number of waiters
@@ -371,16 +380,19 @@ impl<'a> Transaction<'a> {
         self.after(refresh_interval(ttl) * 3)
     }
 
-    fn busy(&self, settled: &Settled, ahead: Option<usize>, ttl: Duration) -> (Busy, Blockers) {
-        let ends = settled.holds.iter().map(|held| duration(held.until - self.now));
-        let ask_within = admission::ask_within(ahead, ends, ttl);
-        let clients = settled.holds.iter().map(|held| held.client);
-        let mut blockers: Blockers =
-            clients.filter(|client| *client != self.me.id).take(MAX_WATCHED_CLIENTS).collect();
-        blockers.sort_unstable();
-        blockers.dedup();
-        let holder = settled.holds.first().map(|held| held.host.clone());
-        (Busy { ahead, wake: Wake::never(), ask_within, holder }, blockers)
+    fn busy(
+        &self,
+        key: &Key,
+        holders: &Holders,
+        ahead: Option<usize>,
+        ttl: Duration,
+    ) -> Sql<(Busy, Blockers)> {
+        let first = holders.earliest().first();
+        let ask_within = admission::ask_within(ahead, first.map(|held| duration(held.until - self.now)), ttl);
+        let mut blockers = self.clients_of(key, holders, MAX_WATCHED_CLIENTS)?;
+        blockers.retain(|client| *client != self.me.id);
+        let holder = first.map(|held| held.host.clone());
+        Ok((Busy { ahead, wake: Wake::never(), ask_within, holder }, blockers))
     }
 
     pub(super) fn renew(&mut self, stake: &Stake, lifetime: Duration) -> Step<(Renewed, Blockers)> {
@@ -397,20 +409,20 @@ impl<'a> Transaction<'a> {
             return Ok((Renewed::Kept(left), Vec::new()));
         }
         let ahead = self.ahead(key, seq)?;
-        let (busy, blockers) = self.busy(&settled, Some(ahead), stake.term);
+        let (busy, blockers) = self.busy(key, &settled.holders, Some(ahead), stake.term)?;
         Ok((Renewed::Waiting(busy), blockers))
     }
 
     pub(super) fn release(&mut self, stake: &Stake) -> Step<Released> {
         let key = &stake.key;
         let owner = stake.owner;
-        // The common case avoids `RETURNING`, which costs a temporary table.
-        let sql = "DELETE FROM holds WHERE key = ?1 AND owner = ?2 AND until > ?3";
+        // The common case takes one statement, because it affects no sum of permits.
+        let sql = "DELETE FROM holds WHERE key = ?1 AND owner = ?2 AND until > ?3 AND take = 0";
         let released = if self.run(sql, (key.as_str(), owner_bytes(owner), self.now))? > 0 {
             true
-        } else if self.remove_hold(key, owner)? {
-            // The lock had already expired.
-            false
+        } else if let Some(held) = self.read_hold(key, owner)? {
+            self.remove_hold(key, &held)?;
+            held.until > self.now
         } else {
             self.remove_waiter(key, owner)?.is_some_and(|until| until > self.now)
         };
@@ -420,8 +432,9 @@ impl<'a> Transaction<'a> {
 
     /// Releases a grant that its waiter never received, unless the owner has obtained a newer grant since.
     pub(super) fn release_unwanted(&mut self, key: &Key, owner: Owner, raw: u64) -> Step<()> {
-        let sql = "DELETE FROM holds WHERE key = ?1 AND owner = ?2 AND raw = ?3";
-        if self.run(sql, (key.as_str(), owner_bytes(owner), number(raw)))? > 0 {
+        let sql = "DELETE FROM holds WHERE key = ?1 AND owner = ?2 AND raw = ?3 RETURNING take";
+        if let Some(take) = self.integer(sql, (key.as_str(), owner_bytes(owner), number(raw)))? {
+            self.adjust_sum(key, -take)?;
             self.hand_to_next_waiter(key)?;
         }
         Ok(())
@@ -579,6 +592,7 @@ impl<'a> Transaction<'a> {
             value,
         );
         self.run("INSERT INTO holds VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11)", row)?;
+        self.adjust_sum(key, take)?;
         Ok(raw)
     }
 
@@ -594,12 +608,6 @@ impl<'a> Transaction<'a> {
             self.integer(sql, (key.as_str(), owner_bytes(owner), self.now))?
         };
         Ok(until.map(|until| duration(until - self.now)))
-    }
-
-    /// Removes a lock even if it has expired, and returns whether it existed.
-    fn remove_hold(&self, key: &Key, owner: Owner) -> Sql<bool> {
-        let sql = "DELETE FROM holds WHERE key = ?1 AND owner = ?2";
-        Ok(self.run(sql, (key.as_str(), owner_bytes(owner)))? > 0)
     }
 
     /// Returns the first waiter, with the TTL and the value that it requested.
@@ -645,14 +653,23 @@ impl<'a> Transaction<'a> {
         self.run("DELETE FROM places WHERE key = ?1 AND deadline <= ?2", (key.as_str(), self.now))
     }
 
+    fn with_statement<T>(&self, sql: &str, work: impl FnOnce(&mut Statement<'_>) -> Sql<T>) -> Sql<T> {
+        let mut statement = self.database.connection.prepare_cached(sql)?;
+        let result = work(&mut statement);
+        #[cfg(test)]
+        self.instructions
+            .set(self.instructions.get() + statement.reset_status(rusqlite::StatementStatus::VmStep));
+        result
+    }
+
     /// Executes a statement, and returns the number of changed rows.
     fn run(&self, sql: &str, params: impl Params) -> Sql<usize> {
-        self.database.connection.prepare_cached(sql)?.execute(params)
+        self.with_statement(sql, |statement| statement.execute(params))
     }
 
     /// Reads the first row of a query.
     fn one<T>(&self, sql: &str, params: impl Params, read: impl FnOnce(&Row<'_>) -> Sql<T>) -> Sql<T> {
-        self.database.connection.prepare_cached(sql)?.query_row(params, read)
+        self.with_statement(sql, |statement| statement.query_row(params, read))
     }
 
     fn integer(&self, sql: &str, params: impl Params) -> Sql<Option<i64>> {
@@ -660,7 +677,7 @@ impl<'a> Transaction<'a> {
     }
 
     fn all<T>(&self, sql: &str, params: impl Params, read: impl FnMut(&Row<'_>) -> Sql<T>) -> Sql<Vec<T>> {
-        self.database.connection.prepare_cached(sql)?.query_map(params, read)?.collect()
+        self.with_statement(sql, |statement| statement.query_map(params, read)?.collect())
     }
 }
 
@@ -690,6 +707,11 @@ fn mode_numbers(mode: Mode) -> (i64, i64, i64) {
         Mode::Shared => (1, 0, 0),
         Mode::Permits { take, of } => (2, i64::from(take), i64::from(of)),
     }
+}
+
+/// Returns the column `take`, which is zero for a lock.
+fn permits_of(mode: Mode) -> i64 {
+    mode_numbers(mode).1
 }
 
 fn number(number: u64) -> i64 {

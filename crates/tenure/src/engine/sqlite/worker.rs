@@ -120,7 +120,7 @@ impl Worker {
 
     fn run_batch(&mut self) {
         let turn = WriteTurn::wait(&self.turnstile);
-        let begun = self.reopen_if_replaced().and_then(|()| self.begin());
+        let begun = self.reopen_if_replaced().and_then(|()| self.database.begin());
         if matches!(&begun, Err(Failure::Database(error)) if is_busy(error)) {
             // The requests stay queued for the next round. Each caller applies its own timeout.
             return;
@@ -135,7 +135,7 @@ impl Worker {
             Err(error) if may_retry => {
                 tracing::debug!(%error, "a batch failed; its requests are retried one by one");
                 let run_alone = |task: &mut Box<dyn Task>| {
-                    self.run_transaction(self.begin(), |transaction| task.run(transaction))
+                    self.run_transaction(self.database.begin(), |transaction| task.run(transaction))
                 };
                 let outcomes: Vec<_> = tasks.iter_mut().map(run_alone).collect();
                 drop(turn);
@@ -148,10 +148,6 @@ impl Worker {
                 self.complete(tasks, outcome);
             }
         }
-    }
-
-    fn begin(&self) -> Step<()> {
-        Ok(self.database.connection.execute_batch("BEGIN IMMEDIATE")?)
     }
 
     /// Runs `work` in the transaction, if `begun` shows that one was started. Commits on success, and otherwise rolls
@@ -220,8 +216,8 @@ impl Worker {
         let id = self.shared.me.id;
         if self.database.may_have_rows_of(id) {
             let _turn = WriteTurn::wait(&self.turnstile);
-            let outcome =
-                self.run_transaction(self.begin(), |transaction| transaction.remove_client_if_dead(id));
+            let outcome = self
+                .run_transaction(self.database.begin(), |transaction| transaction.remove_client_if_dead(id));
             if let Err(error) = &outcome {
                 tracing::warn!(%error, "the client's locks could not be released; they remain until they expire or another client removes them");
             }

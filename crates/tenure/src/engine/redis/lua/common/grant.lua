@@ -6,12 +6,13 @@
 -- KEYS[4]  the token counter: a string, or on a cluster a hash from replication ID to counter
 -- KEYS[5]  the shared holders, which include permit holders: a sorted set of owners, by deadline
 -- KEYS[6]  the holder details: a hash from the marker to the permit total, from `<owner>` to
---          `<weight>|<token>`, and from `=<owner>` to that owner's value
+--          `<weight>|<token>`, from `=<owner>` to that owner's value, and from SUM_FIELD to
+--          `<holders>|<sum of their weights>`
 -- KEYS[7]  on a cluster only: an unused name whose last 16 characters are the node's replication ID
 --
 -- Needs:   constants.lua
 -- Defines: the `*_key` names, now, the constants below, free_state, parse_mode, next_token, read_entry,
---          add_holder, hand_off, admit_waiters, extend_holder_keys, sync_marker
+--          add_holder, hand_off, admit_waiters, extend_holder_keys, store_sum, sync_marker
 --
 -- Invariants:
 -- * The weights of the holders never add up to more than the capacity. See parse_mode.
@@ -33,6 +34,7 @@ local now = time[1] * 1000 + math.floor(time[2] / 1000)
 local LOCK_CAPACITY = 2 ^ 52
 -- The permit total of a key that is used as a lock.
 local NO_PERMITS = 0
+local SUM_FIELD = 'sum'
 local MAX_HOLDERS = 4096
 local MAX_WAITERS = 4096
 -- Bounds the loops that remove one waiter per step.
@@ -128,6 +130,7 @@ local function add_holder(state, owner, mode, ttl, value, token)
     state.permit_total = permit_total
   end
   redis.call('ZADD', holders_key, now + ttl, owner)
+  -- Writing the permit total without a leading zero invalidates the stored sum.
   redis.call('HSET', details_key,
     state.value, state.permit_total,
     owner, string.format('%d|%.0f', weight, token),
@@ -210,13 +213,28 @@ local function extend_holder_keys(ttl)
   redis.call('PEXPIRE', details_key, extended_ttl)
 end
 
--- Writes the marker if the shared holders have changed, or deletes it if none is left.
+-- Stores the sum of a semaphore's weights, so that the next script need not read every holder.
+--
+-- Earlier versions change the holders without updating the sum. It is therefore valid only while both hold:
+-- * The permit total has a leading zero. Every version reads the total as a number, and rewrites it without
+--   the zero whenever it adds a holder or changes a weight.
+-- * The number of holders is unchanged. Since none was added, none was removed either.
+local function store_sum(state)
+  if state.permit_total == NO_PERMITS or state.shared_count < 2 then return end
+  -- A server that is out of memory may reject this, which only makes the next script count again.
+  redis.pcall('HSET', details_key,
+    state.value, string.format('0%.0f', state.permit_total),
+    SUM_FIELD, string.format('%d|%.0f', state.shared_count, state.used))
+end
+
+-- Writes the marker and the sum if the shared holders have changed, or deletes them if none is left.
 local function sync_marker(state)
   if not state.is_marker_stale then return end
   state.is_marker_stale = false
   if state.shared_count > 0 then
     redis.call('SET', lock_key, state.value, 'PX', state.remaining)
     extend_holder_keys(state.remaining)
+    store_sum(state)
   else
     redis.call('DEL', lock_key, holders_key, details_key)
     state.value = false

@@ -1,7 +1,8 @@
 -- Fragment: reads the state of a lock, and removes holders and waiters.
 --
 -- Needs:   constants.lua, grant.lua
--- Defines: starts_with, read_weights, remove_expired_holders, read_state, remove_shared_holder, remove_waiter
+-- Defines: starts_with, read_weights, sum_weights, remove_expired_holders, read_state, remove_shared_holder,
+--          remove_waiter
 --
 -- Invariant: a key whose holders cannot be determined counts as fully used, so nobody is admitted to it.
 
@@ -9,37 +10,51 @@ local function starts_with(value, prefix)
   return value and string.sub(value, 1, #prefix) == prefix
 end
 
--- Returns the weights of the shared holders and their owner IDs, both ordered by deadline.
-local function read_weights()
-  local owners = redis.call('ZRANGE', holders_key, '0', '-1')
-  if #owners == 0 then return {}, owners end
+-- Returns the weights of the given shared holders.
+local function read_weights(owners)
+  if #owners == 0 then return {} end
   local weights = redis.call('HMGET', details_key, unpack(owners))
   for index, details in ipairs(weights) do
     weights[index] = tonumber(string.match(details, '^%d+'))
   end
-  return weights, owners
+  return weights
 end
 
--- Works in batches, because `unpack` is limited by Lua's stack. It queries by rank, because ZRANGE cannot
--- query by score on Redis 6.0, and ZRANGEBYSCORE would need another permission.
-local function remove_expired_holders()
-  local BATCH_SIZE = 1000
-  repeat
-    local first_deadline = redis.call('ZRANGE', holders_key, '0', '0', 'WITHSCORES')[2]
-    if not first_deadline or tonumber(first_deadline) > now then return end
+local function sum_weights(owners)
+  local sum = 0
+  for _, weight in ipairs(read_weights(owners)) do
+    sum = sum + weight
+  end
+  return sum
+end
 
-    local batch = redis.call('ZRANGE', holders_key, '0', BATCH_SIZE - 1, 'WITHSCORES')
+-- Returns the number of removed holders. If `sum` is that of all weights, it also returns what remains of it.
+--
+-- It queries by rank, because ZRANGE cannot query by score on Redis 6.0, and ZRANGEBYSCORE would need another
+-- permission. The batches double, so that the work is proportional to the number of expired holders.
+local function remove_expired_holders(sum)
+  -- `unpack` is limited by Lua's stack.
+  local MAX_BATCH_SIZE = 1000
+  local count = 0
+  repeat
+    local batch_size = math.min(count + 1, MAX_BATCH_SIZE)
+    local batch = redis.call('ZRANGE', holders_key, '0', batch_size - 1, 'WITHSCORES')
     local expired = {}
     for index = 1, #batch, 2 do
       if tonumber(batch[index + 1]) <= now then expired[#expired + 1] = batch[index] end
     end
+    if #expired == 0 then break end
+
+    count = count + #expired
+    if sum then sum = sum - sum_weights(expired) end
     local fields = {unpack(expired)}
     for _, owner in ipairs(expired) do
       fields[#fields + 1] = '=' .. owner
     end
     redis.call('ZREM', holders_key, unpack(expired))
     redis.call('HDEL', details_key, unpack(fields))
-  until #expired < BATCH_SIZE
+  until #expired < batch_size
+  return count, sum
 end
 
 -- Removes the expired holders, and returns the state of the lock. If the key contains other data, the second
@@ -61,22 +76,23 @@ local function read_state()
     return state
   end
 
-  state.permit_total = tonumber(redis.call('HGET', details_key, value))
+  local stored_total, stored_sum = unpack(redis.call('HMGET', details_key, value, SUM_FIELD))
+  state.permit_total = tonumber(stored_total)
   -- A marker whose details were lost blocks until it expires, because its holders may still rely on it.
   if not state.permit_total then return state end
 
-  remove_expired_holders()
-  state.shared_count = redis.call('ZCARD', holders_key)
+  local count = redis.call('ZCARD', holders_key)
+  local summed_count, sum = string.match(stored_sum or '', '^(%d+)|(%d+)$')
+  -- store_sum explains this condition.
+  local is_sum_valid = tonumber(summed_count) == count and starts_with(stored_total, '0')
+  local expired_count, used = remove_expired_holders(is_sum_valid and tonumber(sum))
+  state.shared_count = count - expired_count
   state.is_marker_stale = state.shared_count == 0
   if state.permit_total == NO_PERMITS then
     state.used = state.shared_count
   else
-    local weights = read_weights()
-    local used = 0
-    for _, weight in ipairs(weights) do
-      used = used + weight
-    end
-    state.used = used
+    state.used = used or sum_weights(redis.call('ZRANGE', holders_key, '0', '-1'))
+    if expired_count > 0 or not is_sum_valid then store_sum(state) end
   end
   return state
 end

@@ -36,13 +36,17 @@ end
 -- Returns {BLOCKED, waiters ahead, remaining time, a holder's value}. The remaining time is that of the lock.
 -- For the first waiter of a semaphore, it is the time until enough permits expire if nobody renews them.
 local function blocked_reply(state, waiters_ahead, mode)
+  -- A waiter that needs the permits of more holders gets a time that is too short, and asks again then.
+  local MAX_BLOCKERS = 16
   if state.shared_count == 0 then return {BLOCKED, waiters_ahead, state.remaining, state.value} end
 
   local remaining = state.remaining
   if waiters_ahead == 0 and state.permit_total ~= NO_PERMITS then
     local weight, capacity = parse_mode(mode)
-    local weights, owners = read_weights()
     local missing_permits = state.used + weight - capacity
+    local blocker_count = math.max(1, math.min(missing_permits, MAX_BLOCKERS))
+    local owners = redis.call('ZRANGE', holders_key, '0', blocker_count - 1)
+    local weights = read_weights(owners)
     local last_blocker
     for index = 1, #owners do
       if missing_permits <= 0 then break end

@@ -32,7 +32,7 @@ if not request then
 end
 write_entry(owner, entry_ttl, request)
 
--- Reading the state of a semaphore reads every holder. A waiter behind a live head needs that only after a
+-- Reading the state of a semaphore may read every holder. A waiter behind a live head needs that only after a
 -- holder has expired, because every other change that makes room admits waiters itself.
 if is_marker and redis.call('HGET', details_key, lock_value) then
   local first_holder, first_deadline = unpack(redis.call('ZRANGE', holders_key, '0', '0', 'WITHSCORES'))

@@ -119,6 +119,12 @@ impl Voter for ChaosVoter {
         self.inner.unsubscribe(key);
     }
 
+    async fn reserve(&self, key: &Key, period: Duration, ttl: Duration) -> Result<()> {
+        let request = (key.clone(), period, ttl);
+        self.send(request, |voter, (key, period, ttl)| async move { voter.reserve(&key, period, ttl).await })
+            .await?
+    }
+
     async fn silent(&self) -> Result<Option<Silent>> {
         self.send((), |voter, ()| async move { voter.silent().await }).await?
     }

@@ -2,6 +2,7 @@
 
 mod contention;
 mod disagreement;
+mod distance;
 mod hints;
 
 use tenure_testkit::sim::votes::{Voting, Wrong};
@@ -33,13 +34,13 @@ simulator_tests! {
         no_allowance = NoAllowance, 85, ["exclusion"];
         validity_after_reply = ValidityAfterReply, 135, ["exclusion", "tokens_grow"];
         same_ballot_twice = SameBallotTwice, 23, ["gone_is_gone", "tokens_grow"];
-        ballot_forgotten = BallotForgotten, 319, ["tokens_grow", "gone_is_gone"];
+        ballot_forgotten = BallotForgotten, 186, ["tokens_grow", "gone_is_gone"];
         renewal_recreates = RenewalRecreates, 1, ["gone_is_gone"];
         renewal_overwrites = RenewalOverwrites, 0, ["gone_is_gone", "exclusion"];
         release_of_anybody = ReleaseOfAnybody, 0, ["exclusion", "tokens_grow"];
         release_of_later_bids = ReleaseOfLaterBids, 67, ["exclusion"];
         release_forgets = ReleaseForgets, 0, ["gone_is_gone", "tokens_grow"];
-        release_raises_nothing = ReleaseRaisesNothing, 67, ["gone_is_gone"];
+        release_raises_nothing = ReleaseRaisesNothing, 33, ["gone_is_gone"];
         no_silence = NoSilence, 39, ["exclusion", "gone_is_gone", "tokens_grow"];
         short_silence = ShortSilence, 3, ["exclusion", "gone_is_gone", "tokens_grow"];
         loss_unseen = LossUnseen, 43, ["exclusion", "gone_is_gone", "tokens_grow"];

@@ -12,6 +12,7 @@ use tenure::engine::redis::redlock::protocol::{
 use tenure::engine::{Holder, Page};
 use tenure::unpoisoned::Mutex;
 use tenure::{Key, Result};
+use tokio::time::Instant;
 
 /// Adds release hints to a simulated [`voter`](super::voter).
 #[derive(Debug)]
@@ -19,6 +20,8 @@ pub struct Channels {
     voter: Arc<dyn Voter>,
     /// The listeners of each key, by the number of their client.
     listeners: Mutex<BTreeMap<Key, BTreeMap<u64, Listener>>>,
+    /// The period and the expiry of each key's reservation.
+    reservations: Mutex<BTreeMap<Key, (Duration, Instant)>>,
     clients: AtomicU64,
 }
 
@@ -26,7 +29,12 @@ impl Channels {
     /// Wraps a voter that all clients share.
     #[must_use]
     pub fn new(voter: Arc<dyn Voter>) -> Arc<Channels> {
-        Arc::new(Channels { voter, listeners: Mutex::default(), clients: AtomicU64::new(0) })
+        Arc::new(Channels {
+            voter,
+            listeners: Mutex::default(),
+            reservations: Mutex::default(),
+            clients: AtomicU64::new(0),
+        })
     }
 
     /// Returns the voter as one more client sees it.
@@ -45,13 +53,21 @@ impl Channels {
         self.listeners.lock()
     }
 
-    /// Announces a release, and returns the number of its listeners.
-    fn announce(&self, release: &Return) -> usize {
-        let listeners = self.lock().get(&release.held.key).cloned().unwrap_or_default();
+    /// Announces a release, and returns the number of its listeners and the reserved period.
+    fn announce(&self, release: &Return) -> (usize, Duration) {
+        let key = &release.held.key;
+        let listeners = self.lock().get(key).cloned().unwrap_or_default();
+        let ballot = release.last;
+        let waiters = listeners.len();
+        let reservation = if waiters > 0 { self.reservations.lock().remove(key) } else { None };
+        let period = reservation.filter(|(_, expiry)| *expiry > Instant::now()).map(|(period, _)| period);
         for listener in listeners.values() {
-            listener.tell(Notice::Released { ballot: release.last, waiters: listeners.len() });
+            listener.tell(match period {
+                Some(period) => Notice::Reserved { ballot, waiters, period },
+                None => Notice::Released { ballot, waiters },
+            });
         }
-        listeners.len()
+        (waiters, period.unwrap_or_default())
     }
 }
 
@@ -80,8 +96,11 @@ impl Voter for Client {
         let mut removals = Vec::new();
         for (release, existed) in releases.iter().zip(self.release(releases).await?) {
             let is_announced = release.held.ballot.is_none() && self.look(&release.held.key).await?.is_none();
-            let waiters = if is_announced { self.server.announce(release) } else { 0 };
-            removals.push(existed.map(|existed| Removal::new(existed, waiters)));
+            let mut removal = Removal::new(existed == Some(true), 0);
+            if is_announced {
+                (removal.waiters, removal.reserved) = self.server.announce(release);
+            }
+            removals.push(existed.and(Some(removal)));
         }
         Ok(removals)
     }
@@ -104,6 +123,15 @@ impl Voter for Client {
         if let Some(listeners) = self.server.lock().get_mut(key) {
             listeners.remove(&self.number);
         }
+    }
+
+    async fn reserve(&self, key: &Key, period: Duration, ttl: Duration) -> Result<()> {
+        let now = Instant::now();
+        let mut reservations = self.server.reservations.lock();
+        if reservations.get(key).is_none_or(|(stored, expiry)| *stored <= period || *expiry <= now) {
+            reservations.insert(key.clone(), (period, now + ttl));
+        }
+        Ok(())
     }
 
     async fn silent(&self) -> Result<Option<Silent>> {

@@ -134,3 +134,23 @@ async fn each_permission_can_be_revoked_while_clients_run() {
         pass_on(&other, &one).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_announced_release_uses_up_a_reservation() {
+    const RESERVATION: &str = "tenure:{turn}:reserved:orders/1";
+    let harness = servers_for(&documented_rule());
+    let holder = connect(&harness).await;
+    let waiter = connect(&harness).await;
+    let lease = holder.mutex(KEY).ttl(HOUR).acquire().await.unwrap();
+    harness.spread(lease.key()).await;
+    let _subscribed = bid(&waiter, 1).await;
+    until_subscribers(&harness, 1).await;
+    for server in harness.servers() {
+        command(server, &["SET", RESERVATION, "140000"]);
+    }
+    assert_eq!(lease.release().await.unwrap(), Released::Released);
+    let is_used_up = |server: &RedisServer| command(server, &["GET", RESERVATION]) == Value::Nil;
+    wait_for("the release", HANG, || harness.servers().iter().all(is_used_up).then_some(()));
+    // Nobody bids in the reserved turn, which must not block the key.
+    in_time(take_a_turn(holder.mutex(KEY).ttl(HOUR))).await;
+}

@@ -148,6 +148,11 @@ pub(crate) fn slot_channel(prefix: &str, slot: u16, client: Owner) -> Vec<u8> {
     name_in_slot(prefix, slot, &format!("mail:{client}"))
 }
 
+/// The text that precedes the name of a Redlock lock in the name of its reservation.
+pub(crate) fn reservation_prefix(prefix: &str) -> String {
+    format!("{prefix}tenure:{{turn}}:reserved:")
+}
+
 /// A name under which nothing is stored, for checks of permissions.
 pub(crate) fn unused(prefix: &str) -> Vec<u8> {
     format!("{prefix}tenure:{{probe}}:probe-unused").into_bytes()

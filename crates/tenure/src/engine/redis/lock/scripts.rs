@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 use crate::engine::redis::resp::{Encoder, command};
 
 /// A Lua script. It is called by hash, or by source if the server has not cached it. Every script declares all the
-/// keys that it accesses.
+/// keys that it accesses, except for the optional reservations of Redlock.
 pub(crate) struct Script {
     pub(crate) name: &'static str,
     source: &'static str,
@@ -86,6 +86,7 @@ script!(
     /// Takes the voter's key, and two keys for each lock.
     VOTE_RELEASE, "vote_release", "lua/redlock/release.lua", "lua/redlock/voter.lua", "lua/redlock/release_ballots.lua"
 );
+script!(VOTE_RESERVE, "vote_reserve", "lua/redlock/reserve.lua");
 script!(VOTE_LOOK, "vote_look", "lua/redlock/inspect.lua");
 script!(VOTE_LIST, "vote_list", "lua/redlock/value_prefix.lua");
 script!(VOTE_FORGOT, "vote_forgot", "lua/redlock/voter.lua", "lua/redlock/shorten_quarantine.lua");

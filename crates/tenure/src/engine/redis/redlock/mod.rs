@@ -322,6 +322,8 @@ impl Redlock {
         if was_split {
             let jitter = |longest| self.background.jitter(Duration::ZERO..longest);
             waiting.turn().vote_was_split(self.background.now(), jitter);
+        } else {
+            waiting.reserve_if_overtaken();
         }
         let ask_within = waiting.poll_interval().min(expiry);
         waiting.into_busy(ask_within, holder)
@@ -555,7 +557,7 @@ impl driver::Driver for Redlock {
         // After an error the entry is kept, because the release is retried.
         self.forget(stake.owner);
         if outcome.waiters > 0 {
-            self.waiters.announced(&stake.key, outcome.waiters);
+            self.waiters.announced(&stake.key, outcome.waiters, outcome.reserved);
         }
         Ok(outcome.released)
     }

@@ -129,13 +129,15 @@ pub struct Removal {
     pub existed: bool,
     /// The number of waiting clients to which the voter announced the release.
     pub waiters: usize,
+    /// The period of the [reservation](Voter::reserve) that was announced with it, or zero.
+    pub reserved: Duration,
 }
 
 impl Removal {
-    /// Creates the reply from its fields.
+    /// Creates a reply without a reservation.
     #[must_use]
     pub fn new(existed: bool, waiters: usize) -> Removal {
-        Removal { existed, waiters }
+        Removal { existed, waiters, reserved: Duration::ZERO }
     }
 }
 
@@ -156,6 +158,15 @@ pub enum Notice {
         ballot: u64,
         /// The number of subscribed clients, including this one.
         waiters: usize,
+    },
+    /// Like [`Released`](Notice::Released), but a waiter has [reserved](Voter::reserve) the first turn.
+    Reserved {
+        /// The release's [`Return::last`].
+        ballot: u64,
+        /// The number of subscribed clients, including this one.
+        waiters: usize,
+        /// For how long the other waiters should not bid.
+        period: Duration,
     },
 }
 
@@ -224,6 +235,13 @@ pub trait Voter: fmt::Debug + Send + Sync + 'static {
     /// Ends the subscription to a key. This must not block.
     fn unsubscribe(&self, key: &Key) {
         let _ = key;
+    }
+
+    /// Asks the other waiters not to bid for `period` after the key's next release, if that is announced within `ttl`.
+    /// The longest of several reservations wins. None has an effect on votes. The default does nothing.
+    async fn reserve(&self, key: &Key, period: Duration, ttl: Duration) -> Result<()> {
+        let _ = (key, period, ttl);
+        Ok(())
     }
 
     /// Returns the voter's current silence, or `None` if it is voting.

@@ -25,7 +25,7 @@ use crate::engine::redis::lock::names::{self, Names};
 use crate::engine::redis::lock::replies::{self, not_a_lock, parse_millis};
 use crate::engine::redis::lock::requests::{self, micros};
 use crate::engine::redis::lock::scripts::{
-    VOTE, VOTE_FORGOT, VOTE_LIST, VOTE_LOOK, VOTE_RELEASE, VOTE_RENEW,
+    VOTE, VOTE_FORGOT, VOTE_LIST, VOTE_LOOK, VOTE_RELEASE, VOTE_RENEW, VOTE_RESERVE,
 };
 use crate::engine::redis::lock::value::{self, describe, holder_of};
 use crate::engine::redis::options::{Deployment, Options};
@@ -40,6 +40,7 @@ const MAX_RENEWALS_PER_REQUEST: usize = 256;
 pub(super) struct Server {
     address: String,
     prefix: String,
+    reservation_prefix: String,
     /// `<pid>@<host>`, which is stored in the value of each lock.
     process: String,
     /// How long the server does not vote after it has lost its data.
@@ -64,6 +65,7 @@ impl Server {
         Server {
             address: options.address(),
             prefix: options.prefix.clone(),
+            reservation_prefix: names::reservation_prefix(&options.prefix),
             process: crate::base::process::plain_label(),
             silence,
             renewal_check: RenewalCheck::default(),
@@ -243,9 +245,9 @@ impl Server {
     }
 
     async fn release_batch(&self, releases: &[Return]) -> Result<Vec<Option<Removal>>> {
-        let mut out = Encoder::with_capacity(releases.len() * 320);
+        let mut out = Encoder::with_capacity(64 + releases.len() * 320);
         VOTE_RELEASE
-            .call(&mut out, releases.len() * 2 + 1, releases.len() * 3 + 3)
+            .call(&mut out, releases.len() * 2 + 1, releases.len() * 3 + 4)
             .word(&names::voter(&self.prefix));
         for Return { held, .. } in releases {
             let names = self.names(&held.key)?;
@@ -255,6 +257,7 @@ impl Server {
         for Return { held, last } in releases {
             out.word(&value::owner_prefix(held.owner)).number(held.ballot.unwrap_or(0)).number(*last);
         }
+        out.word(self.reservation_prefix.as_bytes());
         let has_final_release = releases.iter().any(|release| release.held.ballot.is_none());
         let announces = has_final_release && self.subscriber.is_permitted();
         out.word(if announces { self.subscriber.channel_prefix() } else { b"" });
@@ -272,9 +275,10 @@ impl Server {
 
 fn parse_removal(reply: &Value) -> Removal {
     match reply {
-        Value::List(items) if items.len() == 2 => {
+        Value::List(items) if items.len() == 3 => {
             let waiters = items[1].count().and_then(|count| count.try_into().ok()).unwrap_or(0);
-            Removal::new(items[0] == Value::Int(1), waiters)
+            let reserved = Duration::from_micros(items[2].count().unwrap_or(0));
+            Removal { existed: items[0] == Value::Int(1), waiters, reserved }
         }
         existed => Removal::new(*existed == Value::Int(1), 0),
     }
@@ -393,6 +397,13 @@ impl Voter for Server {
 
     fn unsubscribe(&self, key: &Key) {
         self.subscriber.unsubscribe(key);
+    }
+
+    async fn reserve(&self, key: &Key, period: Duration, ttl: Duration) -> Result<()> {
+        let name = [self.reservation_prefix.as_str(), &self.prefix, key.as_str()].concat();
+        let mut out = Encoder::default();
+        VOTE_RESERVE.call(&mut out, 1, 2).word(name.as_bytes()).number(micros(period)).number(millis(ttl));
+        self.commands.request(Request::script(&VOTE_RESERVE, out)).await?.accepted().map(drop)
     }
 
     async fn silent(&self) -> Result<Option<Silent>> {

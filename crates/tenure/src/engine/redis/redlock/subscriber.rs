@@ -255,10 +255,15 @@ fn is_rejection(text: &str) -> bool {
     is_unknown_command(text) || server_error(text).kind() == ErrorKind::Denied
 }
 
-/// Parses `<ballot>:<waiters>`. A later version may append fields.
+/// Parses `<ballot>:<waiters>[:<reserved microseconds>]`. A later version may append fields.
 fn parse_hint(payload: &[u8]) -> Option<Notice> {
     let mut fields = std::str::from_utf8(payload).ok()?.split(':');
-    Some(Notice::Released { ballot: fields.next()?.parse().ok()?, waiters: fields.next()?.parse().ok()? })
+    let ballot = fields.next()?.parse().ok()?;
+    let waiters = fields.next()?.parse().ok()?;
+    Some(match fields.next().and_then(|field| field.parse().ok()) {
+        Some(micros) => Notice::Reserved { ballot, waiters, period: Duration::from_micros(micros) },
+        None => Notice::Released { ballot, waiters },
+    })
 }
 
 fn not_responding() -> Error {
@@ -275,6 +280,8 @@ mod tests {
         let hint = Some(Notice::Released { ballot: 1_764_500_000_123_456, waiters: 7 });
         assert_eq!(parse_hint(b"1764500000123456:7"), hint);
         assert_eq!(parse_hint(b"1764500000123456:7:more"), hint);
+        let reserved = Notice::Reserved { ballot: 1, waiters: 7, period: Duration::from_millis(140) };
+        assert_eq!(parse_hint(b"1:7:140000"), Some(reserved));
         for other in [&b""[..], b"7", b"a:b", b"1:-1", b"\xff:1"] {
             assert_eq!(parse_hint(other), None);
         }

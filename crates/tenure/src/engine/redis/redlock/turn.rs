@@ -4,6 +4,11 @@
 //! clients have waited longer, and delays its bid accordingly: by 0, 1, 3, 6, 10 or more *slots*. The gaps grow, so
 //! that few waiters bid in vain during a long hold. The estimate starts at the number of earlier subscribers, and falls
 //! by one with every release. The servers store no order, and a wrong estimate costs only a delay or a lost bid.
+//!
+//! A slot follows a client's own round trip, so a near client does not wait long enough for a distant one. A distant
+//! client that was overtaken in its turn therefore *reserves* the next one. The voters announce the length of its slot
+//! with the next release, and all other turns begin that much later. The length also identifies the reservation. Only
+//! a turn that nobody had reserved counts as missed, so distant clients cannot starve the near ones either.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -21,6 +26,15 @@ const MAX_EARLY_RETRIES: u32 = 3;
 const MAX_DOUBLINGS: u32 = 16;
 /// How many releases are remembered, because the voters' hints of one release arrive at different times.
 const REMEMBERED_RELEASES: usize = 16;
+/// The longest time for which a free key waits for a client that has reserved it, and may have left since.
+const MAX_RESERVED_PERIOD: Duration = Duration::from_secs(1);
+/// How long the voters keep a reservation. Its client repeats it after half of that.
+pub(super) const RESERVATION_TTL: Duration = Duration::from_secs(10);
+
+/// Returns when the turns of the other clients begin after a release.
+pub(super) fn end_of_reservation(released_at: Moment, period: Duration) -> Moment {
+    released_at + period.min(MAX_RESERVED_PERIOD)
+}
 
 /// One client's turn for one key.
 pub(super) struct Turn {
@@ -35,16 +49,32 @@ pub(super) struct Turn {
     round_trip: Duration,
     /// The number of split votes since the last release.
     splits: u32,
-    /// When this client learned of the last release.
+    /// When this client learned of the last release, plus the period that another client had reserved.
     released_at: Option<Moment>,
     /// When to bid, if there is a reason to bid before the next poll.
     due: Option<Moment>,
+    standing: Standing,
+}
+
+/// How close a waiter is to reserving a turn.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Standing {
+    /// Its turn has not come yet.
+    Behind,
+    /// Its turn has come, and it has not bid since.
+    First,
+    /// It has bid since. If the key is held, it was overtaken.
+    Bidding,
+    /// It has sent a reservation, which no release has used up yet.
+    Reserved { period: Duration, at: Moment },
 }
 
 /// A release, and the voters that have announced it.
 struct Release {
     ballot: u64,
     voters: Vec<usize>,
+    /// The longest reservation that they have announced.
+    reserved: Duration,
 }
 
 impl Turn {
@@ -58,6 +88,7 @@ impl Turn {
             splits: 0,
             released_at: None,
             due: None,
+            standing: Standing::Behind,
         }
     }
 
@@ -76,6 +107,9 @@ impl Turn {
     /// split, so a slow voter is heard in the end.
     pub(super) fn begin_bid(&mut self) -> Duration {
         self.due = None;
+        if self.standing == Standing::First {
+            self.standing = Standing::Bidding;
+        }
         self.slot() * 2 * 2_u32.pow(self.splits.min(MAX_DOUBLINGS))
     }
 
@@ -89,6 +123,18 @@ impl Turn {
         if self.is_listening() && self.splits <= MAX_EARLY_RETRIES {
             self.due.get_or_insert(now + jitter(self.slot() * self.splits));
         }
+    }
+
+    /// Records that a bid found the key held. Returns the period to reserve, if this client should send a reservation.
+    pub(super) fn reserve(&mut self, now: Moment) -> Option<Duration> {
+        let period = match self.standing {
+            // A client that can bid within the shortest slot did not lose because of its distance.
+            Standing::Bidding if self.slot() > MIN_SLOT => self.slot(),
+            Standing::Reserved { period, at } if now.since(at) >= RESERVATION_TTL / 2 => period,
+            _ => return None,
+        };
+        self.standing = Standing::Reserved { period, at: now };
+        Some(period)
     }
 
     /// Lets the `waiters` that heard of this client's own release bid first.
@@ -106,6 +152,7 @@ impl Turn {
     /// Makes this client the last, because it was granted the key while more of its tasks wait.
     pub(super) fn go_last(&mut self) {
         self.ahead = usize::MAX;
+        self.standing = Standing::Behind;
     }
 
     /// Handles a voter's notice.
@@ -121,20 +168,39 @@ impl Turn {
             }
             Notice::Unsubscribed => self.subscribed[voter] = false,
             Notice::Released { ballot, waiters } => {
-                if self.completes_majority(voter, ballot) {
-                    self.splits = 0;
-                    self.released_at = Some(now);
-                    self.schedule(waiters, now);
-                    self.ahead = self.ahead.saturating_sub(1);
+                if let Some(reserved) = self.count_hint(voter, ballot, Duration::ZERO) {
+                    self.advance(waiters, reserved, now);
+                }
+            }
+            Notice::Reserved { ballot, waiters, period } => {
+                if let Some(reserved) = self.count_hint(voter, ballot, period) {
+                    self.advance(waiters, reserved, now);
                 }
             }
         }
     }
 
+    /// Handles a release that a majority has announced.
+    fn advance(&mut self, waiters: usize, reserved: Duration, now: Moment) {
+        let is_own = matches!(self.standing, Standing::Reserved { period, .. } if period == reserved);
+        self.splits = 0;
+        self.released_at = Some(if is_own { now } else { end_of_reservation(now, reserved) });
+        self.schedule(waiters, now);
+        self.standing = match self.standing {
+            Standing::Behind if self.ahead == 0 && reserved.is_zero() => Standing::First,
+            // The release has used up this client's reservation, or a longer one that won against it.
+            Standing::Reserved { period, .. } if reserved >= period => Standing::First,
+            unchanged => unchanged,
+        };
+        self.ahead = self.ahead.saturating_sub(1);
+    }
+
     /// Schedules the next bid. `waiters` includes this client.
     fn schedule(&mut self, waiters: usize, now: Moment) {
         self.ahead = self.ahead.min(waiters.saturating_sub(1));
-        self.bid_after(self.ahead, now);
+        // Without another waiter, the client that made a reservation has left.
+        let start = self.released_at.filter(|_| waiters > 1).map_or(now, |at| at.max(now));
+        self.bid_after(self.ahead, start);
     }
 
     fn bid_after(&mut self, others: usize, start: Moment) {
@@ -142,22 +208,23 @@ impl Turn {
         self.due = Some(start + (self.slot() * (others * (others + 1) / 2)).min(MAX_DELAY));
     }
 
-    /// Counts a voter's hint. Returns true once per release, when a majority has announced it. An earlier bid would
-    /// find the key still held on some of the voters that it needs.
-    fn completes_majority(&mut self, voter: usize, ballot: u64) -> bool {
+    /// Counts a voter's hint. Returns the reserved period once per release, when a majority has announced it. An
+    /// earlier bid would find the key still held on some of the voters that it needs.
+    fn count_hint(&mut self, voter: usize, ballot: u64, reserved: Duration) -> Option<Duration> {
         let index = self.releases.iter().position(|release| release.ballot == ballot).unwrap_or_else(|| {
             if self.releases.len() == REMEMBERED_RELEASES {
                 self.releases.pop_front();
             }
-            self.releases.push_back(Release { ballot, voters: Vec::new() });
+            self.releases.push_back(Release { ballot, voters: Vec::new(), reserved });
             self.releases.len() - 1
         });
-        let voters = &mut self.releases[index].voters;
-        if voters.contains(&voter) {
-            return false;
+        let release = &mut self.releases[index];
+        if release.voters.contains(&voter) {
+            return None;
         }
-        voters.push(voter);
-        voters.len() == self.majority
+        release.voters.push(voter);
+        release.reserved = release.reserved.max(reserved);
+        (release.voters.len() == self.majority).then_some(release.reserved)
     }
 
     /// Returns the time in which the client ahead can hear of a release and complete its bid.
@@ -211,6 +278,33 @@ mod tests {
         assert_eq!(announce(&mut turn, &[0], 2, 3), None);
         assert!(announce(&mut turn, &[1], 1, 3).is_some());
         assert_eq!(announce(&mut turn, &[2], 1, 3), None);
+    }
+
+    #[test]
+    fn a_reservation_delays_other_clients_once_and_within_a_bound() {
+        let mut turn = third();
+        turn.hear(0, Notice::Reserved { ballot: 1, waiters: 3, period: MAX_DELAY }, NOW);
+        assert_eq!(announce(&mut turn, &[1], 1, 3), Some(NOW + MAX_RESERVED_PERIOD + MIN_SLOT * 3));
+        assert_eq!(announce(&mut turn, &[0, 1], 2, 3), Some(NOW + MIN_SLOT));
+    }
+
+    #[test]
+    fn only_a_distant_client_that_was_overtaken_reserves() {
+        let mut turn = third();
+        turn.set_round_trip(MIN_SLOT * 10);
+        for ballot in 1..=3 {
+            announce(&mut turn, &[0, 1], ballot, 3);
+            assert_eq!(turn.reserve(NOW), None, "it has not bid in its turn");
+        }
+        turn.begin_bid();
+        turn.set_round_trip(MIN_SLOT / 10);
+        assert_eq!(turn.reserve(NOW), None);
+        turn.set_round_trip(MIN_SLOT * 10);
+        let period = turn.reserve(NOW).unwrap();
+        assert_eq!(turn.reserve(NOW), None);
+        assert_eq!(turn.reserve(NOW + RESERVATION_TTL / 2), Some(period));
+        turn.hear(0, Notice::Reserved { ballot: 4, waiters: 3, period }, NOW);
+        assert_eq!(announce(&mut turn, &[1], 4, 3), Some(NOW));
     }
 
     #[test]

@@ -53,6 +53,8 @@ pub(super) struct ReleaseOutcome {
     pub(super) released: Released,
     /// The number of waiting clients to which it was announced.
     pub(super) waiters: usize,
+    /// For how long one of them has reserved the key.
+    pub(super) reserved: Duration,
 }
 
 /// One voter's reply to a batch of releases.
@@ -259,7 +261,14 @@ impl Voters {
         let mut open = Vec::with_capacity(queued.len());
         for QueuedRelease { release, sender } in queued {
             releases.push(release);
-            open.push(OpenRelease { found: 0, missing: 0, unclear: 0, waiters: 0, sender: Some(sender) });
+            open.push(OpenRelease {
+                found: 0,
+                missing: 0,
+                unclear: 0,
+                waiters: 0,
+                reserved: Duration::ZERO,
+                sender: Some(sender),
+            });
         }
         let mut answers = self.release_everywhere(releases.into());
         let mut answered = 0;
@@ -322,6 +331,8 @@ struct OpenRelease {
     unclear: usize,
     /// The most waiters that a voter has reported.
     waiters: usize,
+    /// The longest reservation that a voter has reported.
+    reserved: Duration,
     /// The channel to the caller, until the release is decided.
     sender: Option<oneshot::Sender<Result<ReleaseOutcome>>>,
 }
@@ -336,6 +347,7 @@ impl OpenRelease {
             self.missing += 1;
         }
         self.waiters = self.waiters.max(removal.waiters);
+        self.reserved = self.reserved.max(removal.reserved);
     }
 
     /// Returns the result, once enough voters have replied. If it depends on what an unanswered attempt did, it is
@@ -351,6 +363,6 @@ impl OpenRelease {
         } else {
             return None;
         };
-        Some(Ok(ReleaseOutcome { released, waiters: self.waiters }))
+        Some(Ok(ReleaseOutcome { released, waiters: self.waiters, reserved: self.reserved }))
     }
 }

@@ -26,7 +26,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use super::protocol::Listener;
-use super::turn::Turn;
+use super::turn::{RESERVATION_TTL, Turn, end_of_reservation};
 use super::voters::Voters;
 use crate::base::key::Key;
 use crate::base::time::Moment;
@@ -69,6 +69,7 @@ struct Entry {
 /// A release of this client that other clients have heard of.
 struct Announcement {
     waiters: usize,
+    /// When their turns begin, which is after any reservation.
     at: Moment,
 }
 
@@ -123,17 +124,17 @@ impl Waiters {
     }
 
     /// Records that this client's release was announced to `waiters` clients.
-    pub(super) fn announced(&self, key: &Key, waiters: usize) {
-        let at = self.voters.background.now();
+    pub(super) fn announced(&self, key: &Key, waiters: usize, reserved: Duration) {
+        let now = self.voters.background.now();
         let mut table = self.lock();
         if table.waiting.contains_key(key) {
             // This client is one of the waiters, and hears of the release like the others.
             return;
         }
         if table.giving_way.len() == table.giving_way.capacity() {
-            table.giving_way.retain(|_, release| at.since(release.at) < GIVE_WAY_PERIOD);
+            table.giving_way.retain(|_, release| now.since(release.at) < GIVE_WAY_PERIOD);
         }
-        table.giving_way.insert(key.clone(), Announcement { waiters, at });
+        table.giving_way.insert(key.clone(), Announcement { waiters, at: end_of_reservation(now, reserved) });
     }
 
     fn guard(self: &Arc<Self>, key: &Key, entry: &mut Entry) -> Waiting {
@@ -194,6 +195,15 @@ impl Waiting {
     pub(super) fn granted(mut self) {
         self.turn().go_last();
         self.is_granted = true;
+    }
+
+    /// Handles a bid that found the key held. A reservation is only a hint, so its replies are not awaited.
+    pub(super) fn reserve_if_overtaken(&self) {
+        let voters = &self.waiters.voters;
+        let Some(period) = self.turn().reserve(voters.background.now()) else { return };
+        drop(voters.broadcast(self.key.clone(), |voter, key| async move {
+            voter.reserve(&key, period, RESERVATION_TTL).await
+        }));
     }
 
     /// Returns for how long to wait without a bid, if it is still the turn of other clients.

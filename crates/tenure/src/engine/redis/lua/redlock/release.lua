@@ -6,10 +6,11 @@
 -- ARGV[2]    the TTL of a last ballot
 -- ARGV[3..]  for each lock: the owner prefix, the ballot of the bid to undo (ANY_BALLOT for a release), and
 --            the owner's final ballot, which is the largest that may still be in flight
+-- next ARGV  the prefix of the locks' reservations
 -- last ARGV  the prefix of the locks' channels, or empty to send no hints
 --
--- Reply: for each lock, 1 if it was deleted and otherwise 0, or {that number, subscribers} if a hint was
--- sent. If the server rejected a hint, the text of its error follows.
+-- Reply: for each lock, 1 if it was deleted and otherwise 0, or {that number, subscribers, reserved
+-- microseconds} if a hint was sent. If the server rejected a hint, the text of its error follows.
 --
 -- Needs:   nothing
 -- Defines: lock_count, stored (the value and the last ballot of each lock, before the release), reply
@@ -27,6 +28,7 @@ local sub = string.sub
 local lock_count = (#KEYS - 1) / 2
 -- The handshake loads the script by calling it without locks.
 if lock_count == 0 then return {} end
+local reservation_prefix = ARGV[#ARGV - 1]
 local channel_prefix = ARGV[#ARGV]
 
 -- One command reads all locks and one deletes them, because a command costs more than a key.
@@ -67,11 +69,20 @@ if channel_prefix ~= '' then
       local final_ballot = ARGV[index * 3 + 2]
       -- An undo is not announced, or waiters would keep waking each other.
       if is_free and not is_undo then
-        local result = redis.pcall('PUBLISH', channels[index], final_ballot .. ':' .. subscribers)
+        local hint = final_ballot .. ':' .. subscribers
+        -- This key is not declared, so that a release needs no permission for it, and pays for it only if
+        -- there are waiters. A server that rejects the access has no reservations.
+        local reservation_key = reservation_prefix .. KEYS[index * 2]
+        local reserved = tonumber(redis.pcall('GET', reservation_key))
+        if reserved then
+          redis.pcall('DEL', reservation_key)
+          hint = hint .. ':' .. reserved
+        end
+        local result = redis.pcall('PUBLISH', channels[index], hint)
         if type(result) == 'table' then
           hint_error = result.err
         else
-          reply[index] = {reply[index], subscribers}
+          reply[index] = {reply[index], subscribers, reserved or 0}
         end
       end
     end

@@ -15,7 +15,8 @@ pub(super) const UNBATCHED_BASELINE: &str = "Unbatched baseline";
 
 /// The number of clients that contend for one key.
 pub(super) const CONTENDING_CLIENTS: u32 = 8;
-/// With more tasks, only the Rust peers take part. Some of the others need a thread or a connection for each task.
+/// With more tasks, a row has only the Rust libraries, and no baseline. Some of the others need a thread or a
+/// connection for each task.
 const MAX_TASKS_OF_ALL_PEERS: u32 = 256;
 
 /// The rows that are measured by default.
@@ -267,7 +268,7 @@ impl Row {
             contenders.push(worker("rslock, single thread", Program::RustCurrentThread, "rslock"));
         }
         // `tenure bench` has no baseline for these stores.
-        if matches!(self.workload, Workload::Tasks(_))
+        if matches!(self.workload, Workload::Tasks(..=MAX_TASKS_OF_ALL_PEERS))
             && !["cluster", "cluster-6", "sqlite"].contains(&self.store)
         {
             let is_pipelined = matches!(self.store, "redis" | "redlock");

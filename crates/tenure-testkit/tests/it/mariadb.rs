@@ -1,6 +1,7 @@
 //! The MariaDB test server, the stored procedures, and the failure modes that are specific to this engine.
 
 mod demotion;
+mod handoffs;
 mod installation;
 mod replacement;
 mod settings;

@@ -1,6 +1,7 @@
 //! The functions in the schema of PostgreSQL, called without the engine.
 
 mod batches;
+mod flushes;
 mod installation;
 mod pruning_and_clocks;
 mod queues;

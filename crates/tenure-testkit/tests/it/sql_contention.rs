@@ -86,6 +86,23 @@ async fn a_blocked_session_lock_on_postgres_degrades_no_lease() {
     assert_eq!(lock.try_acquire().await.unwrap_err().kind(), ErrorKind::Unavailable);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tries_that_race_for_a_new_key_on_postgres_or_mysql_are_granted_or_busy() {
+    let postgres = PostgresHarness::plain();
+    let mysql = MysqlHarness::plain();
+    for url in [postgres.server().url(), mysql.server().url()] {
+        let clients = join_all([(); 4].map(|()| connect(format!("{url}?timeout=60s")))).await;
+        for key in 0..100 {
+            let tries = clients.iter().map(|client| client.mutex(key.to_string()).ttl(HOUR).try_acquire());
+            let leases: Vec<_> = join_all(tries).await.into_iter().filter_map(Result::unwrap).collect();
+            assert_eq!(leases.len(), 1);
+            for lease in leases {
+                let _ = lease.release().await.unwrap();
+            }
+        }
+    }
+}
+
 async fn inspects_after_a_table_lock(
     url: String,
     parameters: &str,

@@ -35,7 +35,7 @@ use super::waiters::{Report, StoreWait, Waiters};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::Wakes;
 use crate::base::key::Key;
-use crate::base::time::{DEFAULT_TIMEOUT, Moment};
+use crate::base::time::{DEFAULT_TIMEOUT, Moment, pushed_term};
 use crate::contract::{Answer, Busy, Claim, Grant, Mode, Renewed, Stake, Wake, Woken};
 use crate::policy::{Probe, QUEUE_OUTAGE_TIMEOUT};
 
@@ -329,7 +329,13 @@ impl<W: Waiters> Acquisition<'_, W> {
     /// that request.
     async fn accept_handoff(&self, entry: &QueueEntry, grant: &Grant) -> Result<Step> {
         let since = entry.last_waiting_at();
-        let mut hold = self.hold(&entry.stake, grant, since).handed_off();
+        let mut hold = self.hold(&entry.stake, grant, since);
+        // An engine that confirms a handoff with a renewal has extended it already.
+        let ttl = self.settings.ttl;
+        let is_extended = grant.term > pushed_term(ttl) && hold.valid_until() >= self.now() + ttl * 9 / 10;
+        if !is_extended || !self.settings.renewal {
+            hold = hold.handed_off();
+        }
         if !hold.is_usable() {
             // Counted from that earlier request, the TTL is already used up. Renew the hold before using it.
             let sent = self.now();

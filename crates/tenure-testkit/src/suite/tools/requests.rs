@@ -104,6 +104,12 @@ pub(crate) async fn wait_for_expiry(h: &dyn Harness, engine: &dyn Engine, key: &
 /// Waits for the wakeup that announces a handoff. It polls instead if the store cannot notify waiters.
 pub(crate) async fn wait_for_handoff(engine: &dyn Engine, stake: &Stake, busy: Busy) -> Grant {
     if engine.promises().wakes == Wakes::Poll {
+        // These engines poll inside their wakeups, whereas another engine's may never resolve.
+        if ["mysql", "postgres"].contains(&engine.promises().engine)
+            && let Woken::Granted(grant) = within(HANG, "the handoff", busy.wake).await
+        {
+            return grant;
+        }
         return within(HANG, "the handoff", poll_for_grant(engine, stake)).await;
     }
     match within(HANG, "the handoff", busy.wake).await {

@@ -13,7 +13,7 @@ use super::options::Options;
 use super::retry::MissingProcedureRetry;
 use super::revision::are_procedures_current;
 use super::schema::{Replacement, VERSION};
-use super::tables::{BATCH, NOTE, RENEW, UPDATE_LOCK};
+use super::tables::{BATCH, NOTE, POLL, RENEW, UPDATE_LOCK};
 use super::writable::{self, is_off, was_demoted};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine_common::sql::codec;
@@ -143,7 +143,10 @@ impl Driver for MysqlDriver {
             };
             if let Err(failure) = retry.wait(&mut connection, &error).await {
                 let call_error = if is_conflict(&error) { CallError::Conflict } else { CallError::Failed };
-                return (keeps_connection(&error).then_some(connection), Err(call_error(failure)));
+                // An account whose grants predate the procedure for polls still renews on this connection.
+                let is_reusable =
+                    keeps_connection(&error) || (call.sql == POLL && failure.kind() == ErrorKind::Denied);
+                return (is_reusable.then_some(connection), Err(call_error(failure)));
             }
         };
         // A write that committed on a demoted primary may be missing on the new one, so its result cannot be trusted.

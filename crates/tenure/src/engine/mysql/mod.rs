@@ -37,6 +37,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::{Guarantees, Wakes};
 use crate::contract::Engine;
 pub use crate::engine_common::batch::Batched;
+use crate::engine_common::batch::OptionalRoutine;
 pub use crate::engine_common::credentials::Credentials;
 use crate::engine_common::renewal_check::RenewalCheck;
 use crate::engine_common::settings::Settings;
@@ -144,6 +145,7 @@ impl Options {
             prefix: self.prefix.clone(),
             max_ttl: self.max_ttl,
             renewal_check: RenewalCheck::default(),
+            poll_routine: OptionalRoutine::new(background),
         };
         tables.requests.open().await.map_err(with_context("connect"))?;
         if !self.has_one_connection {

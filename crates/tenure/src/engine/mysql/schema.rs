@@ -10,7 +10,7 @@ pub(super) const VERSION: i64 = 1;
 ///
 /// Each procedure stores the revision in its comment. An older `tenure init` replaces the comment together with the
 /// procedure, whereas it would keep a table row. Procedures of revision 1 have no comment.
-pub(super) const REVISION: u32 = 6;
+pub(super) const REVISION: u32 = 7;
 pub(super) const REVISION_PREFIX: &str = "tenure revision ";
 
 /// The names of the tables and views.
@@ -19,7 +19,7 @@ pub(super) const RELATIONS: [&str; 6] =
 
 /// The parts of the script, in order. A line that contains only `//` ends each statement. Every procedure comes after
 /// those that it calls, so that clients can keep working with a mix of old and new procedures during an upgrade.
-const PARTS: [&str; 10] = [
+const PARTS: [&str; 11] = [
     include_str!("schema/tables.sql"),
     include_str!("schema/queue.sql"),
     include_str!("schema/uncontended.sql"),
@@ -28,6 +28,7 @@ const PARTS: [&str; 10] = [
     include_str!("schema/run_record.sql"),
     include_str!("schema/inspect.sql"),
     include_str!("schema/transactions.sql"),
+    include_str!("schema/poll.sql"),
     include_str!("schema/prune.sql"),
     include_str!("schema/status.sql"),
 ];

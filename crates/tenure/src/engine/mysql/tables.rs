@@ -10,11 +10,13 @@ use sqlx::mysql::MySqlRow;
 use super::connection::{Call, MysqlDriver, Value};
 use super::maintenance;
 use super::writable::guarded_call;
-use crate::base::error::Result;
+use crate::base::error::{Error, Result};
 use crate::base::guarantees::Guarantees;
 use crate::base::key::Key;
 use crate::contract::{Claim, Cursor, Doubt, Mode, Page, PrunePage, Record, RecordPage, Stake};
-use crate::engine_common::batch::{Capacity, Database, RenewReply, Reply, Request, Snapshot};
+use crate::engine_common::batch::{
+    Capacity, Database, OptionalRoutine, RenewReply, Reply, Request, Snapshot, cannot_poll,
+};
 use crate::engine_common::renewal_check::RenewalCheck;
 use crate::engine_common::sql::codec::{self, Arguments, Columns, Listing, micros, owner_bytes};
 use crate::engine_common::sql::errors::bad_reply;
@@ -35,6 +37,7 @@ pub(super) const BATCH: &str = guarded_call!("tenure_fly", ", ?, ?");
 pub(super) const UPDATE_LOCK: &str = guarded_call!("tenure_update_lock", ", ?, ?");
 pub(super) const RENEW: &str = guarded_call!("tenure_renew", "");
 pub(super) const NOTE: &str = guarded_call!("tenure_note", ", ?, ?");
+pub(super) const POLL: &str = guarded_call!("tenure_poll", "");
 const LOOK: &str = guarded_call!("tenure_look", "");
 const LIST: &str = guarded_call!("tenure_list", ", ?, ?");
 const RECORD_PAGE: &str = guarded_call!("tenure_record_page", ", ?, ?");
@@ -49,6 +52,7 @@ pub(super) struct Tables {
     pub(super) prefix: String,
     pub(super) max_ttl: Duration,
     pub(super) renewal_check: RenewalCheck,
+    pub(super) poll_routine: OptionalRoutine,
 }
 
 impl Tables {
@@ -149,6 +153,15 @@ impl Database for Tables {
 
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
         let rows = self.renewals.renew(self.renewal(stakes), stakes).await?;
+        codec::renew_replies(&lines(&rows)?, stakes.len())
+    }
+
+    async fn poll(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
+        let read = async {
+            let call = Call { sql: POLL, ..self.renewal(stakes) };
+            codec::optional(self.renewals.renew(call, stakes).await.map_err(Error::from))
+        };
+        let rows = self.poll_routine.call(read).await?.ok_or_else(cannot_poll)?;
         codec::renew_replies(&lines(&rows)?, stakes.len())
     }
 

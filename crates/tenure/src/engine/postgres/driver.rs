@@ -141,13 +141,30 @@ pub(super) struct PooledConnection {
 
 impl PooledConnection {
     async fn query(&mut self, call: &Call) -> Result<Vec<Row>, tokio_postgres::Error> {
-        let values = || call.values.iter().map(|(value, _)| &**value as &(dyn ToSql + Sync));
-        if let Some((_, statement)) = self.prepared.as_ref().filter(|(sql, _)| *sql == call.sql) {
-            let untyped: Vec<_> = values().collect();
-            match self.client.query(statement, &untyped).await {
-                Err(error) if is_statement_stale(&error) => self.prepared = None,
-                reply => return reply,
+        match self.send_with_follow_up(call).await {
+            Err(error) if self.prepared_for(call).is_some() && is_statement_stale(&error) => {
+                self.prepared = None;
+                self.send_with_follow_up(call).await
             }
+            reply => reply,
+        }
+    }
+
+    fn prepared_for(&self, call: &Call) -> Option<&Statement> {
+        self.prepared.as_ref().filter(|(sql, _)| *sql == call.sql).map(|(_, statement)| statement)
+    }
+
+    async fn send_with_follow_up(&self, call: &Call) -> Result<Vec<Row>, tokio_postgres::Error> {
+        let Some(follow_up) = &call.follow_up else { return self.send(call).await };
+        // The driver sends statements in the order in which their futures are first polled.
+        let (reply, _) = join(self.send(call), self.send(follow_up)).await;
+        reply
+    }
+
+    async fn send(&self, call: &Call) -> Result<Vec<Row>, tokio_postgres::Error> {
+        let values = || call.values.iter().map(|(value, _)| &**value as &(dyn ToSql + Sync));
+        if let Some(statement) = self.prepared_for(call) {
+            return self.client.query(statement, &values().collect::<Vec<_>>()).await;
         }
         let typed: Vec<_> = values().zip(call.types()).collect();
         self.client.query_typed(&call.sql, &typed).await

@@ -145,7 +145,12 @@ impl Options {
             pool::run_on(background.renewals(), FirstConnection::open(self.clone(), channel.clone())).await?;
         let subscription = is_notified.then(|| Arc::new(Subscription::new(channel.clone())));
         let channel = if is_notified { channel } else { String::new() };
-        let statements = Statements { options: self.clone(), channel, host: crate::base::process::label() };
+        let statements = Statements {
+            options: self.clone(),
+            channel,
+            host: crate::base::process::label(),
+            is_outdated: false.into(),
+        };
         let mut first = Some(connection);
         let server = Arc::default();
         let driver = |role| {

@@ -1,10 +1,13 @@
 //! Builds the calls to the schema's functions, with their typed parameters.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use tokio_postgres::types::{ToSql, Type};
 
 use super::options::Options;
 use crate::contract::Stake;
 use crate::engine_common::batch::Request;
+use crate::engine_common::sql::codec::renewal_verdict::{LOST, WAITS};
 use crate::engine_common::sql::codec::{Arguments, micros, owner_bytes};
 
 /// Builds the statements of one client.
@@ -14,25 +17,36 @@ pub(super) struct Statements {
     /// The channel on which this client listens, or an empty string behind a pooler.
     pub(super) channel: String,
     pub(super) host: String,
+    /// Whether the functions were outdated when the client connected. They then defer no notification.
+    pub(super) is_outdated: AtomicBool,
 }
 
 impl Statements {
     /// Builds a call in whose text `@` stands for the schema.
     pub(super) fn call(&self, text: &str, values: Vec<Value>) -> Call {
-        Call { sql: self.options.sql(text), values }
+        Call::new(self.options.sql(text), values)
     }
 
-    /// Builds a batch without requests, whose text and parameter types are used to prepare the statement.
+    /// Builds a batch without requests, which sends the deferred notifications. Its text and parameter types are also
+    /// used to prepare the statement.
     pub(super) fn empty_batch(&self) -> Call {
         self.batch(&[], false)
     }
 
     /// Builds the call for a batch. `alone` allows its single request to wait for a locked row.
     pub(super) fn batch(&self, requests: &[Request], alone: bool) -> Call {
-        self.call(
-            "select * from @.fly($1,$2,$3,$4,$5,$6,$7,$8,$9,$10,$11,$12)",
-            self.batch_values(requests, alone),
-        )
+        let text = "select * from @.fly($1,$2,$3,$4,$5,$6,$7,$8,$9,$10,$11,$12)";
+        let defers = requests.iter().any(|request| self.defers_notifications(request));
+        let follow_up = defers.then(|| Box::new(self.empty_batch()));
+        Call { follow_up, ..self.call(text, self.batch_values(requests, alone)) }
+    }
+
+    /// Returns whether a request's batch notifies after its commit. Only releases are worth the second statement,
+    /// because other requests rarely hand a lock off. Behind a pooler, the next statement may run in another session.
+    fn defers_notifications(&self, request: &Request) -> bool {
+        matches!(request, Request::Release(_))
+            && !self.channel.is_empty()
+            && !self.is_outdated.load(Ordering::Relaxed)
     }
 
     /// Builds the call for an acquire request that only the holder may make.
@@ -44,6 +58,9 @@ impl Statements {
     fn batch_values(&self, requests: &[Request], alone: bool) -> Vec<Value> {
         // The columns have 32 bits. Larger permit counts saturate, and totals are compared in that form.
         let count = |count: u32| i32::try_from(count).unwrap_or(i32::MAX);
+        let joins_or_defers =
+            |request: &Request| Arguments::from(request).joins || self.defers_notifications(request);
+        let flags = array(requests, joins_or_defers, Type::BOOL_ARRAY);
         let requests: Vec<Arguments<'_>> = requests.iter().map(Arguments::from).collect();
         vec![
             value(alone, Type::BOOL),
@@ -57,7 +74,7 @@ impl Statements {
             array(&requests, |request| count(request.total), Type::INT4_ARRAY),
             array(&requests, |request| request.ttl, Type::INT8_ARRAY),
             array(&requests, |request| request.value.to_vec(), Type::BYTEA_ARRAY),
-            array(&requests, |request| request.joins, Type::BOOL_ARRAY),
+            flags,
         ]
     }
 
@@ -78,6 +95,21 @@ impl Statements {
         ];
         self.call("select * from @.renew($1,$2,$3,$4)", values)
     }
+
+    /// Builds a query for the positions of queue entries, whose reply has the format of a renewal's.
+    pub(super) fn poll(&self, stakes: &[Stake]) -> Call {
+        let text = format!(
+            "select request.at, case when entry.seq is null then {LOST} else {WAITS} end, null, \
+                 @.before(entry.key, entry.seq, @.clock()), null, null \
+             from unnest($1, $2) with ordinality request(key, owner, at) \
+             left join @.places entry on entry.key = request.key and entry.owner = request.owner"
+        );
+        let values = vec![
+            array(stakes, |stake| self.options.row(&stake.key), Type::TEXT_ARRAY),
+            array(stakes, |stake| owner_bytes(stake.owner), Type::BYTEA_ARRAY),
+        ];
+        self.call(&text, values)
+    }
 }
 
 /// One parameter of a statement, and its SQL type.
@@ -96,9 +128,15 @@ fn array<T, V: ToSql + Sync + Send + 'static>(items: &[T], field: impl Fn(&T) ->
 pub(super) struct Call {
     pub(super) sql: String,
     pub(super) values: Vec<Value>,
+    /// A statement that is pipelined behind this one, as a separate transaction. Its result is ignored.
+    pub(super) follow_up: Option<Box<Call>>,
 }
 
 impl Call {
+    pub(super) fn new(sql: String, values: Vec<Value>) -> Call {
+        Call { sql, values, follow_up: None }
+    }
+
     pub(super) fn types(&self) -> Vec<Type> {
         self.values.iter().map(|(_, kind)| kind.clone()).collect()
     }

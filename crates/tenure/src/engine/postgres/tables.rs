@@ -1,6 +1,7 @@
 //! Row-based locks: implements the batch engine's [`Database`] with calls to the schema's functions.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -52,7 +53,8 @@ impl Tables {
             &self.call(self.statements.call("select version from @.meta", vec![])).await?,
         )?;
         let sql = schema::is_current_query(&self.statements.options.schema);
-        revision::warn_if_outdated(self.call(Call { sql, values: Vec::new() }).await);
+        let is_outdated = revision::warn_if_outdated(self.call(Call::new(sql, Vec::new())).await);
+        self.statements.is_outdated.store(is_outdated, Ordering::Relaxed);
         Ok(())
     }
 
@@ -103,6 +105,11 @@ impl Database for Tables {
 
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
         let rows = self.renewals.renew(self.statements.renew(stakes), stakes).await?;
+        codec::renew_replies(&rows, stakes.len())
+    }
+
+    async fn poll(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
+        let rows = self.renewals.renew(self.statements.poll(stakes), stakes).await?;
         codec::renew_replies(&rows, stakes.len())
     }
 

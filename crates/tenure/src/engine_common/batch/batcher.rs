@@ -2,6 +2,7 @@
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::pin::pin;
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
@@ -17,6 +18,12 @@ use crate::base::unpoisoned::Mutex;
 
 /// The maximum number of requests that can wait for a batch.
 const MAX_QUEUED_REQUESTS: usize = 65_536;
+/// How long a lone request that may be waiting for its row holds up the next batch.
+const MAX_LONE_REQUEST_DELAY: Duration = Duration::from_millis(50);
+/// The shortest time after which a database stops waiting for a row.
+const MIN_ROW_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often a request whose row was locked joins another batch before it is sent alone.
+const MAX_REQUEUES: u8 = 4;
 
 /// Queues requests and sends them to a database in batches.
 pub(super) struct Batcher {
@@ -24,7 +31,7 @@ pub(super) struct Batcher {
     capacity: Capacity,
     pub(super) background: Background,
     state: Mutex<State>,
-    /// Limits the concurrent requests that are retried alone, because each may occupy a connection while it waits for a
+    /// Limits the concurrent requests that are sent alone, because each may occupy a connection while it waits for a
     /// row. One connection remains for the batches.
     solo_permits: Semaphore,
     /// Wakes the task that forms the next batch, once that batch expects no further request.
@@ -53,6 +60,8 @@ struct Pending {
     queued: Moment,
     /// Whether a batch has executed part of the request.
     is_unfinished: bool,
+    /// How often the request has returned to the queue because its row was locked.
+    requeues: u8,
     reply_to: oneshot::Sender<Result<Reply>>,
 }
 
@@ -89,7 +98,7 @@ impl Batcher {
     pub(super) async fn send(self: &Arc<Self>, request: Request) -> Result<Reply> {
         let (reply_to, receiver) = oneshot::channel();
         let now = self.background.now();
-        let pending = Pending { request, queued: now, is_unfinished: false, reply_to };
+        let pending = Pending { request, queued: now, is_unfinished: false, requeues: 0, reply_to };
         {
             let mut state = self.lock();
             if state.waiting.len() >= MAX_QUEUED_REQUESTS {
@@ -178,6 +187,7 @@ impl Batcher {
     /// Sends a batch, completes its requests or retries them alone, and schedules the next batch.
     async fn run(self: Arc<Self>, batch: Vec<Pending>) {
         let started = self.background.now();
+        let mut is_in_flight = true;
         let (late, batch): (Vec<_>, Vec<_>) =
             batch.into_iter().partition(|pending| self.is_late(pending, started));
         for pending in late {
@@ -186,7 +196,24 @@ impl Batcher {
         }
         if !batch.is_empty() {
             let requests: Vec<Request> = batch.iter().map(|pending| pending.request.clone()).collect();
-            let mut replies = self.execute(&requests, false).await.map(Vec::into_iter);
+            // On a contended key, the row is often locked for a moment. Skipping it would cost a second call.
+            let may_wait = requests.len() == 1 && !self.capacity.is_pipelined;
+            let replies = if may_wait && let Ok(_permit) = self.solo_permits.try_acquire() {
+                let mut call = pin!(self.execute_batch_of_one(&requests));
+                // A row that was locked in the last batch is no reason to hold up the next one.
+                let delay = if batch[0].requeues == 0 { MAX_LONE_REQUEST_DELAY } else { Duration::ZERO };
+                match tokio::time::timeout(delay, &mut call).await {
+                    Ok(replies) => replies,
+                    Err(_) => {
+                        is_in_flight = false;
+                        self.end_batch();
+                        call.await
+                    }
+                }
+            } else {
+                self.execute(&requests, false).await
+            };
+            let mut replies = replies.map(Vec::into_iter);
             // A caller on another thread can return before the last reply has been delivered.
             self.lock().returning.expect(batch.len(), started, self.background.now());
             let mut alone = BTreeMap::<Key, Vec<Pending>>::new();
@@ -204,13 +231,53 @@ impl Batcher {
                     Ok(reply) => self.complete(pending, reply.ok_or_else(mismatched_reply)),
                 }
             }
+            // Rows are usually locked by another client's batch, after which the requests can still share a commit. A
+            // batch that has achieved nothing may have met a locked table instead, so it is not repeated.
+            let may_requeue = replies.is_ok()
+                && !self.capacity.is_pipelined
+                && alone.values().map(Vec::len).sum::<usize>() < requests.len();
             for requests in alone.into_values() {
-                self.send_alone(requests);
+                if may_requeue && requests.iter().all(|pending| pending.requeues < MAX_REQUEUES) {
+                    self.requeue(requests);
+                } else {
+                    self.send_alone(requests);
+                }
             }
         }
+        if is_in_flight {
+            self.end_batch();
+        } else {
+            self.schedule(&mut self.lock());
+        }
+    }
+
+    /// Executes a batch whose only request may wait for its row. A request that has had that wait is not retried. One
+    /// that fails sooner is, because another client may just have inserted its key.
+    async fn execute_batch_of_one(&self, request: &[Request]) -> Result<Vec<Reply>> {
+        let sent = self.background.now();
+        let replies = self.execute(request, true).await?;
+        if matches!(replies[..], [Reply::Alone]) && self.background.now().since(sent) >= MIN_ROW_TIMEOUT {
+            return Ok(vec![Reply::Refused(row_locked())]);
+        }
+        Ok(replies)
+    }
+
+    /// Stops counting a batch as in flight, so that the next one can be sent.
+    fn end_batch(self: &Arc<Self>) {
         let mut state = self.lock();
         state.in_flight -= 1;
         self.schedule(&mut state);
+    }
+
+    /// Returns requests for one key that had no effect to the front of the queue, in order.
+    fn requeue(&self, requests: Vec<Pending>) {
+        let mut state = self.lock();
+        for pending in requests.into_iter().rev() {
+            state.end_request(pending.key());
+            // The next batch must not wait for this caller to return.
+            state.returning.count_request(self.background.now());
+            state.waiting.push_front(Pending { requeues: pending.requeues + 1, ..pending });
+        }
     }
 
     /// Retries requests for one key individually and in order, each of them once.
@@ -279,18 +346,23 @@ impl Batcher {
 
     /// Marks a request as no longer in flight, and delivers its reply.
     fn complete(&self, pending: Pending, reply: Result<Reply>) {
-        if let Entry::Occupied(mut count) = self.lock().keys_in_flight.entry(pending.key().clone()) {
-            *count.get_mut() -= 1;
-            if *count.get() == 0 {
-                count.remove();
-            }
-        }
+        self.lock().end_request(pending.key());
         // The caller may have been cancelled.
         let _ = pending.reply_to.send(reply);
     }
 }
 
 impl State {
+    /// Stops counting a request for `key` as in flight.
+    fn end_request(&mut self, key: &Key) {
+        if let Entry::Occupied(mut count) = self.keys_in_flight.entry(key.clone()) {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
+    }
+
     /// Returns until when the next batch waits for further requests, or `None` if it does not.
     fn gather_until(&self, now: Moment, capacity: Capacity) -> Option<Moment> {
         self.returning.awaited_until(now).filter(|_| self.waiting.len() < capacity.requests)

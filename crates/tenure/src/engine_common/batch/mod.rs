@@ -17,10 +17,12 @@
 //! taking effect. If the outcome of a batch is unknown, so is the outcome of each of its requests. A request that has
 //! been queued for longer than the request timeout fails without being sent, unless the queue keeps advancing.
 //!
+//! In SQL, a request whose row was locked first returns to the queue a few times, as long as its batches make progress.
+//!
 //! # Threads and locks
 //!
 //! Callers queue requests from any thread. Tasks on the client's request runtime form the batches and send them.
-//! [`Batcher`], [`Refresher`], [`RetrySchedule`] and [`Mailboxes`] each have their own mutex. This module never holds
+//! [`Batcher`], [`Refresher`], [`OptionalRoutine`] and [`Mailboxes`] each have their own mutex. This module never holds
 //! two of them at once, and never holds one across an `await`.
 //!
 //! # Invariants
@@ -29,7 +31,8 @@
 //!   request. They share a batch only if the database executes them in order.
 //! - **Bounded concurrency.** Only one batch is in flight, unless another full batch is queued. Then up to
 //!   [`Capacity::batches`] are.
-//! - **No waiting in a batch.** A batch never waits for a locked row, so one key cannot delay the others.
+//! - **No waiting in a batch.** A batch never waits for a locked row, so one key cannot delay the others. A lone
+//!   request may wait, but soon stops counting as the batch in flight.
 //!
 //! # Cancellation
 //!
@@ -37,8 +40,9 @@
 //! has not been sent yet. A cancelled release is still sent, because waiters depend on it.
 
 mod batcher;
+mod optional_routine;
+mod poller;
 mod refresher;
-mod retry_schedule;
 mod returning;
 
 use std::fmt;
@@ -48,17 +52,17 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use self::batcher::Batcher;
-use self::refresher::Refresher;
-use self::retry_schedule::RetrySchedule;
+pub(crate) use self::optional_routine::OptionalRoutine;
+use self::poller::Poller;
+use self::refresher::{Method, Refresher};
 use super::driver;
 use super::mailboxes::{Mailboxes, Registration};
 use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::guarantees::Guarantees;
+use crate::base::guarantees::{Guarantees, Wakes};
 use crate::base::key::{Key, Owner};
 use crate::base::request_slots::RequestSlots;
-use crate::base::time::Moment;
-use crate::base::unpoisoned::Mutex;
+use crate::base::time::refresh_interval;
 use crate::contract::interest::{AttemptKind, Interest};
 use crate::contract::update::not_held;
 use crate::contract::{
@@ -66,9 +70,9 @@ use crate::contract::{
     Renewed, Stake, View, Wake, update,
 };
 
-/// How long a client does not call the routine for updates after it has found it missing. A waiter that polls fetches
-/// the token of every handoff, and a failed call would delay each of them.
-const MISSING_ROUTINE_DELAY: Duration = Duration::from_secs(10);
+/// How long after a lock's expiry the first waiter retries. The margin is needed because timers count whole
+/// milliseconds.
+const EXPIRY_MARGIN: Duration = Duration::from_millis(2);
 
 /// One request in a batch.
 #[derive(Clone, Debug)]
@@ -110,8 +114,8 @@ pub(crate) enum Reply {
 /// The reply to a renewal.
 #[derive(Debug)]
 pub(crate) enum RenewReply {
-    /// The owner holds the lock for this much longer.
-    Holds(Duration),
+    /// The owner holds the lock for `ttl` longer. `raw` is its token, if the database reports that the grant is durable.
+    Holds { ttl: Duration, raw: Option<u64> },
     /// The owner is still waiting, and its queue entry was refreshed.
     Waits(Blocker),
     /// The owner has neither a lock nor a queue entry.
@@ -129,6 +133,17 @@ pub(crate) struct Blocker {
     pub(crate) ends_in: Option<Duration>,
     /// The `pid@host` of a holder.
     pub(crate) holder: Option<String>,
+}
+
+impl Blocker {
+    /// Returns the reply for a blocked request. The first waiter refreshes its entry when the blocking lock expires.
+    fn into_busy(self, ttl: Duration, wake: Wake) -> Busy {
+        let ask_within = match self.ends_in {
+            Some(ends_in) if self.ahead == Some(0) => refresh_interval(ttl).min(ends_in + EXPIRY_MARGIN),
+            _ => refresh_interval(ttl),
+        };
+        Busy { ahead: self.ahead, wake, ask_within, holder: self.holder }
+    }
 }
 
 /// The state of a key in the database.
@@ -196,6 +211,14 @@ pub(crate) trait Database: fmt::Debug + Send + Sync + 'static {
     /// The stakes are not sorted, and several may have the same key.
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>>;
 
+    /// Reads the positions of queue entries, and writes nothing. The replies are only hints. `Holds` suggests that a
+    /// renewal will return the token of a handoff.
+    ///
+    /// The default suits a database that notifies its waiters.
+    async fn poll(&self, _stakes: &[Stake]) -> Result<Vec<RenewReply>> {
+        Err(cannot_poll())
+    }
+
     /// Stores a run record if the stake holds the lock, and returns whether it did.
     async fn note(&self, stake: &Stake, record: &Record) -> Result<bool>;
 
@@ -235,9 +258,9 @@ pub struct Batched {
     queries: RequestSlots,
     /// Used only if the database sends notifications.
     mailboxes: Arc<Mailboxes>,
-    schedule: RetrySchedule,
-    /// When the routine for updates may be called again.
-    update_routine_from: Mutex<Moment>,
+    /// Exists only if the database sends no notifications.
+    poller: Option<Arc<Poller>>,
+    update_routine: OptionalRoutine,
 }
 
 impl fmt::Debug for Batched {
@@ -250,21 +273,23 @@ impl Batched {
     /// Creates an engine for a connected database. Keys in the database's notifications start with `prefix`.
     pub(crate) fn new(database: Arc<dyn Database>, prefix: &str, background: &Background) -> Batched {
         let guarantees = database.promises();
-        let refresher = || Arc::new(Refresher::new(database.clone(), background));
+        let refresher = || Arc::new(Refresher::new(Method::Renew, database.clone(), background));
         let batcher = Arc::new(Batcher::new(database.clone(), background));
         let mailboxes = Arc::new(Mailboxes::new(prefix, release_unwanted(&batcher)));
-        let schedule = RetrySchedule::new(guarantees.wakes, background);
+        let refreshes = refresher();
+        let poller = (guarantees.wakes == Wakes::Poll)
+            .then(|| Arc::new(Poller::new(database.clone(), refreshes.clone(), background)));
         Batched {
             guarantees,
             batcher,
-            refreshes: refresher(),
+            refreshes,
             extensions: refresher(),
             first_attempts: refresher(),
             second_attempts: refresher(),
             queries: RequestSlots::new(database.capacity().queries, background),
             mailboxes,
-            schedule,
-            update_routine_from: Mutex::default(),
+            poller,
+            update_routine: OptionalRoutine::new(background),
         }
     }
 
@@ -274,37 +299,18 @@ impl Batched {
         self.mailboxes.clone()
     }
 
-    /// Calls [`Database::update_lock`], unless its routine was missing a short time ago.
-    async fn call_update_routine(&self, claim: &Claim) -> Result<Option<Reply>> {
-        let callable_from = || self.update_routine_from.lock();
-        let now = self.batcher.background.now();
-        if now < *callable_from() {
-            return Ok(None);
-        }
-        let reply = self.queries.run(self.batcher.database.update_lock(claim)).await?;
-        if reply.is_none() {
-            *callable_from() = now + MISSING_ROUTINE_DELAY;
-        }
-        Ok(reply)
-    }
-
-    /// Builds the reply for a blocked request that was submitted at the time `sent`.
-    fn busy(&self, stake: &Stake, blocker: Blocker, wake: Wake, sent: Moment) -> Busy {
-        let latency = self.batcher.background.now().since(sent);
-        let ask_within = self.schedule.ask_within(stake.owner, stake.term, &blocker, latency);
-        Busy { ahead: blocker.ahead, wake, ask_within, holder: blocker.holder }
-    }
-
-    fn renewed(&self, stake: &Stake, reply: RenewReply, sent: Moment) -> Renewed {
+    fn renewed(&self, stake: &Stake, reply: RenewReply) -> Renewed {
         match reply {
-            RenewReply::Holds(ttl) => Renewed::Kept(ttl),
+            RenewReply::Holds { ttl, .. } => Renewed::Kept(ttl),
             RenewReply::Waits(blocker) => {
-                let wake = self.mailboxes.listen_again(stake.owner);
-                Renewed::Waiting(self.busy(stake, blocker, wake, sent))
+                let wake = match &self.poller {
+                    Some(poller) => poller.wakeup(stake.clone(), blocker.ahead.unwrap_or_default()),
+                    None => self.mailboxes.listen_again(stake.owner),
+                };
+                Renewed::Waiting(blocker.into_busy(stake.term, wake))
             }
             RenewReply::Lost => {
                 self.mailboxes.entry_lost(stake.owner);
-                self.schedule.forget(stake.owner);
                 Renewed::Lost
             }
             RenewReply::Unclear => {
@@ -329,6 +335,10 @@ fn release_unwanted(batcher: &Arc<Batcher>) -> super::mailboxes::ReleaseUnwanted
     })
 }
 
+pub(crate) fn cannot_poll() -> Error {
+    Error::new(ErrorKind::Unsupported, "the store has no routine that reads a waiter's position")
+}
+
 fn mismatched_reply() -> Error {
     Error::new(ErrorKind::Internal, "the store's reply does not match the request").maybe()
 }
@@ -341,25 +351,21 @@ impl driver::Driver for Batched {
     async fn claim(&self, claim: &Claim) -> Result<Answer> {
         // The limit keeps a full batch of maximum-size values at half of MariaDB's packet size limit.
         driver::check_value(claim)?;
-        let expects_notification = claim.join && !self.schedule.polls();
+        let expects_notification = claim.join && self.poller.is_none();
         // Register before sending, so that no notification is missed.
         let mailbox = expects_notification.then(|| self.mailboxes.register(&claim.key, claim.owner));
-        let sent = self.batcher.background.now();
         match self.batcher.send(Request::Claim(claim.clone())).await? {
             Reply::Granted { raw, ttl, made } => {
                 self.mailboxes.accept(claim.owner);
-                self.schedule.forget(claim.owner);
                 Ok(Answer::Granted(Grant { raw, term: ttl, made }))
             }
             Reply::Busy(blocker) => {
-                let is_queued = blocker.ahead.is_some();
-                let wake = if is_queued {
-                    mailbox.map_or_else(Wake::never, Registration::into_wake)
-                } else {
-                    drop(mailbox);
-                    Wake::never()
+                let wake = match (blocker.ahead, &self.poller) {
+                    (Some(ahead), Some(poller)) => poller.wakeup(claim.stake(), ahead),
+                    (Some(_), None) => mailbox.map_or_else(Wake::never, Registration::into_wake),
+                    (None, _) => Wake::never(),
                 };
-                Ok(Answer::Busy(self.busy(&claim.stake(), blocker, wake, sent)))
+                Ok(Answer::Busy(blocker.into_busy(claim.term, wake)))
             }
             Reply::Refused(error) => Err(error),
             Reply::Released(_) | Reply::Alone | Reply::Unfinished => Err(mismatched_reply()),
@@ -369,11 +375,10 @@ impl driver::Driver for Batched {
     async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
         let claim = update::as_claim(stake, value);
         driver::check_value(&claim)?;
-        if !self.schedule.polls() {
+        if self.poller.is_none() {
             self.mailboxes.check_not_finished(stake)?;
         }
-        self.schedule.forget(stake.owner);
-        match self.call_update_routine(&claim).await? {
+        match self.update_routine.call(self.queries.run(self.batcher.database.update_lock(&claim))).await? {
             None => update::by_claim(self, stake, value).await,
             Some(Reply::Granted { raw, ttl, .. }) => Ok(Grant { raw, term: ttl, made: false }),
             Some(Reply::Busy(_)) => Err(not_held()),
@@ -384,7 +389,6 @@ impl driver::Driver for Batched {
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
-        let sent = self.batcher.background.now();
         let refresher = match Interest::current().kind() {
             // Only a queue entry has no token.
             None if stakes.iter().all(|stake| stake.raw.is_none()) => Some(&self.refreshes),
@@ -397,12 +401,11 @@ impl driver::Driver for Batched {
             Some(refresher) => refresher.refresh(stakes).await?,
             None => self.batcher.database.renew(stakes).await?,
         };
-        Ok(stakes.iter().zip(replies).map(|(stake, reply)| self.renewed(stake, reply, sent)).collect())
+        Ok(stakes.iter().zip(replies).map(|(stake, reply)| self.renewed(stake, reply)).collect())
     }
 
     async fn release(&self, stake: &Stake) -> Result<Released> {
         self.mailboxes.finish(stake.owner);
-        self.schedule.forget(stake.owner);
         match self.batcher.send(Request::Release(stake.clone())).await? {
             Reply::Released(true) => Ok(Released::Released),
             Reply::Released(false) => Ok(Released::WasLost),
@@ -441,5 +444,20 @@ impl driver::Driver for Batched {
 
     fn on_doubt(&self, doubt: Doubt) {
         self.batcher.database.on_doubt(doubt);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_first_waiter_refreshes_when_the_lock_expires() {
+        let ask_within = |ahead, ends_in_ms| {
+            let ends_in = Some(Duration::from_millis(ends_in_ms));
+            let blocker = Blocker { ahead: Some(ahead), ends_in, holder: None };
+            blocker.into_busy(Duration::from_secs(30), Wake::never()).ask_within.as_millis()
+        };
+        assert_eq!([ask_within(0, 20_000), ask_within(0, 5), ask_within(1, 5)], [1000, 7, 1000]);
     }
 }

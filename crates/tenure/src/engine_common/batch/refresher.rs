@@ -5,7 +5,7 @@
 //! call for each, hundreds of them would keep the row locked, and no release would get through.
 //!
 //! Refreshes therefore share the next call. They wait for at most a quarter of the queue refresh interval, so that an
-//! unanswered call costs no waiter its position.
+//! unanswered call costs no waiter its position. Polls are merged in the same way.
 //!
 //! In SQL, the renewals of leases are merged too, because a connection serves one call at a time. The slower the store
 //! is, the fewer calls it then gets. They wait for as long as their leases do, which send second attempts meanwhile.
@@ -27,8 +27,16 @@ use crate::base::unpoisoned::Mutex;
 use crate::contract::interest::{Interest, not_needed};
 use crate::contract::{MOST_RENEWED, Stake};
 
+/// The method of the [`Database`] that a refresher calls.
+#[derive(Clone, Copy)]
+pub(super) enum Method {
+    Renew,
+    Poll,
+}
+
 /// Sends one kind of renewal to a database.
 pub(super) struct Refresher {
+    method: Method,
     database: Arc<dyn Database>,
     background: Background,
     waiting: Mutex<VecDeque<Pending>>,
@@ -47,9 +55,10 @@ struct Pending {
 }
 
 impl Refresher {
-    pub(super) fn new(database: Arc<dyn Database>, background: &Background) -> Refresher {
+    pub(super) fn new(method: Method, database: Arc<dyn Database>, background: &Background) -> Refresher {
         let background = background.clone();
         Refresher {
+            method,
             database,
             background,
             waiting: Mutex::default(),
@@ -62,10 +71,17 @@ impl Refresher {
         self.waiting.lock()
     }
 
+    async fn call(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
+        match self.method {
+            Method::Renew => self.database.renew(stakes).await,
+            Method::Poll => self.database.poll(stakes).await,
+        }
+    }
+
     /// Renews locks or refreshes queue entries. Returns one reply per stake, in order.
     pub(super) async fn refresh(self: &Arc<Self>, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
         if let Ok(_turn) = self.turn.try_acquire() {
-            return self.database.renew(stakes).await;
+            return self.call(stakes).await;
         }
         let (reply_to, replies) = oneshot::channel();
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
@@ -99,13 +115,13 @@ impl Refresher {
         let stakes: Vec<Stake> = batch.iter().flat_map(|pending| pending.stakes.iter().cloned()).collect();
         let interest = Interest::union(batch.iter().map(|pending| &pending.interest));
         let sent = self.background.now();
-        let mut replies = interest.scope(self.database.renew(&stakes)).await.map(Vec::into_iter);
+        let mut replies = interest.scope(self.call(&stakes)).await.map(Vec::into_iter);
         for Pending { stakes, interest, queued, reply_to, .. } in batch {
             // The renewer counts a TTL from before the wait for this call, but the store cannot have started it
             // earlier.
             let waited = if interest.kind().is_some() { sent.since(queued) } else { Duration::ZERO };
             let add_wait = |reply| match reply {
-                RenewReply::Holds(ttl) => RenewReply::Holds(ttl + waited),
+                RenewReply::Holds { ttl, raw } => RenewReply::Holds { ttl: ttl + waited, raw },
                 reply => reply,
             };
             let own = match &mut replies {
@@ -207,7 +223,7 @@ mod tests {
 
     fn refresher() -> (Arc<Refresher>, Arc<Calls>) {
         let calls = Arc::new(Calls::default());
-        (Arc::new(Refresher::new(calls.clone(), &Background::on_this_runtime(1))), calls)
+        (Arc::new(Refresher::new(Method::Renew, calls.clone(), &Background::on_this_runtime(1))), calls)
     }
 
     /// Refreshes one entry, and checks that the reply is its own.

@@ -29,7 +29,7 @@ pub(super) mod verdict {
 }
 
 /// The codes with which the renewal routine replies.
-pub(super) mod renewal_verdict {
+pub(crate) mod renewal_verdict {
     pub(crate) const HOLDS: i64 = 1;
     pub(crate) const WAITS: i64 = 2;
     pub(crate) const LOST: i64 = 3;
@@ -148,17 +148,22 @@ pub(crate) fn replies<R: Columns>(
     })
 }
 
-/// Decodes the reply of the routine that updates a held lock. Returns `None` if the database lacks that routine, or if
-/// the user's permissions were granted before it existed.
+/// Decodes the reply of the routine that updates a held lock. Returns `None` if that routine is unusable.
 pub(crate) fn update_reply<R: Columns>(
     rows: Result<Vec<R>>,
     request: &[Request; 1],
     in_use: impl Fn(&R) -> Result<Mode>,
 ) -> Result<Option<Reply>> {
-    match rows {
-        Ok(rows) => Ok(replies(&rows, request, in_use)?.pop()),
+    let Some(rows) = optional(rows)? else { return Ok(None) };
+    Ok(replies(&rows, request, in_use)?.pop())
+}
+
+/// Returns `None` if the database lacks the routine that was called, or if the user's permissions were granted before
+/// it existed.
+pub(crate) fn optional<T>(reply: Result<T>) -> Result<Option<T>> {
+    match reply {
         Err(error) if error.is_schema_missing() || error.kind() == ErrorKind::Denied => Ok(None),
-        Err(error) => Err(error),
+        reply => reply.map(Some),
     }
 }
 
@@ -166,7 +171,10 @@ pub(crate) fn update_reply<R: Columns>(
 pub(crate) fn renew_replies(rows: &[impl Columns], count: usize) -> Result<Vec<RenewReply>> {
     in_order(rows, count, |row, _| {
         Ok(match row.number(1)? {
-            Some(renewal_verdict::HOLDS) => RenewReply::Holds(row.duration(2)?.unwrap_or_default()),
+            Some(renewal_verdict::HOLDS) => RenewReply::Holds {
+                ttl: row.duration(2)?.unwrap_or_default(),
+                raw: row.count(3)?.filter(|raw| *raw < Token::RAW_END),
+            },
             Some(renewal_verdict::WAITS) => RenewReply::Waits(row.blocker(3, 4, 5)?),
             Some(renewal_verdict::LOST) => RenewReply::Lost,
             Some(renewal_verdict::ROW_LOCKED) => RenewReply::Unclear,

@@ -224,7 +224,7 @@ impl Store {
             if own.is_gone() {
                 RenewReply::Lost
             } else {
-                RenewReply::Holds(own.validity_from(sent, own.lease.ttl))
+                RenewReply::Holds { ttl: own.validity_from(sent, own.lease.ttl), raw: None }
             }
         });
         reply.unwrap_or(RenewReply::Lost)

@@ -161,10 +161,15 @@ begin
             else
                 call tenure_leave(v_name, v_owner, v_now, v_verdict);
             end if;
-            update tenure_keys
-                set crowd = exists (select 1 from tenure_holds holder where holder.name = v_name)
-                or exists (select 1 from tenure_places entry where entry.name = v_name)
-                where name = v_name;
+            -- If the request has joined the queue, `crowd` stays set.
+            if v_ahead is null then
+                select exists (select 1 from tenure_holds holder where holder.name = v_name)
+                    or exists (select 1 from tenure_places entry where entry.name = v_name)
+                    into v_uses_queue;
+                if not v_uses_queue then
+                    update tenure_keys set crowd = 0 where name = v_name;
+                end if;
+            end if;
         end if;
         set v_reply = concat(v_reply, v_index, ',', v_verdict, ',', coalesce(v_token, ''), ',',
             coalesce(v_remaining, ''), ',', coalesce(v_ahead, ''), ',', coalesce(hex(v_holder), ''), ',',

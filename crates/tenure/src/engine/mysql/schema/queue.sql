@@ -59,6 +59,10 @@ begin
                 from tenure_places where name = p_name and seq = v_seq;
         end if;
         delete from tenure_places where name = p_name and seq = v_seq;
+        -- An exclusive holder leaves no room for the next waiter.
+        if v_deadline > p_now and v_mode = @EXCLUSIVE@ then
+            leave heads;
+        end if;
     end loop;
 end
 //
@@ -70,9 +74,28 @@ create procedure tenure_enter(in p_host varbinary(512), in p_name varbinary(1280
     out p_holder varbinary(512), out p_detail bigint)
 enter: begin
     declare v_taken, v_queue_length, v_own_seq, v_expiry, v_total_in_use bigint;
-    declare v_mode_in_use int;
+    declare v_mode_in_use, v_may_append int;
     declare v_fits int default 0;
     set p_raw = null, p_left = null, p_ahead = null, p_holder = null, p_detail = null;
+
+    -- Most requests here join the queue behind an exclusive holder. Nobody can be admitted then.
+    if p_joins and p_mode = @EXCLUSIVE@ then
+        select max(until_us) - p_now, max(host) into p_left, p_holder from tenure_holds
+            where name = p_name and mode = @EXCLUSIVE@ and owner <> p_owner and until_us > p_now;
+    end if;
+    if p_left is not null then
+        select coalesce(max(seq), 0) + 1, coalesce(sum(deadline_us > p_now), 0),
+            count(*) < @MAX_QUEUE_LENGTH@ and not coalesce(max(owner = p_owner), 0)
+            into v_own_seq, p_ahead, v_may_append from tenure_places where name = p_name;
+        if v_may_append then
+            insert into tenure_places values (p_name, v_own_seq, p_owner, p_mode, p_take, p_total, p_term,
+                p_now + 3 * least(p_term div 3, @MAX_REFRESH_INTERVAL@), p_host, p_value);
+            set p_verdict = @BUSY@;
+            leave enter;
+        end if;
+        set p_left = null, p_ahead = null, p_holder = null;
+    end if;
+
     call tenure_settle(p_name, p_now);
     -- The key is in use in the mode of its holders or of its first waiter. A holder may convert its own lock,
     -- unless that consists of permits.
@@ -179,14 +202,14 @@ create procedure tenure_leave(in p_name varbinary(1280), in p_owner varbinary(16
     out p_verdict int)
 begin
     declare v_expiry bigint;
-    select max(until_us) into v_expiry from tenure_holds where name = p_name and owner = p_owner;
-    if v_expiry is not null then
-        delete from tenure_holds where name = p_name and owner = p_owner;
-    else
+    set p_verdict = @RELEASED@;
+    -- tenure_settle deletes a lock that has expired.
+    delete from tenure_holds where name = p_name and owner = p_owner and until_us > p_now;
+    if row_count() = 0 then
         select max(deadline_us) into v_expiry from tenure_places where name = p_name and owner = p_owner;
         delete from tenure_places where name = p_name and owner = p_owner;
+        set p_verdict = if(v_expiry > p_now, @RELEASED@, @NOTHING_TO_RELEASE@);
     end if;
     call tenure_settle(p_name, p_now);
-    set p_verdict = if(coalesce(v_expiry, 0) > p_now, @RELEASED@, @NOTHING_TO_RELEASE@);
 end
 //

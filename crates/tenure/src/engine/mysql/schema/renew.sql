@@ -5,8 +5,9 @@
 -- the key.
 --
 -- Reply: p_said has one line per request, with the fields index, verdict, remaining time, waiters ahead, time
--- until the first lock expires, and holder in hexadecimal. The verdict is one of:
---   HOLDS        the lock lasts for at least the reported time
+-- until the first lock expires, and holder in hexadecimal. Released clients reject a further field. The
+-- verdict is one of:
+--   HOLDS        the lock lasts for at least the reported time; the fourth field may have its token
 --   WAITS        the queue entry was refreshed; the reply has the waiters ahead, and describes a holder
 --   LOST         the owner has neither a lock nor a queue entry
 --   ROW_LOCKED   another transaction has kept the key's row locked, and nothing was changed
@@ -14,6 +15,8 @@
 -- Invariants:
 -- * A renewal never revives an expired lock, and never shortens a TTL.
 -- * A locked row is retried only briefly, so that one stuck key costs no other key its lease.
+-- * A token is returned only if its row was changed. InnoDB can show a handoff before it is flushed, and only a
+--   commit that has written something flushes the earlier ones.
 create procedure tenure_renew_rows(in p_stakes longblob, out p_said longtext)
 begin
     declare v_pos int default 1;
@@ -22,7 +25,7 @@ begin
     declare v_index, v_verdict, v_attempt int;
     declare v_uses_queue int;
     declare v_found, v_exists, v_ttl, v_now, v_expiry, v_own_seq, v_remaining, v_ahead, v_free_in bigint;
-    declare v_free_at, v_previous_seq, v_previous_ahead, v_between bigint;
+    declare v_free_at, v_previous_seq, v_previous_ahead, v_between, v_token bigint;
     declare v_name, v_settled_name varbinary(1280);
     declare v_owner, v_current_owner varbinary(16);
     declare v_holder varbinary(512);
@@ -33,7 +36,7 @@ begin
             v_name_length = substr(p_stakes, v_pos + 45, 4),
             v_name = substr(p_stakes, v_pos + 49, v_name_length),
             v_pos = v_pos + 49 + v_name_length;
-        set v_remaining = null, v_ahead = null, v_verdict = null, v_attempt = 0;
+        set v_remaining = null, v_ahead = null, v_verdict = null, v_token = null, v_attempt = 0;
         tries: loop
             -- A client may have a thousand entries in one queue. The first has locked the row and admitted
             -- waiters.
@@ -56,7 +59,7 @@ begin
                 set v_verdict = @ROW_LOCKED@;
                 leave tries;
             end if;
-            do sleep(0.001 * v_attempt);
+            do sleep(0.000075 * (1 << v_attempt));
         end loop;
         set v_now = timestampdiff(microsecond, timestamp'1970-01-01 00:00:00', utc_timestamp(6));
 
@@ -89,7 +92,7 @@ begin
                         where name = v_name and owner = v_owner and until_us > v_now;
                 end if;
             else
-                select max(until_us) into v_expiry from tenure_holds
+                select max(until_us), max(raw) into v_expiry, v_token from tenure_holds
                     where name = v_name and owner = v_owner and until_us > v_now;
                 set v_verdict = if(v_expiry is null, @LOST@, null);
             end if;
@@ -110,7 +113,8 @@ begin
             end if;
         end if;
         set v_reply = concat(v_reply, v_index, ',', v_verdict, ',', coalesce(v_remaining, ''), ',',
-            coalesce(v_ahead, ''), ',', if(v_verdict = @WAITS@, coalesce(v_free_in, ''), ''), ',',
+            coalesce(v_ahead, if(v_now + v_ttl > v_expiry, v_token, null), ''), ',',
+            if(v_verdict = @WAITS@, coalesce(v_free_in, ''), ''), ',',
             if(v_verdict = @WAITS@, coalesce(hex(v_holder), ''), ''), '\n');
     end while;
     set p_said = v_reply;

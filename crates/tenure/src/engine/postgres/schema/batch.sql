@@ -6,7 +6,12 @@
 --   kinds           ACQUIRE or RELEASE
 --   modes           EXCLUSIVE, SHARED or PERMITS; the last takes `takes` of `totals` permits
 --   terms, vals     the TTL in microseconds, and the value to store
---   joins           whether a blocked request joins the queue
+--   joins           for an acquire request, whether it joins the queue if it is blocked; for a release,
+--                   whether the batch defers the notifications of its handoffs
+--
+-- A batch without requests sends the notifications that its session has deferred. A transaction that notifies
+-- keeps a server-wide lock until its commit is flushed, so it would share that flush with no other. This is
+-- not a separate function, because clients must also work with an outdated schema and with its grants.
 --
 -- Reply: one row per request, in any order. `at` is the request's index, `raw` the fencing token, and
 -- `left_us` the remaining time. `verdict` is one of:
@@ -26,6 +31,8 @@
 -- * A batch can wait briefly for a key that another batch is inserting. Both insert in order, so they cannot
 --   deadlock.
 -- * The tokens of a key keep increasing, even if it was pruned in between.
+-- * The commit is flushed, unless the whole transaction has only joined and left queues.
+-- * A notification is a grant, so a deferred one is sent only if a committed row has that grant.
 --
 -- The settings keep the plans on the indexes, however few rows the tables had when they were made.
 create or replace function @SCHEMA@.fly(alone boolean, client text, host text, kinds int2[], keys text[],
@@ -43,6 +50,12 @@ as $$
 #variable_conflict use_column
 declare
     request_count int := coalesce(cardinality(keys), 0);
+    -- Earlier writes of the caller's transaction may need the flush.
+    skips_flush boolean := txid_current_if_assigned() is null;
+    deferred text;
+    uses_queue boolean;
+    old_row record;
+    entered record;
     now bigint;
     min_token bigint;
     decided_indexes int4[];
@@ -64,13 +77,34 @@ begin
             current_setting('transaction_isolation') using errcode = '0A000',
             hint = 'set default_transaction_isolation of this user or database to ''read committed''';
     end if;
+    if request_count = 0 then
+        deferred := current_setting('tenure.deferred_handoffs', true);
+        if deferred <> '' and skips_flush then
+            perform set_config('tenure.deferred_handoffs', '', false),
+                set_config('synchronous_commit', 'off', true);
+            perform pg_notify(handoff.channel, handoff.payload)
+            from json_to_recordset(('[' || rtrim(deferred, ',') || ']')::json)
+                handoff(channel text, payload text, key text, owner bytea, raw bigint)
+            cross join lateral (
+                select from @SCHEMA@.keys key_row
+                    where key_row.key = handoff.key and key_row.owner = handoff.owner
+                        and key_row.raw = handoff.raw
+                union all
+                select from @SCHEMA@.holds hold
+                    where hold.key = handoff.key and hold.owner = handoff.owner and hold.raw = handoff.raw
+                limit 1
+            ) committed;
+        end if;
+        return;
+    end if;
     -- An application's role or URL may have turned this off. The crash of any server process could then lose a grant.
     if current_setting('synchronous_commit') = 'off' then
         perform set_config('synchronous_commit', 'on', true);
     end if;
     if alone then
         perform set_config('lock_timeout', '1500ms', true);
-        perform from @SCHEMA@.keys key_row where key_row.key = keys[1] for update;
+        select key_row.crowd and (kinds[1] = @RELEASE@ or key_row.owner is distinct from owners[1])
+            into uses_queue from @SCHEMA@.keys key_row where key_row.key = keys[1] for update;
     end if;
     now := @SCHEMA@.clock();
     -- As in `next`, tokens follow the clock unless it is evidently wrong.
@@ -78,79 +112,85 @@ begin
 
     -- Step 1: lock the existing rows, and execute the requests that the row alone decides. A null verdict
     -- leaves a request to step 4.
-    with request as (
-        select * from unnest(kinds, keys, owners, modes, terms, vals, joins)
-            with ordinality as request(kind, key, owner, mode, ttl, val, joins, at)
-    ), decided as materialized (
-        select request.*, key_row.raw, key_row.current_owner, key_row.until, key_row.holder, case
-            when request.kind = @ACQUIRE@ and request.mode = @EXCLUSIVE@
-                and key_row.current_owner = request.owner and key_row.until > now
-                and key_row.raw < @MAX_TOKEN@
-                then @ALREADY_HELD@
-            when key_row.crowd then null
-            when request.kind = @RELEASE@ then case
-                when key_row.current_owner = request.owner and key_row.until > now then @RELEASED@
-                else @NOTHING_TO_RELEASE@ end
-            when key_row.raw >= @MAX_TOKEN@ then @TOKENS_EXHAUSTED@
-            when request.mode = @EXCLUSIVE@ then case
-                when key_row.current_owner is null or key_row.until <= now then @GRANTED@
-                when not request.joins then @BUSY@ end
-            -- A request for a shared lock or for permits meets an exclusive holder.
-            when key_row.until > now and key_row.current_owner <> request.owner then case
-                when request.mode = @PERMITS@ then @MODE_CONFLICT@
-                when not request.joins then @BUSY@ end
-            end::int2 as verdict
-        from request cross join lateral (
-            select key_row.raw, key_row.crowd, key_row.owner as current_owner, key_row.until,
-                key_row.host as holder
-            from @SCHEMA@.keys key_row where key_row.key = request.key for update skip locked
-        ) key_row
-    ), updated as (
-        update @SCHEMA@.keys key_row set
-            raw = case decided.kind when @ACQUIRE@ then greatest(decided.raw + 1, min_token)
-                else decided.raw end,
-            owner = case decided.kind when @ACQUIRE@ then decided.owner end,
-            until = case decided.verdict
-                when @GRANTED@ then now + decided.ttl
-                when @ALREADY_HELD@ then decided.until
-                else now end,
-            host = case decided.kind when @ACQUIRE@ then fly.host end,
-            since = case decided.verdict
-                when @GRANTED@ then now / 1000
-                when @ALREADY_HELD@ then key_row.since end,
-            value = case decided.kind when @ACQUIRE@ then decided.val end
-        from decided
-        where key_row.key = decided.key and (decided.verdict in (@GRANTED@, @ALREADY_HELD@, @RELEASED@)
-            or (decided.verdict = @NOTHING_TO_RELEASE@ and decided.current_owner = decided.owner))
-        returning 1
-    )
-    select array_agg(decided.at) filter (where decided.verdict is not null),
-        array_agg(decided.verdict) filter (where decided.verdict is not null),
-        array_agg(case when decided.verdict in (@GRANTED@, @ALREADY_HELD@)
-                then greatest(decided.raw + 1, min_token) end)
-            filter (where decided.verdict is not null),
-        array_agg(case decided.verdict
-                when @GRANTED@ then decided.ttl
-                when @ALREADY_HELD@ then decided.until - now
-                when @BUSY@ then decided.until - now end)
-            filter (where decided.verdict is not null),
-        array_agg(case decided.verdict when @BUSY@ then decided.holder end)
-            filter (where decided.verdict is not null),
-        array_agg(decided.at order by decided.at) filter (where decided.verdict is null),
-        count(*),
-        count(*) filter (where decided.verdict in (@GRANTED@, @ALREADY_HELD@, @RELEASED@)
-            or (decided.verdict = @NOTHING_TO_RELEASE@ and decided.current_owner = decided.owner)),
-        (select count(*) from updated)
-    into decided_indexes, verdicts, tokens, remaining_times, holders, queue_indexes, found_rows,
-        expected_writes, written
-    from decided;
-    if expected_writes <> written then
-        raise exception 'a row changed while it was locked' using errcode = '40001';
+    if uses_queue then
+        -- The large statement would decide nothing, and would delay every handoff.
+        queue_indexes := '{1}';
+        found_rows := 1;
+    else
+        with request as (
+            select * from unnest(kinds, keys, owners, modes, terms, vals, joins)
+                with ordinality as request(kind, key, owner, mode, ttl, val, joins, at)
+        ), decided as materialized (
+            select request.*, key_row.raw, key_row.current_owner, key_row.until, key_row.holder, case
+                when request.kind = @ACQUIRE@ and request.mode = @EXCLUSIVE@
+                    and key_row.current_owner = request.owner and key_row.until > now
+                    and key_row.raw < @MAX_TOKEN@
+                    then @ALREADY_HELD@
+                when key_row.crowd then null
+                when request.kind = @RELEASE@ then case
+                    when key_row.current_owner = request.owner and key_row.until > now then @RELEASED@
+                    else @NOTHING_TO_RELEASE@ end
+                when key_row.raw >= @MAX_TOKEN@ then @TOKENS_EXHAUSTED@
+                when request.mode = @EXCLUSIVE@ then case
+                    when key_row.current_owner is null or key_row.until <= now then @GRANTED@
+                    when not request.joins then @BUSY@ end
+                -- A request for a shared lock or for permits meets an exclusive holder.
+                when key_row.until > now and key_row.current_owner <> request.owner then case
+                    when request.mode = @PERMITS@ then @MODE_CONFLICT@
+                    when not request.joins then @BUSY@ end
+                end::int2 as verdict
+            from request cross join lateral (
+                select key_row.raw, key_row.crowd, key_row.owner as current_owner, key_row.until,
+                    key_row.host as holder
+                from @SCHEMA@.keys key_row where key_row.key = request.key for update skip locked
+            ) key_row
+        ), updated as (
+            update @SCHEMA@.keys key_row set
+                raw = case decided.kind when @ACQUIRE@ then greatest(decided.raw + 1, min_token)
+                    else decided.raw end,
+                owner = case decided.kind when @ACQUIRE@ then decided.owner end,
+                until = case decided.verdict
+                    when @GRANTED@ then now + decided.ttl
+                    when @ALREADY_HELD@ then decided.until
+                    else now end,
+                host = case decided.kind when @ACQUIRE@ then fly.host end,
+                since = case decided.verdict
+                    when @GRANTED@ then now / 1000
+                    when @ALREADY_HELD@ then key_row.since end,
+                value = case decided.kind when @ACQUIRE@ then decided.val end
+            from decided
+            where key_row.key = decided.key and (decided.verdict in (@GRANTED@, @ALREADY_HELD@, @RELEASED@)
+                or (decided.verdict = @NOTHING_TO_RELEASE@ and decided.current_owner = decided.owner))
+            returning 1
+        )
+        select array_agg(decided.at) filter (where decided.verdict is not null),
+            array_agg(decided.verdict) filter (where decided.verdict is not null),
+            array_agg(case when decided.verdict in (@GRANTED@, @ALREADY_HELD@)
+                    then greatest(decided.raw + 1, min_token) end)
+                filter (where decided.verdict is not null),
+            array_agg(case decided.verdict
+                    when @GRANTED@ then decided.ttl
+                    when @ALREADY_HELD@ then decided.until - now
+                    when @BUSY@ then decided.until - now end)
+                filter (where decided.verdict is not null),
+            array_agg(case decided.verdict when @BUSY@ then decided.holder end)
+                filter (where decided.verdict is not null),
+            array_agg(decided.at order by decided.at) filter (where decided.verdict is null),
+            count(*),
+            count(*) filter (where decided.verdict in (@GRANTED@, @ALREADY_HELD@, @RELEASED@)
+                or (decided.verdict = @NOTHING_TO_RELEASE@ and decided.current_owner = decided.owner)),
+            (select count(*) from updated)
+        into decided_indexes, verdicts, tokens, remaining_times, holders, queue_indexes, found_rows,
+            expected_writes, written
+        from decided;
+        if expected_writes <> written then
+            raise exception 'a row changed while it was locked' using errcode = '40001';
+        end if;
+        return query select reply.at, reply.verdict, reply.raw, reply.left_us, null::int4, reply.holder,
+                case reply.verdict when @MODE_CONFLICT@ then 'exclusive' end
+            from unnest(decided_indexes, verdicts, tokens, remaining_times, holders)
+                reply(at, verdict, raw, left_us, holder);
     end if;
-    return query select reply.at, reply.verdict, reply.raw, reply.left_us, null::int4, reply.holder,
-            case reply.verdict when @MODE_CONFLICT@ then 'exclusive' end
-        from unnest(decided_indexes, verdicts, tokens, remaining_times, holders)
-            reply(at, verdict, raw, left_us, holder);
 
     -- Step 2: insert the new keys. An exclusive request is granted with its row, and any other in step 4.
     if found_rows < request_count then
@@ -213,15 +253,28 @@ begin
     end if;
 
     -- Step 4: execute the requests that involve waiters or shared holders, one at a time.
+    if queue_indexes is not null and joins[array_position(kinds, @RELEASE@::int2)] then
+        perform set_config('tenure.defers_handoffs', 'on', true);
+    end if;
+    skips_flush := skips_flush and coalesce(cardinality(queue_indexes), 0) = request_count;
     foreach i in array coalesce(queue_indexes, '{}') loop
         at := i;
+        if skips_flush then
+            select key_row.raw, key_row.owner, key_row.until into old_row
+                from @SCHEMA@.keys key_row where key_row.key = keys[i];
+            skips_flush := old_row.owner is distinct from owners[i];
+        end if;
         now := @SCHEMA@.clock();
         if kinds[i] = @ACQUIRE@ then
-            select entered.verdict, entered.raw, entered.left_us, entered.ahead, entered.holder,
-                entered.detail
-                into verdict, raw, left_us, ahead, holder, detail
-                from @SCHEMA@.enter(client, fly.host, keys[i], owners[i], modes[i], takes[i], totals[i],
-                    terms[i], vals[i], joins[i], now) entered;
+            -- An assignment is evaluated without starting a query.
+            entered := @SCHEMA@.enter(client, fly.host, keys[i], owners[i], modes[i], takes[i], totals[i],
+                terms[i], vals[i], joins[i], now);
+            verdict := entered.verdict;
+            raw := entered.raw;
+            left_us := entered.left_us;
+            ahead := entered.ahead;
+            holder := entered.holder;
+            detail := entered.detail;
         else
             verdict := case when @SCHEMA@.leave(keys[i], owners[i], now)
                 then @RELEASED@ else @NOTHING_TO_RELEASE@ end;
@@ -231,7 +284,17 @@ begin
             holder := null;
             detail := null;
         end if;
+        -- A grant to any owner changes the key's token, and the release of a lock changes `until`.
+        if skips_flush then
+            select (verdict = @RELEASED@ or ahead is not null) and key_row.raw = old_row.raw
+                and key_row.owner is not distinct from old_row.owner and key_row.until = old_row.until
+                into skips_flush from @SCHEMA@.keys key_row where key_row.key = keys[i];
+        end if;
         return next;
     end loop;
+    -- A crash can then lose only changes of queue entries, whose waiters join again.
+    if skips_flush then
+        perform set_config('synchronous_commit', 'off', true);
+    end if;
 end
 $$;

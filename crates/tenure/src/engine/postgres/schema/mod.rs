@@ -12,7 +12,7 @@ pub(super) const VERSION: i64 = 1;
 ///
 /// Each function stores the revision in its body. An older `tenure init` replaces the bodies, so it erases the revision
 /// too, whereas it would keep a `COMMENT` or a table row. Functions of revision 1 have no such marker.
-const REVISION: u32 = 5;
+const REVISION: u32 = 6;
 const REVISION_PREFIX: &str = "tenure revision ";
 
 /// Takes the advisory lock that serializes concurrent runs of the script.
@@ -41,6 +41,8 @@ const PARTS: [&str; 13] = [
 const CONSTANTS: &[(&str, i64)] = &[
     // The advisory lock that keeps new keys from being inserted while a prune raises the token floor.
     ("NEW_KEYS_LOCK", 7_310_586_371_929_040_742),
+    // A shorter queue is read as a whole when a waiter joins it.
+    ("SHORT_QUEUE", 64),
     // The kinds of request for `session_claim`, and its replies.
     ("TRY_ONCE", 0),
     ("JOIN_QUEUE", 1),

@@ -39,7 +39,8 @@ create or replace function @SCHEMA@.next(raw bigint, clock bigint) returns bigin
 $$;
 
 -- Removes expired holders and hands the key to the waiters that fit, in order. A waiter gets a short TTL,
--- because it may have gone away, and a notification if it listens.
+-- because it may have gone away, and a notification if it listens. If `fly` defers the notifications, they are
+-- appended to a setting of the session, which a rollback restores.
 --
 -- Returns the changed row, which the caller must save. `taken` is the weight of all holders, `many` the
 -- number of rows in `holds`, and `queued` whether waiters remain.
@@ -52,6 +53,8 @@ declare
     head @SCHEMA@.places;
     first_expiry bigint;
     handoff_ttl bigint;
+    payload text;
+    deferred text[];
 begin
     if k.owner is not null and k.until <= clock then
         k.owner := null;
@@ -89,15 +92,25 @@ begin
                     clock + handoff_ttl, head.host, clock / 1000, head.value);
             end if;
             if head.client <> '' then
-                perform pg_notify(head.client,
-                    'g1:' || encode(head.owner, 'hex') || ':' || k.raw
-                        || ':' || handoff_ttl / 1000 || ':' || k.key);
+                payload := 'g1:' || encode(head.owner, 'hex') || ':' || k.raw
+                    || ':' || handoff_ttl / 1000 || ':' || k.key;
+                if current_setting('tenure.defers_handoffs', true) = 'on' then
+                    deferred := array_append(deferred, json_build_object('channel', head.client,
+                        'payload', payload, 'key', k.key, 'owner', head.owner, 'raw', k.raw)::text);
+                else
+                    perform pg_notify(head.client, payload);
+                end if;
             end if;
         end if;
         delete from @SCHEMA@.places entry where entry.key = k.key and entry.seq = head.seq;
         queued := false;
     end loop;
     k.crowd := queued or many > 0;
+    if deferred is not null then
+        perform set_config('tenure.deferred_handoffs',
+            concat(current_setting('tenure.deferred_handoffs', true), array_to_string(deferred, ','), ','),
+            false);
+    end if;
 end
 $$;
 
@@ -157,6 +170,7 @@ language plpgsql as $$
 declare
     k @SCHEMA@.keys;
     settled record;
+    queue record;
     own record;
     in_use record;
     own_seq bigint;
@@ -165,6 +179,31 @@ declare
     fits boolean;
 begin
     select * into k from @SCHEMA@.keys key_row where key_row.key = enter.key;
+
+    -- Most requests here join a short queue behind an exclusive holder. Nobody can be admitted then.
+    if joins and enter.mode <> @PERMITS@ and k.owner <> enter.owner and k.until > clock then
+        select coalesce(max(entry.seq), 0) + 1 as next_seq,
+            count(*) filter (where entry.deadline > clock) as waiters,
+            count(*) < @SHORT_QUEUE@ and count(*) filter (where entry.owner = enter.owner) = 0 as may_append
+            into queue from (
+                select entry.seq, entry.deadline, entry.owner from @SCHEMA@.places entry
+                    where entry.key = enter.key order by entry.seq limit @SHORT_QUEUE@
+            ) entry;
+        if queue.may_append then
+            insert into @SCHEMA@.places values (enter.key, queue.next_seq, enter.owner, enter.mode,
+                enter.take, enter.total, enter.client, enter.term, clock + @SCHEMA@.short(enter.term),
+                enter.host, enter.val);
+            if not k.crowd then
+                update @SCHEMA@.keys key_row set crowd = true where key_row.key = enter.key;
+            end if;
+            verdict := @BUSY@;
+            ahead := queue.waiters;
+            left_us := k.until - clock;
+            holder := k.host;
+            return;
+        end if;
+    end if;
+
     settled := @SCHEMA@.settle(k, clock);
     k := settled.k;
     -- Find the owner's own lock, and the mode in which the key is in use. That is the mode of a holder, or

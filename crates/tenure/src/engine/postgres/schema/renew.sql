@@ -12,6 +12,7 @@
 -- Invariants:
 -- * A renewal never revives an expired lock, and never shortens a TTL.
 -- * A locked row is retried only briefly, so that one stuck key costs no other key its lease.
+-- * The commit is flushed, unless the whole transaction has only refreshed queue entries.
 create or replace function @SCHEMA@.renew(client text, keys text[], owners bytea[], terms int8[])
 returns table(at int4, verdict int2, left_us int8, ahead int4, ends_us int8, holder text)
 language plpgsql
@@ -25,6 +26,9 @@ set jit = off
 as $$
 #variable_conflict use_column
 declare
+    -- Earlier writes of the caller's transaction may need the flush.
+    skips_flush boolean := txid_current_if_assigned() is null;
+    old_token_sum numeric;
     now bigint;
     -- The indexes of the requests that have no verdict yet, and their arguments.
     pending int4[] := array(select generate_series(1, cardinality(keys)));
@@ -54,10 +58,11 @@ begin
         -- One statement locks the rows and renews the exclusive locks.
         with found_row as materialized (
             select request.at, request.owner, request.key, request.ttl, key_row.until, key_row.crowd,
+                key_row.raw,
                 coalesce(key_row.current_owner = request.owner and key_row.until > now, false) as is_holder
             from unnest(pending, pending_keys, pending_owners, pending_ttls) request(at, key, owner, ttl)
                 cross join lateral (
-                select key_row.crowd, key_row.owner as current_owner, key_row.until
+                select key_row.crowd, key_row.owner as current_owner, key_row.until, key_row.raw
                 from @SCHEMA@.keys key_row where key_row.key = request.key for update skip locked
             ) key_row
         ), updated as (
@@ -70,8 +75,9 @@ begin
             array_agg(case when found_row.is_holder then @HOLDS@
                 when not found_row.crowd then @LOST@ end::int2),
             array_agg(case when found_row.is_holder then greatest(found_row.until - now, found_row.ttl) end),
-            count(*) filter (where found_row.is_holder), (select count(*) from updated)
-        into locked_indexes, queue_indexes, verdicts, remaining_times, expected_writes, written
+            count(*) filter (where found_row.is_holder), (select count(*) from updated), sum(found_row.raw)
+        into locked_indexes, queue_indexes, verdicts, remaining_times, expected_writes, written,
+            old_token_sum
         from found_row;
         if expected_writes <> written then
             raise exception 'a row changed while it was locked' using errcode = '40001';
@@ -81,14 +87,26 @@ begin
                 reply.verdict is not null;
 
         -- Shared holders and waiters are renewed one at a time.
+        skips_flush := skips_flush
+            and cardinality(queue_indexes) is not distinct from cardinality(locked_indexes);
         foreach i in array coalesce(queue_indexes, '{}') loop
             at := i;
             select refreshed.verdict, refreshed.left_us, refreshed.ahead, refreshed.ends_us, refreshed.holder
                 into verdict, left_us, ahead, ends_us, holder
                 from @SCHEMA@.refresh(client, keys[i], owners[i], terms[i], @SCHEMA@.clock()) refreshed;
+            skips_flush := skips_flush and verdict = @WAITS@;
             return next;
         end loop;
+        -- A refresh may have handed the key to another waiter, which raises the key's token.
+        if skips_flush then
+            select sum(key_row.raw) is not distinct from old_token_sum into skips_flush
+                from unnest(locked_indexes) request_index
+                join @SCHEMA@.keys key_row on key_row.key = keys[request_index];
+        end if;
         if coalesce(cardinality(locked_indexes), 0) = cardinality(pending) then
+            if skips_flush and queue_indexes is not null then
+                perform set_config('synchronous_commit', 'off', true);
+            end if;
             return;
         end if;
         -- The other rows do not exist, or are locked by a transaction that will usually commit very soon.

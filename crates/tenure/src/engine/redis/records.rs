@@ -41,16 +41,23 @@ impl Redis {
         }
         let mut reads = Encoder::default();
         for key in &keys {
-            reads.command(2).word(b"GET").parts(&self.names(key)?.note());
+            let names = self.names(key)?;
+            reads.command(2).word(b"GET").parts(&names.note());
+            // Only a running job needs its lock. Without this, a missing permission would fail only some listings.
+            reads.command(2).word(b"PTTL").parts(&names.lock());
         }
         reads.command(1).word(b"TIME");
-        let reply = self.commands.request(Request::several(reads.into_bytes(), keys.len() + 1)).await?;
+        let reply = self.commands.request(Request::several(reads.into_bytes(), 2 * keys.len() + 1)).await?;
         let (time, values) = reply.list()?.split_last().ok_or_else(|| reply.error())?;
         let now = time.time()?;
-        for (key, value) in keys.into_iter().zip(values) {
-            let stored = match value {
-                Value::Error(_) => engine.look(&key).await?.note,
-                value => value.text().and_then(|text| parse_record(text, now)),
+        for (key, replies) in keys.into_iter().zip(values.chunks(2)) {
+            let stored = if replies.iter().any(|reply| matches!(reply, Value::Error(_))) {
+                match engine.look(&key).await {
+                    Err(error) if error.kind() == ErrorKind::NotALock => None,
+                    view => view?.note,
+                }
+            } else {
+                replies[0].text().and_then(|text| parse_record(text, now))
             };
             records.extend(stored.map(|(record, age)| (key, record, age)));
         }

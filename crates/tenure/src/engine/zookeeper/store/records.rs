@@ -10,7 +10,7 @@ use crate::base::key::Key;
 use crate::contract::update::not_held;
 use crate::contract::{Cursor, Page, PrunePage, Record, RecordPage, Stake};
 use crate::engine::zookeeper::client::failure::{Failure, malformed_reply, rejection};
-use crate::engine::zookeeper::client::proto::{CreateMode, Read, ReadResult, Stat, Write, code};
+use crate::engine::zookeeper::client::proto::{CreateMode, Read, Stat, Write, code};
 use crate::engine::zookeeper::entry::is_entry;
 use crate::engine::zookeeper::sessions::{Dispatch, Session};
 
@@ -84,7 +84,8 @@ impl Store {
             stored.extend(self.read_records(&session, keys).await?);
         }
         let mut records = Vec::new();
-        for (key, record, stat) in stored {
+        for found in stored {
+            let (key, record, stat) = found?;
             records.push((key.clone(), record, self.sessions.elapsed_since(&session, stat.mtime).await?));
         }
         Ok(RecordPage { records, next })
@@ -95,12 +96,11 @@ impl Store {
         &self,
         session: &Session,
         keys: &'a [Key],
-    ) -> Result<Vec<(&'a Key, Record, Stat)>> {
+    ) -> Result<Vec<Result<(&'a Key, Record, Stat)>>> {
         let names = &self.options().names;
         let results = session.read(keys.iter().map(|key| Read::Data(names.record(key))).collect()).await?;
-        let found = keys.iter().zip(results).filter_map(|(key, result)| match result {
-            ReadResult::Data(data, stat) => Some((key, Record(data), stat)),
-            _ => None,
+        let found = keys.iter().zip(results).filter_map(|(key, result)| {
+            Some(result.data().transpose()?.map(|(data, stat)| (key, Record(data), stat)))
         });
         Ok(found.collect())
     }
@@ -170,7 +170,8 @@ impl Store {
     async fn deletions(&self, session: &Session, keys: &[Key]) -> Result<Vec<Write>> {
         let names = &self.options().names;
         let mut expired = Vec::new();
-        for (key, record, stat) in self.read_records(session, keys).await? {
+        // A record that this user may not read is left alone.
+        for (key, record, stat) in self.read_records(session, keys).await?.into_iter().flatten() {
             if record.is_expired(self.sessions.elapsed_since(session, stat.mtime).await?) {
                 expired.push((key, stat.version));
             }

@@ -67,9 +67,10 @@ impl Store {
     pub(super) async fn client(&self, number: u32, if_unavailable: IfUnavailable) -> Result<Tenure, Problem> {
         match self {
             Store::Configured(configured) => match configured.connected.get() {
-                Some(tenure) => Ok(tenure.clone()),
+                // A request must not overtake those that have waited for the connection.
+                Some(tenure) if configured.last_failure.try_lock().is_ok() => Ok(tenure.clone()),
                 // Boxed, so that the task of every request does not reserve memory for connecting.
-                None => Box::pin(configured.client(if_unavailable)).await,
+                _ => Box::pin(configured.client(if_unavailable)).await,
             },
             Store::Test { store, clients } => {
                 let mut clients = clients.lock();

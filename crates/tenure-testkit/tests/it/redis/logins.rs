@@ -69,6 +69,19 @@ async fn the_documented_permissions_allow_records_and_listings_but_neither_other
     assert_error(&refused(&format!("{url}?min_replicas=1")).await, ErrorKind::Denied, "+wait");
 }
 
+#[tokio::test]
+async fn a_listing_of_records_needs_the_permission_for_their_locks() {
+    let server = server(&[]);
+    let admin = client(&format!("redis://{}", server.address())).await;
+    let foreign = claim("billing/1", 1, ALONE);
+    admin.granted(&foreign).await;
+    admin.note(&foreign.stake(), &Record(b"x".to_vec())).await.unwrap();
+    admin.released(&foreign).await;
+    let redis = client(&user(&server, documented_permissions())).await;
+    assert_eq!(redis.list_records("", None).await.unwrap_err().kind(), ErrorKind::Denied);
+    assert!(redis.list_records("orders/", None).await.unwrap().records.is_empty());
+}
+
 /// A password is rotated repeatedly, as the manual describes, and both connections are cut each time. No acquire fails
 /// and no lease is lost. A callback that returns the old password is denied until it returns the new one.
 #[tokio::test]

@@ -57,6 +57,16 @@ async fn permissions_on_the_path_of_the_url_are_enough() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_unreadable_record_fails_a_listing_of_jobs() {
+    let server = server();
+    let tenure = connect(format!("zk://{}/locks?timeout=60s", server.address())).await;
+    let run = tenure.once("nightly").every(LONG).begin().await.unwrap().into_run().unwrap();
+    let _ = run.succeed().await.unwrap();
+    server.raw().unwrap().set_permissions("/locks/_tenure/notes/nightly", "w").unwrap();
+    assert_eq!(tenure.list_jobs("").next().await.unwrap_err().kind(), ErrorKind::Denied);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_session_that_is_resumed_with_a_shorter_timeout_loses_its_locks() {
     const SHORTER: Duration = Duration::from_secs(3);
     let extra = vec![format!("maxSessionTimeout={}", SHORTER.as_millis())];

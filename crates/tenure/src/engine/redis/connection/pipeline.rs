@@ -52,9 +52,9 @@ pub(crate) const MAX_OUTSTANDING_REQUESTS: usize = 65_536;
 /// The buffer size at which a batch is closed. If the socket accepts no more, further requests stay queued and time
 /// out as not sent.
 const MAX_BUFFERED_BYTES: usize = 1 << 20;
-/// The maximum number of requests in one write. The server works on one batch while the next is written. Without this
-/// limit, client and server would take turns waiting for each other.
-const MAX_BATCH_REQUESTS: usize = 32;
+/// The bounds of the size at which a batch is full.
+const MIN_FULL_BATCH: usize = 32;
+const MAX_FULL_BATCH: usize = 256;
 /// With this many requests in flight, the next batch waits until it is full or a reply arrives.
 const BUSY_REQUESTS: usize = 16;
 
@@ -133,10 +133,16 @@ impl Pipeline {
         Ok(())
     }
 
+    /// Returns the maximum number of requests in one write. A larger batch costs less per request. It must not take all
+    /// outstanding requests, or client and server would take turns waiting for each other.
+    fn full_batch(&self) -> usize {
+        ((self.queued.len() + self.in_flight.len()) / 2).clamp(MIN_FULL_BATCH, MAX_FULL_BATCH)
+    }
+
     /// Takes the writer for a caller, if nothing is in flight or a batch is full.
     pub(super) fn socket_to_write_now(&mut self) -> Option<Writer> {
         let is_ready =
-            self.queued.len() >= MAX_BATCH_REQUESTS || (self.in_flight.is_empty() && self.has_queued());
+            self.queued.len() >= self.full_batch() || (self.in_flight.is_empty() && self.has_queued());
         let may_write = is_ready && self.broken.is_none() && !self.has_server_changed();
         self.socket.take_if(|socket| may_write && socket.direct.is_some() && socket.bytes.is_empty())
     }
@@ -154,7 +160,7 @@ impl Pipeline {
     /// Whether the task must be woken to write, to start its timer, or to remove a broken socket.
     pub(super) fn needs_task(&self) -> bool {
         // While the server is busy, the next batch can keep filling: the first reply wakes the task anyway.
-        let is_filling = self.in_flight.len() >= BUSY_REQUESTS && self.queued.len() < MAX_BATCH_REQUESTS;
+        let is_filling = self.in_flight.len() >= BUSY_REQUESTS && self.queued.len() < self.full_batch();
         let is_due = self.has_queued() && !is_filling;
         // If another thread has the writer, that thread repeats this check after its write.
         let unsent = self.socket.as_ref().is_some_and(|socket| !socket.bytes.is_empty() || is_due);
@@ -198,7 +204,8 @@ impl Pipeline {
         let now = Instant::now();
         let mut out = Encoder::after(std::mem::take(&mut socket.bytes));
         let mut size: u16 = 0;
-        while out.position() < MAX_BUFFERED_BYTES && usize::from(size) < MAX_BATCH_REQUESTS {
+        let full_batch = self.full_batch();
+        while out.position() < MAX_BUFFERED_BYTES && usize::from(size) < full_batch {
             let Some(request) = self.queued.pop_front() else { break };
             if !request.is_wanted() {
                 // The caller has cancelled. If the request were sent now, nothing would undo it.

@@ -12,9 +12,9 @@ const CONTENDERS: &str = "crates/tenure-testkit/tests/contenders/mod.rs";
 const TESTKIT: &str = "crates/tenure-testkit";
 const README: &str = "README.md";
 
-/// The headings that every engine's page must have, in this order.
-const HEADINGS: [&str; 6] =
-    ["## Example", "## Requirements", "## Guarantees", "## Options", "## Failure modes", "## Internals"];
+/// The sections of every engine's page, in this order. Its internals belong in `docs/internals/`.
+const HEADINGS: [&str; 5] =
+    ["## Example", "## Requirements", "## Guarantees", "## Options", "## Failure modes"];
 
 /// Returns the missing parts of all engines.
 pub(super) fn violations(root: &Path) -> Result<Vec<String>, String> {
@@ -28,9 +28,9 @@ pub(super) fn violations(root: &Path) -> Result<Vec<String>, String> {
 
 /// Checks the headings of a Markdown file if it is an engine's page.
 pub(super) fn wrong_headings(file: &str, text: &str) -> Option<String> {
-    let headings = text.lines().filter(|line| HEADINGS.contains(line));
+    let headings = text.lines().filter(|line| line.starts_with("## "));
     if file.starts_with("docs/engines/") && !headings.eq(HEADINGS) {
-        return Some(format!("{file}: an engine's page must have these headings, in order: {HEADINGS:?}"));
+        return Some(format!("{file}: an engine's page must have exactly these sections: {HEADINGS:?}"));
     }
     None
 }
@@ -161,6 +161,8 @@ mod tests {
     fn a_page_must_have_all_headings_in_order() {
         assert_eq!(wrong_headings("docs/engines/x.md", &HEADINGS.join("\n")), None);
         assert!(wrong_headings("docs/engines/x.md", &HEADINGS[1..].join("\n")).is_some());
+        let with_internals = format!("{}\n## Internals", HEADINGS.join("\n"));
+        assert!(wrong_headings("docs/engines/x.md", &with_internals).is_some());
         assert_eq!(wrong_headings("docs/x.md", ""), None);
     }
 }

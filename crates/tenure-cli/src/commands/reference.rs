@@ -265,10 +265,11 @@ fn optional_engines() -> [Known; 2] {
                             takes it; another program on the same Lease waits for its own, shorter duration instead of the \
                             holder's, as client-go before 0.27 does";
     let mut s3 = Profile::new("s3", seconds(10), seconds(1));
-    s3.exclusion = "a lock's record is deleted, edited or rolled back while it is held; the clocks of the store, or \
-                    of a proxy in front of it, differ or step by more than `skew`; two copies of the store both \
-                    accept writes; the store accepts two concurrent creates of one object, as MinIO does with \
-                    several server pools";
+    s3.exclusion = "a lock's record is deleted, edited or rolled back while it is held; the clocks of the \
+                    store, or of a proxy in front of it, differ or step by more than `skew`; two copies of \
+                    the store both accept writes; the store accepts two concurrent creates of one object, as \
+                    MinIO does with several server pools; the store ignores conditions, as some MinIO \
+                    releases do without a read quorum";
     [
         Known { urls: &["kubernetes:", "kubernetes://NAMESPACE"], promises: kubernetes.promises() },
         Known { urls: &["s3://BUCKET[/PREFIX]"], promises: s3.promises() },

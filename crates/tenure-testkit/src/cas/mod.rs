@@ -2,7 +2,7 @@
 //!
 //! | Type | Purpose |
 //! | --- | --- |
-//! | [`MemoryStore`] | A complete store in one file, and the example of the guide `docs/guides/adding-a-store.md`. |
+//! | [`MemoryStore`] | A complete store in one file, and the example in `docs/internals/adding-an-engine.md`. |
 //! | [`FaultyStore`] | Wraps any store, and injects the seeded faults that the engine must tolerate. |
 //! | [`LeaseStore`] | A store with its own field for the holder, which other programs can write. |
 //! | [`CellServer`] | Serves a memory store over TCP, so that the suite can put a proxy in front of it. |

@@ -74,7 +74,7 @@ fn a_scheme_cannot_be_taken_from_another_engine() {
 
 #[test]
 fn the_guide_quotes_the_memory_store() {
-    let guide = include_str!("../../../../../docs/guides/adding-a-store.md");
+    let guide = include_str!("../../../../../docs/internals/adding-an-engine.md");
     let source = include_str!("../../../src/cas/memory.rs");
     let excerpts: Vec<&str> =
         guide.split("```rust\n").skip(1).map(|rest| rest.split_once("```").unwrap().0).collect();

@@ -10,7 +10,7 @@
 //! | Renew, release, store a run record | One write |
 //! | Wait | About one read per second, and no write |
 //!
-//! The guide `docs/guides/adding-a-store.md` in the repository walks through a complete store.
+//! The guide `docs/internals/adding-an-engine.md` in the repository walks through a complete store.
 //!
 //! # Internals
 //!

@@ -164,9 +164,9 @@ impl Options {
 
 /// Returns the engine's guarantees, before `max_ttl` is applied.
 pub(crate) fn guarantees() -> Guarantees {
-    let exclusion = "a database clock that steps forward; the promotion of a replica or the restore of a backup \
-                     that lacks the latest commits; a machine failure while innodb_flush_log_at_trx_commit is not 1; \
-                     manual changes to the tables";
+    let exclusion = "a database clock that steps forward; the promotion of a replica or the restore of a \
+                     backup that lacks the latest commits; a crash while innodb_flush_log_at_trx_commit is \
+                     not 1; clients using two servers that both accept writes; manual changes to the tables";
     common::guarantees(ENGINE, Wakes::Poll, exclusion)
 }
 

@@ -217,9 +217,10 @@ impl FirstConnection {
 
 /// Returns the engine's guarantees for a direct connection, before `max_ttl` is applied.
 pub(crate) fn guarantees() -> Guarantees {
-    let exclusion = "a database clock that steps forward; the promotion of a replica or the restore of a backup \
-                     that lacks the latest commits; a machine failure while fsync is off; \
-                     manual changes to the tables";
+    let exclusion = "a database clock that steps forward; the promotion of a replica or the restore of a \
+                     backup that lacks the latest commits; a machine failure while fsync is off; a server \
+                     crash while synchronous_commit is off and the functions are outdated; manual changes to \
+                     the tables; another client locking the same key with hold=session";
     common::guarantees(ENGINE, Wakes::Push, exclusion)
 }
 

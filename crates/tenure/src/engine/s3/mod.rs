@@ -59,10 +59,11 @@ const MIN_TTL: Duration = Duration::from_secs(10);
 /// The store's clock is the `Date` header, which counts whole seconds.
 const TICK: Duration = Duration::from_secs(1);
 const PROFILE: Profile = Profile { exclusion: EXCLUSION, ..Profile::new(ENGINE, MIN_TTL, TICK) };
-const EXCLUSION: &str = "a lock's record is deleted, edited or rolled back while it is held; the clocks of the \
-                         store, or of a proxy in front of it, differ or step by more than `skew`; two copies of \
-                         the store both accept writes; the store accepts two concurrent creates of one object, \
-                         as MinIO does with several server pools";
+const EXCLUSION: &str = "a lock's record is deleted, edited or rolled back while it is held; the clocks of \
+                         the store, or of a proxy in front of it, differ or step by more than `skew`; two \
+                         copies of the store both accept writes; the store accepts two concurrent creates of \
+                         one object, as MinIO does with several server pools; the store ignores conditions, \
+                         as some MinIO releases do without a read quorum";
 
 pub(crate) fn guarantees() -> Guarantees {
     PROFILE.promises()

@@ -77,8 +77,9 @@ pub(crate) fn guarantees() -> Guarantees {
         ends: Ends::Connection,
         token: "the server's clock does not step back across a loss of the token counter; a promoted server's clock is \
                 at most 10 s behind; no proxy fails over behind an open connection; restored backups need a token reset",
-        exclusion: "the server ending a session (an operator, a restart), which frees its locks a few milliseconds \
-                    before the holder is notified, or before its next renewal if the connection is also broken",
+        exclusion: "the server ending a session (an operator, a restart), which frees its locks a few \
+                    milliseconds before the holder is notified, or before its next renewal if the connection \
+                    is also broken; another client locking the same key with hold=rows",
         shortest_term: MIN_TTL,
         longest_term: MAX_TTL,
         longest_queue: usize::from(MAX_QUEUE_LENGTH),

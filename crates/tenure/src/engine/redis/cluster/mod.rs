@@ -61,11 +61,12 @@ pub(crate) fn guarantees() -> Guarantees {
                 the next token is behind by less than that event took, and by at most 10 s. If the old primary regains \
                 its slots behind an open connection, that is detected within 10 s; tokens issued in that time may be \
                 too small",
-        exclusion: "a failover to a replica that had not received the last writes; a primary that is partitioned from \
-                    the other nodes, for up to cluster-node-timeout; a node's clock that steps forward; a slot \
-                    migration to a primary whose clock is ahead, which ends shared locks and permits early and ages run \
-                    records by the offset; a restart that loses the last writes; eviction, FLUSHALL or DEL of a held \
-                    key by another client",
+        exclusion: "a failover to a replica that had not received the last writes, or whose clock is ahead; \
+                    a primary that is partitioned from the other nodes, for up to cluster-node-timeout; a \
+                    node's clock that steps forward; a slot migration to a primary whose clock is ahead, \
+                    which ends shared locks and permits early and ages run records by the offset; a restart \
+                    that loses the last writes; eviction, FLUSHALL or DEL of a held key by another client. \
+                    An Active-Active or geo-replicated database grants each key once in each region",
         ..super::guarantees()
     }
 }

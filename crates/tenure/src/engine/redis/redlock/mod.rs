@@ -5,7 +5,7 @@
 //!
 //! Most programs pass a `redlock://` URL to [`connect`](crate::connect). Use
 //! [`Options`] for settings that a URL cannot express. The [`protocol`] module describes the requests, and the
-//! manual's page `docs/engines/redlock.md` has the safety argument.
+//! manual's page `docs/internals/redlock.md` has the safety argument.
 
 // Concurrency: `Redlock` keeps the last bid of each owner, in a map that acquire requests, renewals and releases
 // share across threads. Its mutex is never held across an `await` or together with another mutex. An entry is created
@@ -101,8 +101,11 @@ pub(crate) fn guarantees() -> Guarantees {
         notes: false,
         ends: Ends::Term,
         token: "the clocks of a majority of the servers, which must agree to within 10 s and must not step. \
-                Tokens keep increasing even if servers lose their data",
-        exclusion: "server clocks that step forward; eviction or DEL of a held key on a server that granted it",
+                Tokens keep increasing even if servers restart without their data, provided that no server \
+                evicts keys",
+        exclusion: "server clocks that step forward; eviction or DEL of a held key on a server that granted \
+                    it; a loss of data whose quarantine is cut short, by `tenure init` or by a client with a \
+                    smaller `max_ttl`; the replacement of a majority of the servers within one TTL",
         shortest_term: MIN_TTL,
         longest_term: DEFAULT_MAX_TTL,
         longest_queue: 0,

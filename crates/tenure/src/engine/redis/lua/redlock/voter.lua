@@ -1,4 +1,4 @@
--- Fragment: the clock and the stored state of one Redlock server. docs/engines/redlock.md has the protocol.
+-- Fragment: the clock and the stored state of one Redlock server. docs/internals/redlock.md has the protocol.
 --
 -- KEYS[1]  the voter's state: `<run ID>:<ballot floor>:<end of the quarantine>`
 --

@@ -64,29 +64,7 @@
 //! | `s3://` | `engine::s3`: a bucket of Amazon S3 or a compatible store | `s3` |
 //! | `kubernetes:` | Kubernetes Leases | The crate `tenure-kubernetes` |
 //!
-//! # Feature flags
-//!
-//! Only `tls-aws-lc-rs` is enabled by default.
-//!
-//! | Feature | Enables |
-//! | --- | --- |
-//! | `redis`, `postgres`, `mysql`, `etcd`, `zookeeper` | The engines of that store, with TLS |
-//! | `redis-plain` | The Redis engines without TLS. Items that need it are also enabled by `redis`. |
-//! | `sqlite` | The SQLite engine. It needs Linux, while the other engines also build on macOS. |
-//! | `daily` | `Once::daily`, `Once::daily_at` and `Once::schedule`, with a bundled time zone database |
-//! | `rate-limit` | `Policy::max_per_second` |
-//! | `sqlx-postgres`, `sqlx-mysql`, `sqlx-sqlite` | Fences in sqlx transactions, and optimistic locking in the `version` module |
-//! | `fence-redis` | The fence for data in Redis, over a connection of the `redis` crate |
-//! | `http` | The fence for HTTP services, as a Tower layer, and the header for their clients |
-//! | `axum` | `http`, and an axum extractor |
-//! | `serde` | `Serialize` and `Deserialize` for [`Token`], [`Key`], [`LastRun`] and [`Retry`] |
-//! | `cas` | The engine for stores with compare-and-swap, with which you can add a store |
-//! | `full` | All of the above |
-//! | `s3` | The S3 engine, and `cas` |
-//! | `tls-aws-lc-rs`, `tls-ring` | The rustls crypto provider that is used if the program has installed none |
-//!
-//! Enable only one crypto provider. A program that uses rustls with ring should disable the default features and enable
-//! `tls-ring`.
+#![doc = include_str!("features.md")]
 //!
 //! # Behavior on every engine
 //!
@@ -201,19 +179,15 @@ struct Readme;
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/start/first-lock.md")]
 #[doc = include_str!("../../../docs/guides/outages.md")]
-#[doc = include_str!("../../../docs/guides/ttl.md")]
-#[doc = include_str!("../../../docs/guides/tasks-and-threads.md")]
-#[doc = include_str!("../../../docs/guides/shutdown.md")]
-#[doc = include_str!("../../../docs/guides/testing.md")]
+#[doc = include_str!("../../../docs/guides/rust.md")]
 struct Guide;
 
-/// The guides that use daily jobs.
+/// The guide that uses daily jobs.
 #[cfg(all(doctest, feature = "daily"))]
-#[doc = include_str!("../../../docs/guides/primitives.md")]
 #[doc = include_str!("../../../docs/guides/scheduled-jobs.md")]
-struct PrimitivesGuide;
+struct JobsGuide;
 
-/// The guides whose examples need databases and web servers.
+/// The guide whose examples need databases and web servers.
 #[cfg(all(
     doctest,
     feature = "sqlx-postgres",
@@ -222,13 +196,12 @@ struct PrimitivesGuide;
     feature = "axum"
 ))]
 #[doc = include_str!("../../../docs/guides/fencing.md")]
-#[doc = include_str!("../../../docs/guides/versions.md")]
 struct FenceGuide;
 
-/// The guide whose examples use a credentials provider and an sqlx pool.
+/// The page whose examples use a credentials provider and an sqlx pool.
 #[cfg(all(doctest, feature = "postgres", feature = "sqlx-postgres"))]
-#[doc = include_str!("../../../docs/guides/connecting.md")]
-struct ConnectingGuide;
+#[doc = include_str!("../../../docs/reference/rust.md")]
+struct RustReference;
 
 /// The pages of the Redis engines.
 #[cfg(all(doctest, feature = "redis"))]

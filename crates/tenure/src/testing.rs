@@ -1,7 +1,7 @@
 //! An in-process store for testing code that uses locks.
 //!
 //! The store supports several clients, follows the test's clock, and simulates outages and lost leases on demand. The
-//! guide `docs/guides/testing.md` in the repository has more examples.
+//! guide `docs/guides/rust.md` in the repository has more examples.
 //!
 //! # Examples
 //! ```

@@ -7,10 +7,27 @@
 //! The column is `version bigint not null default 0`, and each write increments it in the database. It must be a
 //! counter rather than a timestamp, because two writes can have the same timestamp.
 //!
+//! Every writer must increment the version, including manual updates. Otherwise other writers do not detect
+//! the change. Keep side effects out of a retried closure or make them idempotent, because they happen once
+//! per attempt.
+//!
+//! # Versions or locks
+//!
+//! | | Versions | A lock | A lock with fencing |
+//! | --- | --- | --- | --- |
+//! | Requires | A column | A lock store | A lock store and a high-water mark |
+//! | With two concurrent writers, the second | Repeats its work | Waits | Waits |
+//! | Side effects, such as mail or payments | Can be repeated | Happen once, unless a holder is stale | Happen once, if their target checks the token |
+//! | A paused writer | Is rejected | Overwrites newer data | Is rejected |
+//! | A crash | Blocks nobody | Blocks others for one TTL | Blocks others for one TTL |
+//!
 //! A version check rejects a writer that has read an outdated row. It does not know who holds a lock, which is what a
 //! [`fence`](crate::fence) checks. One transaction can use both.
 //!
 //! # Examples
+//! The crate's examples `tick_scheduler` and `transfer` are complete programs. This one needs sqlx 0.9 and
+//! the feature `sqlx-sqlite`.
+//!
 //! ```
 //! use sqlx::SqlitePool;
 //! use tenure::version::{self, VersionError, Versioned, Written as _};

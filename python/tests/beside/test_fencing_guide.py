@@ -18,7 +18,7 @@ import tenure
 from tenure._command import command
 from tenure.fence import RedisFence, SqlFence
 
-GUIDE = Path(__file__).parents[3] / "docs/guides/python-fencing.md"
+GUIDE = Path(__file__).parents[3] / "docs/guides/fencing.md"
 KEY = "account/7"
 
 

@@ -23,13 +23,22 @@ def test_the_lifespan_leads_and_resigns():
     assert election.leader() is None
 """
 
+HANDLER_TEST = """
+def test_the_handler_tells_a_busy_lock_from_an_outage(tenure_store):
+    with tenure_store.client().lock("orders/42"), pytest.raises(HTTPException, match="409"):
+        asyncio.run(ship(42))
+    assert asyncio.run(ship(42)) == {"shipped": 42}
+    with tenure_store.outage(), pytest.raises(HTTPException, match="503"):
+        asyncio.run(ship(42))
+"""
+
 
 class Guide(unittest.TestCase):
     def test_its_examples_run(self) -> None:
         examples = "\n".join(re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL))
-        source = examples.replace("redis://localhost", "memory:") + LIFESPAN_TEST
+        source = examples.replace("redis://localhost", "memory:") + LIFESPAN_TEST + HANDLER_TEST
         with tempfile.TemporaryDirectory() as folder:
             Path(folder, "test_examples.py").write_text(source)
             line = [sys.executable, "-m", "pytest", "-W", "error", "-p", "no:tenure", "-p", "tenure.pytest_plugin"]
             ended = subprocess.run(line, cwd=folder, capture_output=True, text=True, timeout=HANG, check=False)
-        self.assertTrue("4 passed" in ended.stdout, ended.stdout)
+        self.assertTrue("5 passed" in ended.stdout, ended.stdout)

@@ -188,7 +188,7 @@ fn the_documented_hooks_move_an_ip_address() {
     if !can_run((!works).then(|| "networks cannot be made here (unshare, ip)".to_owned())) {
         return;
     }
-    let page = include_str!("../../../../docs/reference/commands.md");
+    let page = include_str!("../../../../docs/guides/running-commands.md");
     let example = page.split("```sh\n").skip(1).find(|block| block.contains("ip address")).unwrap();
     let example = example.split("```").next().unwrap();
     let bench = Bench::new();

@@ -148,8 +148,7 @@ fn run_programs_of(commit: &str, skipped: &[&str]) {
 
 #[test]
 fn programs_of_7c6409b_keep_working() {
-    // This test expects `TimedOut` from a store that does not reply. docs/operations/upgrading.md describes the
-    // correction.
+    // This test expects `TimedOut` from a store that does not reply. released/README.md describes the correction.
     run_programs_of("7c6409b", &["policy::who_waits_gives_up_at_the_limit_and_not_before"]);
 }
 
@@ -200,7 +199,8 @@ fn the_program_of_the_readme_runs_from_a_package_and_from_git() {
     for source in
         [format!("path = {:?}", unpacked.path().join(name)), format!("git = \"file://{}\"", root().display())]
     {
-        let package = Package::new(&block("[dependencies]\n").replace("git = \"REPOSITORY\"", &source));
+        let dependencies = block("[dependencies]\n").replace("path = \"../tenure/crates/tenure\"", &source);
+        let package = Package::new(&dependencies);
         package.write(
             "src/main.rs",
             &block("```rust,no_run\n").replace("127.0.0.1:6379", &server.address().to_string()),

@@ -55,6 +55,8 @@ const MAX_BUFFERED_BYTES: usize = 1 << 20;
 /// The bounds of the size at which a batch is full.
 const MIN_FULL_BATCH: usize = 32;
 const MAX_FULL_BATCH: usize = 256;
+/// A batch grows beyond [`MIN_FULL_BATCH`] only up to this size, which fits into the buffer of a TLS session.
+const MAX_GROWN_BATCH_BYTES: usize = 56 << 10;
 /// With this many requests in flight, the next batch waits until it is full or a reply arrives.
 const BUSY_REQUESTS: usize = 16;
 
@@ -204,12 +206,17 @@ impl Pipeline {
         let now = Instant::now();
         let mut out = Encoder::after(std::mem::take(&mut socket.bytes));
         let mut size: u16 = 0;
-        let full_batch = self.full_batch();
+        let mut full_batch = self.full_batch();
+        let mut request_bytes = 0;
         while out.position() < MAX_BUFFERED_BYTES && usize::from(size) < full_batch {
             let Some(request) = self.queued.pop_front() else { break };
             if !request.is_wanted() {
                 // The caller has cancelled. If the request were sent now, nothing would undo it.
                 continue;
+            }
+            request_bytes += request.bytes.len();
+            if request_bytes >= MAX_GROWN_BATCH_BYTES {
+                full_batch = MIN_FULL_BATCH;
             }
             if let Some(check) = self.identity_check_before(&request, now) {
                 self.append(check, socket.start, &mut out);

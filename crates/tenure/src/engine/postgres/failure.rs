@@ -14,7 +14,7 @@ use crate::engine_common::tls;
 
 const TRY_AGAIN: &str = "try again shortly";
 const GRANT_ADVICE: &str =
-    "ask the schema's owner for the grants listed under Permissions in docs/engines/postgres.md";
+    "ask an administrator for the grants listed under Permissions in docs/engines/postgres.md";
 const TLS_ADVICE: &str = "the server may require TLS: add sslmode=verify-full to the URL, and ca=PATH for a private certificate authority";
 const INIT_ADVICE: &str = "run: tenure init URL";
 /// The codes for a missing schema, table, function or column.

@@ -47,8 +47,8 @@ pub(super) fn check_version(rows: &[impl Columns]) -> Result<()> {
         .advice("use the release that created the schema, or a newer one"))
 }
 
-/// Logs a warning and returns true if the reply to [`schema::is_current_query`] is false. Outdated functions still work,
-/// so a failure of that query is ignored.
+/// Logs a warning and returns true if the reply to [`schema::is_current_query`] is false. Outdated functions still
+/// work, so a failure of that query is ignored.
 pub(super) fn warn_if_outdated(reply: Result<Vec<impl Columns>>) -> bool {
     let is_outdated = matches!(reply.and_then(|rows| codec::single_number(&rows)), Ok(0));
     if is_outdated {

@@ -114,7 +114,7 @@ pub(crate) enum Reply {
 /// The reply to a renewal.
 #[derive(Debug)]
 pub(crate) enum RenewReply {
-    /// The owner holds the lock for `ttl` longer. `raw` is its token, if the database reports that the grant is durable.
+    /// The owner holds the lock for `ttl` longer. `raw` is its token, if the reply proves the grant durable.
     Holds { ttl: Duration, raw: Option<u64> },
     /// The owner is still waiting, and its queue entry was refreshed.
     Waits(Blocker),

@@ -1,9 +1,9 @@
 //! The wakeups of waiters on a database that sends no notifications.
 //!
 //! A wakeup reads its waiter's position until the queue entry is gone. Such a read decides nothing, because it may see
-//! a handoff that is not durable yet. The wakeup therefore confirms the handoff with a renewal, which returns the token.
-//! In every other case it resolves with [`Woken::Ask`], and the core finds out what has happened. The renewer refreshes
-//! the entry meanwhile, as it does for a waiter that is notified.
+//! a handoff that is not durable yet. The wakeup therefore confirms the handoff with a renewal, which returns the
+//! token. In every other case it resolves with [`Woken::Ask`], and the core finds out what has happened. The renewer
+//! refreshes the entry meanwhile, as it does for a waiter that is notified.
 //!
 //! # Threads and cancellation
 //!
@@ -27,8 +27,8 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The first waiter's poll interval is this fraction of the time for which its queue has stood still.
 const BACKOFF_DIVISOR: u32 = 4;
-/// The first waiter's poll interval is at least this multiple of the recent polls' latency. A loaded server is therefore
-/// polled less often. Otherwise enough waiters would make all of its replies late.
+/// The first waiter's poll interval is at least this multiple of the recent polls' latency. A loaded server is
+/// therefore polled less often. Otherwise enough waiters would make all of its replies late.
 const LATENCY_FACTOR: u32 = 2;
 /// The first waiter's interval while polls fail, as they do on an outdated schema. Refreshes then replace them, each of
 /// which is a write.

@@ -52,17 +52,21 @@ pub(crate) async fn with_holder(tenure: &Tenure, error: Error) -> Failure {
     let mut failure = Failure::from(error);
     if let (Exit::NotAcquired, Some(key), Some(message)) = (failure.exit, key, &mut failure.reason)
         && let Ok(Ok(view)) = timeout(LOOKUP_TIMEOUT, tenure.inspect(&key)).await
-        && let Some(first) = view.holders.first()
-        && let Some(host) = Host::parse(first.host.as_deref()).describe()
+        // The store's reply may have named any of several holders.
+        && let Some(shown) = view.holders.iter().find(|held| is_named_in(message, held)).or(view.holders.first())
+        && let Some(host) = Host::parse(shown.host.as_deref()).describe()
     {
         let article = if view.holders.len() == 1 { "the" } else { "one" };
-        let is_named = first.host.as_ref().is_some_and(|label| message.contains(label));
-        if !is_named {
+        if !is_named_in(message, shown) {
             message.push_str(&format!("; {article} holder is {host}"));
         }
-        if let Some(reason) = holder::reason(first) {
+        if let Some(reason) = holder::reason(shown) {
             message.push_str(&format!("; that holder's value is {reason}"));
         }
     }
     failure
+}
+
+fn is_named_in(message: &str, holder: &tenure::engine::Holder) -> bool {
+    holder.host.as_ref().is_some_and(|label| message.contains(label))
 }

@@ -34,8 +34,8 @@ Examples:
   tenure jobs --forget old-report     # discard the record of a job that no longer exists
   tenure run --force nightly -- ./job # run a job now, and record that
 
-A job is overdue if its next run is late by more than its slack. The schedule is that of the job's last run. A job that \
-runs by --tick is never overdue.
+A job is overdue if its next run is late by more than its slack, or than the default slack if that is longer. The \
+schedule is that of the job's last run. A job that runs by --tick is never overdue.
 
 Exit statuses:
   0      success

@@ -26,6 +26,20 @@ pub enum FailedRuns {
 impl Worker {
     /// Repeatedly tries to run the current tick of `job`, whose key is `key`, until the run is over.
     pub async fn run_jobs(&self, job: &Once, key: &Key, failed_runs: FailedRuns, is_over: impl Fn() -> bool) {
+        self.run_jobs_with_slack(job, key, failed_runs, Duration::ZERO, is_over).await;
+    }
+
+    /// Like [`run_jobs`](Worker::run_jobs), but each wait is longer by `slack`. A wait that ends before a slow store
+    /// has replied counts as a failure.
+    #[doc(hidden)]
+    pub async fn run_jobs_with_slack(
+        &self,
+        job: &Once,
+        key: &Key,
+        failed_runs: FailedRuns,
+        slack: Duration,
+        is_over: impl Fn() -> bool,
+    ) {
         let retry_failed = failed_runs == FailedRuns::AreRetried;
         while !is_over() {
             let attempt = self.recorder.next_id();
@@ -34,7 +48,7 @@ impl Worker {
             self.record(key, What::AcquireBegins { attempt, mode: Mode::Exclusive });
             let job = job.clone().tick(tick.to_string()).retry_failed(retry_failed);
             let ends = |outcome| self.record(key, What::AcquireEnds { attempt, outcome });
-            match job.begin_within(self.longest_term / 2).await {
+            match job.begin_within(self.longest_term / 2 + slack).await {
                 Ok(Begun::Now(run)) if run.lease().is_held() => self.run(key, attempt, run).await,
                 // `Run::work` would not start the job.
                 Ok(Begun::Now(_)) => {

@@ -235,6 +235,7 @@ fn job_of(args: &Torture, guarantees: &Guarantees, prefix: &str, ttl: Duration) 
         keys,
         kinds,
         ttl_ms: u64::try_from(ttl.as_millis())?,
+        slack: args.slack.unwrap_or_default(),
         fenced: !args.without_fence,
         has_operations: false,
         disk_full_flag: None,

@@ -61,6 +61,8 @@ pub(super) struct Job {
     /// The kinds that are assigned to the keys in rotation.
     pub(super) kinds: Vec<Kind>,
     pub(super) ttl_ms: u64,
+    /// How much later than usual a worker may be served.
+    pub(super) slack: Duration,
     pub(super) fenced: bool,
     /// Whether the store goes through operations.
     pub(super) has_operations: bool,
@@ -124,6 +126,7 @@ async fn work_on(folder: &Path, number: u32) -> Result<()> {
             key: Key::new(key)?,
             kind: job.kinds[index % job.kinds.len()],
             ttl,
+            slack: job.slack,
         };
         tasks.spawn(task.run(protected, folder.to_owned()));
     }
@@ -192,6 +195,7 @@ struct Task {
     key: Key,
     kind: Kind,
     ttl: Duration,
+    slack: Duration,
 }
 
 impl Task {
@@ -206,7 +210,7 @@ impl Task {
             }
         };
         let job = self.tenure.once(self.key.as_str()).ttl(self.ttl);
-        self.worker.run_jobs(&job, &self.key, failed_runs, is_over).await;
+        self.worker.run_jobs_with_slack(&job, &self.key, failed_runs, self.slack, is_over).await;
         Ok(())
     }
 

@@ -181,24 +181,46 @@ fn a_program_can_link_the_oldest_supported_binding() {
     package.cargo(&["run", "--quiet"]);
 }
 
+/// Packages each published crate, unpacks it into a folder of its name, and checks that it compiles there.
+///
+/// Cargo's own verification takes the other crates from a temporary registry. It caches them by version, so a second
+/// run would compile against the crates of the first.
+fn unpack_checked_packages() -> TempDir {
+    const CRATES: [&str; 6] =
+        ["tenure", "tenure-cli", "tenure-kubernetes", "tenure-measure", "tenure-raw", "tenure-testkit"];
+    let selection = CRATES.map(|name| ["--package", name]);
+    cargo(&root(), &[&["package", "--no-verify", "--allow-dirty"], selection.as_flattened()].concat());
+    let unpacked = TempDir::new().unwrap();
+    let mut patches = "[patch.crates-io]\n".to_owned();
+    for name in CRATES {
+        let file = root().join(format!("target/outside/package/{name}-{}.crate", env!("CARGO_PKG_VERSION")));
+        let folder = unpacked.path().join(name);
+        std::fs::create_dir(&folder).unwrap();
+        // A package has constant modification times, with which Cargo would reuse an earlier build.
+        let mut tar = Command::new("tar");
+        tar.args(["--extract", "--touch", "--strip-components=1", "--file"]).arg(file).current_dir(&folder);
+        assert!(tar.status().unwrap().success());
+        patches += &format!("{name}.path = {folder:?}\n");
+    }
+    std::fs::write(unpacked.path().join("patches.toml"), patches).unwrap();
+    for name in CRATES {
+        let settings = ["--config=../patches.toml", "--config=profile.dev.debug=false"];
+        cargo(&unpacked.path().join(name), &[&["check"], &settings[..]].concat());
+    }
+    unpacked
+}
+
 /// The dependency lines come from the README. The git URL refers to the last commit.
 #[test]
 fn the_program_of_the_readme_runs_from_a_package_and_from_git() {
     let readme = std::fs::read_to_string(root().join("README.md")).unwrap();
     let block = |start: &str| readme.split(start).nth(1).unwrap().split("```").next().unwrap();
-    // Each crate is built from its package alone.
-    cargo(
-        &root(),
-        &["package", "--workspace", "--exclude=xtask", "--exclude=tenure-seckill", "--allow-dirty"],
-    );
-    let unpacked = TempDir::new().unwrap();
-    let name = concat!("tenure-", env!("CARGO_PKG_VERSION"));
-    let file = root().join(format!("target/outside/package/{name}.crate"));
-    assert!(Command::new("tar").arg("-xf").arg(file).current_dir(&unpacked).status().unwrap().success());
+    let unpacked = unpack_checked_packages();
     let server = RedisServer::start(Default::default()).unwrap();
-    for source in
-        [format!("path = {:?}", unpacked.path().join(name)), format!("git = \"file://{}\"", root().display())]
-    {
+    for source in [
+        format!("path = {:?}", unpacked.path().join("tenure")),
+        format!("git = \"file://{}\"", root().display()),
+    ] {
         let dependencies = block("[dependencies]\n").replace("path = \"../tenure/crates/tenure\"", &source);
         let package = Package::new(&dependencies);
         package.write(

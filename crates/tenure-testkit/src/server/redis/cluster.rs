@@ -91,12 +91,25 @@ impl RedisCluster {
                 raw.demand(&["CLUSTER", "ADDSLOTSRANGE", &range[0], &range[1]])?;
             }
         }
+        // A node abandons a handshake after the node timeout. On a busy machine, the repeated TLS handshakes would keep
+        // each other from ever finishing.
+        cluster.tune_node_timeout(HANG)?;
         cluster.introduce_nodes()?;
+        cluster.tune_node_timeout(NODE_TIMEOUT)?;
         for (node, primary) in cluster.nodes[primaries..].iter().zip(&cluster.ids) {
             node.demand(&["CLUSTER", "REPLICATE", primary])?;
         }
         cluster.agree()?;
         Ok(cluster)
+    }
+
+    fn tune_node_timeout(&self, timeout: Duration) -> io::Result<()> {
+        if is_tuned() {
+            for node in &self.nodes {
+                node.demand(&["CONFIG", "SET", "cluster-node-timeout", &timeout.as_millis().to_string()])?;
+            }
+        }
+        Ok(())
     }
 
     /// Waits until all nodes know each other by their IDs.
@@ -108,8 +121,7 @@ impl RedisCluster {
                 let unknown_peers = self.nodes.iter().zip(&self.ids).filter(|(_, id)| !known.contains(*id));
                 for (peer, _) in unknown_peers {
                     is_complete = false;
-                    // A node gives up a handshake after the node timeout, which a busy machine can exceed. It ignores
-                    // this command while the handshake is in progress.
+                    // A node ignores this command while the handshake is in progress.
                     let port = peer.address().port().to_string();
                     let _ = node.demand(&["CLUSTER", "MEET", "127.0.0.1", &port, &peer.bus().to_string()]);
                 }

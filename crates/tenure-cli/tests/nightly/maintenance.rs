@@ -9,7 +9,7 @@ use tenure_testkit::harness::{
 };
 use tenure_testkit::suite::maintenance::{LEADER, MANY_JOBS, fill, hold_during};
 
-use crate::examined::{examined, levels};
+use crate::examined::levels;
 use crate::support::{Launch, tenure, with_long_timeout};
 
 /// Detects a hang.
@@ -31,8 +31,8 @@ fn holders_are_not_disturbed<H: Harness>(start: fn() -> H, url_of: fn(&H) -> Str
 
 fn maintain(url: &str, expired: usize) {
     let prune = tenure(&["prune", url, "--idle", "0s", "--json"]).launch();
-    tenure(&["who", "--engine", url]).exits(0).shows(LEADER);
-    let (report, _) = examined(&[url]);
+    tenure(&["who", "--engine", url]).launch().end_within(TIMEOUT).exits(0).shows(LEADER);
+    let report = tenure(&["doctor", "--json", url]).launch().end_within(TIMEOUT).json();
     assert!(!levels(&report, "term").is_empty(), "{report:#}");
     let pruned = prune.end_within(TIMEOUT).exits(0).json();
     // The key of one record is held from time to time.

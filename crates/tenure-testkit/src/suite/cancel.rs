@@ -10,6 +10,7 @@ use tenure::{Error, ErrorKind, Key, Tenure};
 
 use super::tools::assertions::{assert_free, assert_no_leftovers, assert_stays_empty};
 use super::tools::cancellation::{Request, WORKERS, request_for, sweep};
+use super::tools::clients::within;
 use super::tools::keys::{LONG_TTL, key};
 use super::tools::polling::{eventually, poll_once};
 use super::tools::requests::{acquire_free, waiting_request};
@@ -169,6 +170,11 @@ async fn waits_that_time_out_leave_nothing(h) {
         });
         if number % 16 == 0 {
             tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+        // On a slow store, later waits would otherwise time out in the backlog, and never meet a release.
+        if number % 100 == 99 {
+            let request = request_for(h.lock(&tenure, &key));
+            drop(within(HANG, "the grant behind the expired waits", request()).await);
         }
     }
     waits.join_all().await;

@@ -263,6 +263,10 @@ async fn requests_time_out_when_socket_buffers_are_full(h) needs [Faults, Proces
         assert_eq!(reply.expect_err("the server is frozen").kind(), ErrorKind::Unavailable);
     }
     faults.resume().await;
+    if !figures_count() {
+        // Whether a request is answered in time behind 5,000 undos depends on the machine's speed.
+        assert_stays_empty(h).await;
+    }
     let lock = tenure.mutex(&base).ttl(LONG_TTL);
     let retry = Retry::new(attempts, Duration::from_millis(50));
     let lease = within(HANG * 2, "the lock", lock.acquire_retrying(&retry)).await.expect("acquired");

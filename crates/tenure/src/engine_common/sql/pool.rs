@@ -21,6 +21,7 @@
 //! # Invariants
 //!
 //! - Only a call that has a permit and finds no idle connection opens one, so the number of connections is bounded.
+//! - A call never keeps two permits, so a slow login on the spare permit does not block an open connection.
 //! - A call is repeated only after a lock conflict, which is known to have changed nothing.
 //! - A failure to get a connection is definite, because the call was not sent. A timeout after sending is reported as
 //!   possibly having taken effect.
@@ -314,14 +315,12 @@ impl<D: Driver> Pool<D> {
     /// Waits for a permit, and then gets a connection.
     ///
     /// The calls that have the permits may be waiting for a row or for a dead server. After `max_wait`, this call
-    /// therefore also accepts the spare permit. If the server is at its connection limit, the call resumes waiting, and
-    /// it has kept its position in the queue.
+    /// therefore also accepts the spare permit. If the server is at its connection limit, the call resumes waiting. It
+    /// has kept its position in the queue, unless its turn came while it was connecting.
     async fn wait_for_connection(&self, caller: &mut Caller) -> Result<(SemaphorePermit<'_>, D::Connection)> {
         let Caller { max_wait, interest, presence } = caller;
         let earlier_replies = self.replies.load(Ordering::Relaxed);
-        // The future is boxed so that it can be dropped early. If it stayed queued, it would take a permit that nobody
-        // uses.
-        let mut queued = Box::pin(self.permits.acquire());
+        let mut queued = pin!(self.permits.acquire());
         let spare = async {
             match interest.kind() {
                 // The spare stays free for the second attempt.
@@ -346,7 +345,19 @@ impl<D: Driver> Pool<D> {
         };
         let (permit, is_spare) = interest.timeout(self.timeout, either).await.ok_or_else(timed_out)?;
         let permit = permit.ok_or_else(closed)?;
-        match self.connection(interest).await {
+        let mut connecting = pin!(self.connection(interest));
+        let connected = tokio::select! {
+            biased;
+            connected = &mut connecting => connected,
+            // A queued future is given its permit even if nobody polls it. It would then keep renewals from the open
+            // connection for as long as this login takes.
+            unused = &mut queued, if is_spare => {
+                drop(unused);
+                queued.set(self.permits.acquire());
+                connecting.await
+            }
+        };
+        match connected {
             Err(error) if is_spare && error.is_at_connection_limit() => {
                 drop(permit);
                 let permit =
@@ -476,6 +487,7 @@ mod tests {
     use std::sync::atomic::AtomicUsize;
 
     use super::*;
+    use crate::contract::interest::InterestGuard;
 
     /// A server behind a route that was silently cut, so that older connections never reply.
     struct Cut(AtomicUsize);
@@ -544,6 +556,63 @@ mod tests {
             let started = background.now();
             assert!(pool.call((), OnConflict::Fail).await.is_ok());
             assert!(background.now().since(started) < timeout / 3, "only one of them is waited for");
+        }
+    }
+
+    /// A server whose login takes several slow replies.
+    struct Slow;
+
+    const REPLY_TIME: Duration = Duration::from_millis(700);
+
+    #[async_trait]
+    impl Driver for Slow {
+        type Connection = ();
+        type Call = ();
+        type Row = ();
+
+        const PING_AFTER_IDLE: Duration = Duration::MAX;
+
+        fn address(&self) -> String {
+            "here".to_owned()
+        }
+
+        async fn connect(&self) -> Result<()> {
+            tokio::time::sleep(REPLY_TIME * 4).await;
+            Ok(())
+        }
+
+        async fn is_alive(&self, (): &mut (), _: bool) -> bool {
+            true
+        }
+
+        async fn execute(&self, (): (), (): &()) -> (Option<()>, Rows<Self>) {
+            tokio::time::sleep(REPLY_TIME).await;
+            (Some(()), Ok(Vec::new()))
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_call_that_opens_the_spare_connection_delays_no_renewal() {
+        let background = Background::on_this_runtime(1);
+        for sharing in [Sharing::Separate(1), Sharing::OneConnection] {
+            let second_attempt = InterestGuard::new(AttemptKind::Second);
+            for interest in [second_attempt.interest(), Interest::default()] {
+                let pool = Pools::new(sharing, |_| Slow, Duration::from_secs(2), &background).renewals;
+                pool.put_idle(());
+                let renewals = async {
+                    for _ in 0..2 {
+                        let attempt = InterestGuard::new(AttemptKind::First);
+                        let started = background.now();
+                        assert!(attempt.interest().scope(pool.renew((), &[])).await.is_ok());
+                        assert_eq!(background.now().since(started), REPLY_TIME);
+                    }
+                };
+                let overtaking = async {
+                    tokio::time::sleep(REPLY_TIME / 2).await;
+                    let _ = interest.scope(pool.renew((), &[])).await;
+                };
+                tokio::join!(renewals, overtaking);
+            }
         }
     }
 }

@@ -78,18 +78,22 @@ end $$;
 -- Returns up to `p_most` held keys that begin with `p_starts` and follow `p_after`, in order.
 create or replace function @SCHEMA@.session_list(p_starts text, p_after text, p_most integer)
     returns setof text
-language sql volatile as $$
-    -- The advisory locks are read first, because the planner has no statistics for `pg_locks`.
-    with locks as materialized (
-        select advisory.pid, (advisory.classid::bigint << 32) | advisory.objid::bigint as lock
+language sql volatile
+set enable_seqscan = off
+set jit = off
+as $$
+    -- Each advisory lock looks up its own row. With outdated statistics, a join would read the rows of all idle keys.
+    with held as materialized (
+        select (select hold.key from @SCHEMA@.session_holds hold
+                where hold.lock = ((advisory.classid::bigint << 32) | advisory.objid::bigint)
+                    and hold.pid = advisory.pid) as key
             from pg_locks advisory
             where advisory.locktype = 'advisory' and advisory.granted and advisory.objsubid = 1
                 and advisory.database = (select db.oid from pg_database db
                 where db.datname = current_database()))
-    select hold.key from locks join @SCHEMA@.session_holds hold
-        on hold.lock = locks.lock and hold.pid = locks.pid
-        where starts_with(hold.key, p_starts) and hold.key > p_after
-        order by hold.key limit p_most
+    select held.key from held
+        where starts_with(held.key, p_starts) and held.key > p_after
+        order by held.key limit p_most
 $$;
 
 -- Like `record_page`, for session locks.

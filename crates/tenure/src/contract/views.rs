@@ -64,8 +64,9 @@ pub struct Page {
     pub next: Option<Cursor>,
 }
 
-/// A page of run records.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// A page of run records. An engine outside this crate sets the fields of the default page, which is empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct RecordPage {
     /// Each key with its run record and that record's age by the store's clock, in no particular order.
     pub records: Vec<(Key, Record, Duration)>,

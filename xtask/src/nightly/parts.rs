@@ -188,6 +188,7 @@ fn timed_parts() -> Vec<Part> {
         part("command", timed_tests("it").args(&TIMED_COMMAND_TESTS)),
         part("torture-sql", torture(&["torture::holds_on::postgres", "torture::holds_on::mysql"])),
         part("torture-remaining", torture(&["torture::holds_on::"])),
+        part("histories", timed_tests("nightly").args(&["judged::"])),
         part("python", timed_tests("nightly").args(&["python::it_works_with_gevent"])),
         part("readme", Step::new("scripts/check-first-command.sh", &[])),
     ]);

@@ -11,6 +11,7 @@ use tenure::engine::{etcd, zookeeper};
 use tenure::{Background, Tenure, refresh_interval};
 use tenure_testkit::harness::{Harness as _, RedlockHarness};
 use tenure_testkit::judge::{Event, Expectations, MachineClock, Recorder, Watched, What, judge};
+use tenure_testkit::patience::promised;
 use tenure_testkit::proxy::{Direction, Jute, Opaque, Proxy, Resp};
 use tenure_testkit::register::Register;
 use tenure_testkit::server::etcd::{bytes, number};
@@ -113,9 +114,9 @@ impl Clients {
             term: longest_term(self.ttl),
             refresh: refresh_interval(longest_term(self.ttl)),
             request_limit: Duration::from_secs(2),
-            slack: Duration::from_millis(500),
+            slack: promised(Duration::from_millis(500)),
             // The longest wait when nothing is broken: all clients are queued, and each holds for some milliseconds.
-            patience: Duration::from_secs(3),
+            patience: promised(Duration::from_secs(3)),
             woken_in_vain: 0,
         }
     }
@@ -348,7 +349,7 @@ async fn redlock_is_sound_under_faults() {
     at_work.end(Duration::from_secs(6), Duration::from_secs(2), 100).await;
     tokio::time::sleep(TTL).await;
     let expectations =
-        Expectations { fifo: false, patience: Duration::from_secs(5), ..at_work.expectations() };
+        Expectations { fifo: false, patience: promised(Duration::from_secs(5)), ..at_work.expectations() };
     at_work.is_sound(harness.leftovers().await.len(), &expectations);
 }
 

@@ -240,7 +240,7 @@ fn each_test_runs_in_exactly_one_part() {
         ("nightly", "wire::cluster", "cluster-faults"),
         ("nightly", "wire::redlock", "redlock-faults"),
         ("nightly", "wire::postgres", "postgres-faults"),
-        ("nightly", "judged::an_etcd_cluster_is_sound_under_faults", "etcd-faults"),
+        ("nightly", "maintenance::etcd", "etcd-faults"),
         ("nightly", "torture::operations::mysql_mariadb::alone", "mysql-faults"),
         ("nightly", "torture::mistakes_are_found_on_redis", "broken-engines"),
         ("nightly", "mixed_fleet::commit_ec28f570::redis", "mixed-fleet"),
@@ -264,11 +264,12 @@ fn each_test_runs_in_exactly_one_part() {
 }
 
 #[test]
-fn torture_runs_are_repeated_alone_with_their_timing_guarantees() {
+fn workloads_are_repeated_alone_with_their_timing_guarantees() {
     let parts = parts::all(&crate::root());
     for (test, expected) in [
         ("torture::holds_on::mysql_mariadb", ["mysql-faults", "timed-torture-sql"]),
         ("torture::holds_on::etcd3", ["etcd-faults", "timed-torture-remaining"]),
+        ("judged::an_etcd_cluster_is_sound_under_faults", ["etcd-faults", "timed-histories"]),
     ] {
         let running =
             parts.iter().filter(|part| part.steps.iter().any(|step| selects(step, "nightly", test)));

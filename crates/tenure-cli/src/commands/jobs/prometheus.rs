@@ -29,7 +29,7 @@ const METRICS: [Metric; 8] = [
     },
     Metric {
         name: "tenure_job_overdue",
-        help: "1 if the job's next run is late by more than its slack.",
+        help: "1 if the job's next run is late by more than its slack, or than the default slack if that is longer.",
         value: |job| Some(f64::from(job.is_overdue)),
     },
     Metric {

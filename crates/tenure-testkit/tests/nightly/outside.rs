@@ -181,11 +181,11 @@ fn a_program_can_link_the_oldest_supported_binding() {
     package.cargo(&["run", "--quiet"]);
 }
 
-/// Packages each published crate, unpacks it into a folder of its name, and checks that it compiles there.
+/// Packages each published crate, unpacks it into a folder of its name, and builds it there.
 ///
 /// Cargo's own verification takes the other crates from a temporary registry. It caches them by version, so a second
 /// run would compile against the crates of the first.
-fn unpack_checked_packages() -> TempDir {
+fn unpack_and_build_packages() -> TempDir {
     const CRATES: [&str; 6] =
         ["tenure", "tenure-cli", "tenure-kubernetes", "tenure-measure", "tenure-raw", "tenure-testkit"];
     let selection = CRATES.map(|name| ["--package", name]);
@@ -205,7 +205,7 @@ fn unpack_checked_packages() -> TempDir {
     std::fs::write(unpacked.path().join("patches.toml"), patches).unwrap();
     for name in CRATES {
         let settings = ["--config=../patches.toml", "--config=profile.dev.debug=false"];
-        cargo(&unpacked.path().join(name), &[&["check"], &settings[..]].concat());
+        cargo(&unpacked.path().join(name), &[&["build"], &settings[..]].concat());
     }
     unpacked
 }
@@ -215,7 +215,7 @@ fn unpack_checked_packages() -> TempDir {
 fn the_program_of_the_readme_runs_from_a_package_and_from_git() {
     let readme = std::fs::read_to_string(root().join("README.md")).unwrap();
     let block = |start: &str| readme.split(start).nth(1).unwrap().split("```").next().unwrap();
-    let unpacked = unpack_checked_packages();
+    let unpacked = unpack_and_build_packages();
     let server = RedisServer::start(Default::default()).unwrap();
     for source in [
         format!("path = {:?}", unpacked.path().join("tenure")),

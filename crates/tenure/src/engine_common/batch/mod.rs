@@ -247,6 +247,7 @@ pub(crate) trait Database: fmt::Debug + Send + Sync + 'static {
 
 /// An engine that sends its requests to a database in batches. Use it through the [`Engine`](crate::contract::Engine)
 /// trait.
+#[cfg_attr(not(feature = "mysql"), expect(unreachable_pub, reason = "only the MySQL engine exports it"))]
 pub struct Batched {
     guarantees: Guarantees,
     batcher: Arc<Batcher>,

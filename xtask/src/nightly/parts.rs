@@ -42,8 +42,38 @@ const LARGE_SUITE_GROUPS: [(&str, &str); 3] =
 /// The engines that have most of the suite's timing guarantees.
 const TIMED_ENGINES: [&str; 5] = ["zookeeper", "etcd", "postgres", "mysql", "redis"];
 
+/// The suite's large cases that contain timing guarantees, apart from the bursts.
+const TIMED_BACKLOG_CASES: [&str; 2] =
+    ["one_client_holds_a_thousand_keys", "requests_time_out_when_socket_buffers_are_full"];
+
 /// The tests of the command that contain timing guarantees.
-const TIMED_COMMAND_TESTS: [&str; 4] = ["supervisor::", "lost::", "signals::", "waiting::"];
+const TIMED_COMMAND_TESTS: [&str; 9] = [
+    "supervisor::",
+    "lost::",
+    "signals::",
+    "waiting::",
+    "codes::an_unresponsive_store_gives_status_69",
+    "hold::a_closed_output_releases",
+    "holding::max_hold_stops_the_command",
+    "input::a_wrong_password_fails_immediately",
+    "modes::the_command_starts_as_soon_as_the_last_key_is_acquired",
+];
+
+/// The test kit's tests outside the suite that contain timing guarantees.
+const TIMED_STORE_TESTS: [&str; 12] = [
+    "etcd::revoking_a_lease_notifies_all_its_holders",
+    "etcd::waiters_keep_their_position_across_a_compaction",
+    "etcd::r3_an_acquire_that_arrives_after_its_undo_expires",
+    "etcd::false_grants::a_waiter_whose_lease_is_revoked",
+    "outages::r13_",
+    "batches::the_queues_of_overlapping_batches_are_served",
+    "batches::a_locked_row_delays_only_its_own_key",
+    "batches::a_batch_waits_only_briefly_for_a_key_that_is_being_inserted",
+    "postgres_server::a_pooler_shares_connections_and_closes_old_ones",
+    "postgres_server::nothing_outlives_a_run_that_is_killed",
+    "servers::a_failed_start_shows_the_log",
+    "zookeeper::entries::r6_tokens_outlive_the_directory",
+];
 
 pub(super) struct Part {
     pub(super) name: String,
@@ -132,8 +162,9 @@ fn nightly_target_parts() -> Vec<Part> {
         let step = division.take(tests(&["nightly"]).args(&ONE_THREAD), patterns);
         parts.push(Part::new(name, Sharing::Alone, [step]));
     }
-    let simulation = division.take(timed_tests("nightly"), &["sim::"]);
-    parts.push(Part::new("timed-simulation", Sharing::Alone, [simulation]));
+    for (name, module) in [("timed-simulation", "sim::"), ("timed-maintenance", "maintenance::")] {
+        parts.push(Part::new(name, Sharing::Alone, [division.take(timed_tests("nightly"), &[module])]));
+    }
     for (name, patterns) in COMPATIBILITY_PARTS {
         let steps = RELEASES.map(build_release).into_iter().chain([division.take(nightly(), patterns)]);
         parts.push(Part::new(name, Sharing::Default, steps));
@@ -185,7 +216,15 @@ fn timed_parts() -> Vec<Part> {
     parts.extend([
         part("remaining", division.rest(timed_tests("suite"))),
         part("bursts", timed_tests("suite_nightly").args(&["bursts::"])),
+        Part::new(
+            "timed-backlogs",
+            Sharing::Alone,
+            TIMED_BACKLOG_CASES.map(|case| timed_tests("suite_nightly").args(&[case])),
+        ),
         part("command", timed_tests("it").args(&TIMED_COMMAND_TESTS)),
+        part("stores", timed_tests("it").args(&TIMED_STORE_TESTS)),
+        part("bench", timed_tests("nightly").args(&["bench::golden_json_on_redis"])),
+        part("sale", timed_tests("nightly").args(&["dead_node::"])),
         part("torture-sql", torture(&["torture::holds_on::postgres", "torture::holds_on::mysql"])),
         part("torture-remaining", torture(&["torture::holds_on::"])),
         part("histories", timed_tests("nightly").args(&["judged::"])),

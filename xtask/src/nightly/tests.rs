@@ -240,7 +240,7 @@ fn each_test_runs_in_exactly_one_part() {
         ("nightly", "wire::cluster", "cluster-faults"),
         ("nightly", "wire::redlock", "redlock-faults"),
         ("nightly", "wire::postgres", "postgres-faults"),
-        ("nightly", "maintenance::etcd", "etcd-faults"),
+        ("nightly", "maintenance::etcd", "timed-maintenance"),
         ("nightly", "torture::operations::mysql_mariadb::alone", "mysql-faults"),
         ("nightly", "torture::mistakes_are_found_on_redis", "broken-engines"),
         ("nightly", "mixed_fleet::commit_ec28f570::redis", "mixed-fleet"),
@@ -275,6 +275,29 @@ fn workloads_are_repeated_alone_with_their_timing_guarantees() {
             parts.iter().filter(|part| part.steps.iter().any(|step| selects(step, "nightly", test)));
         assert_eq!(running.map(|part| &part.name).collect::<Vec<_>>(), expected);
     }
+}
+
+/// Otherwise the strict form of a test would never run.
+#[test]
+fn each_test_file_with_a_timing_guarantee_has_a_test_in_a_timed_part() {
+    let root = crate::root();
+    let parts = parts::all(&root);
+    let steps = parts.iter().flat_map(|part| &part.steps);
+    let timed: Vec<&Step> = steps.filter(|step| step.to_string().contains("TENURE_FIGURES=1")).collect();
+    let mut grep = Command::new("grep");
+    grep.args(["-rlE", "--include=*.rs", r"(promised|figures_count)\(", "crates"]).current_dir(&root);
+    let files = output(&mut grep).unwrap();
+    let is_enforced = |file: &str| {
+        // The suite's cases are in `src`, and are selected by their mark.
+        let Some((_, path)) = file.split_once("/tests/") else { return true };
+        let (target, module) = path.trim_end_matches(".rs").split_once('/').unwrap();
+        let source = std::fs::read_to_string(root.join(file)).unwrap();
+        // A step may select a test by its own name, or by a module that the file declares.
+        let words = source.split(|character: char| !character.is_alphanumeric() && character != '_');
+        let mut tests = words.map(|word| format!("{}::{word}::", module.replace('/', "::")));
+        tests.any(|test| timed.iter().any(|step| selects(step, target, &test)))
+    };
+    assert_eq!(files.lines().filter(|file| !is_enforced(file)).collect::<Vec<_>>(), [""; 0]);
 }
 
 #[test]

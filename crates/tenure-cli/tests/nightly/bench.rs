@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use serde_json::Value;
+use tenure_testkit::patience::figures_count;
 
 use crate::support::{Bench, End, Launch, tenure, until};
 
@@ -74,8 +75,10 @@ fn golden_json_on_redis_and_nothing_is_left() {
     assert!(machine["cores"].is_string() && machine["kernel"].is_string(), "{machine}");
 
     let number = |kind, name| of_kind(&objects, kind)[name].as_f64().unwrap();
-    for (kind, name) in [("plain", "pairs_per_s"), ("replay", "pairs_per_s"), ("pairs", "pairs_per_s")] {
-        assert!(number(kind, name) > 0.0, "{kind} {name}");
+    // On an idle machine, the lower bound detects a rate in the wrong unit.
+    let lowest_rate = if figures_count() { 100.0 } else { 0.0 };
+    for kind in ["plain", "replay", "pairs"] {
+        assert!(number(kind, "pairs_per_s") > lowest_rate, "{kind}");
     }
     assert!(number("pairs", "pair_p50_ms") <= number("pairs", "pair_p999_ms"));
     assert!(number("clients", "hand_overs_per_s") <= number("clients", "grants_per_s"));

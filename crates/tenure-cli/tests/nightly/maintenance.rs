@@ -7,6 +7,7 @@ use tenure_testkit::harness::{
     EtcdHarness, Harness, MysqlHarness, PostgresHarness, PostgresSessionHarness, RedisHarness, SqliteHarness,
     ZookeeperHarness,
 };
+use tenure_testkit::patience::figures_count;
 use tenure_testkit::suite::maintenance::{LEADER, MANY_JOBS, fill, hold_during};
 
 use crate::examined::levels;
@@ -14,6 +15,8 @@ use crate::support::{Launch, tenure, with_long_timeout};
 
 /// Detects a hang.
 const TIMEOUT: Duration = Duration::from_secs(600);
+/// How long `who` and `doctor` may each take on an idle machine.
+const INSPECTION_TIME: Duration = Duration::from_secs(60);
 
 fn holders_are_not_disturbed<H: Harness>(start: fn() -> H, url_of: fn(&H) -> String) {
     // Each test keeps all cores busy.
@@ -31,8 +34,9 @@ fn holders_are_not_disturbed<H: Harness>(start: fn() -> H, url_of: fn(&H) -> Str
 
 fn maintain(url: &str, expired: usize) {
     let prune = tenure(&["prune", url, "--idle", "0s", "--json"]).launch();
-    tenure(&["who", "--engine", url]).launch().end_within(TIMEOUT).exits(0).shows(LEADER);
-    let report = tenure(&["doctor", "--json", url]).launch().end_within(TIMEOUT).json();
+    let timeout = if figures_count() { INSPECTION_TIME } else { TIMEOUT };
+    tenure(&["who", "--engine", url]).launch().end_within(timeout).exits(0).shows(LEADER);
+    let report = tenure(&["doctor", "--json", url]).launch().end_within(timeout).json();
     assert!(!levels(&report, "term").is_empty(), "{report:#}");
     let pruned = prune.end_within(TIMEOUT).exits(0).json();
     // The key of one record is held from time to time.

@@ -242,7 +242,7 @@ async fn concurrent_requests_to_a_paused_server_fail_together(h) needs [Faults] 
 
 /// Every request fails in time, even when the socket buffers of a paused server are full.
 #[formerly(a_line_that_takes_no_more)]
-async fn requests_time_out_when_socket_buffers_are_full(h) needs [Faults, Processors] is [Disruptive] {
+async fn requests_time_out_when_socket_buffers_are_full(h) needs [Faults, Processors] is [Timed, Disruptive] {
     let faults = h.faults().expect("the case needs faults");
     let tenure = h.tenure().await;
     let base = key("buffers");

@@ -95,7 +95,7 @@ async fn r3_an_entry_of_an_expired_session_is_not_mistaken_for_a_lock() {
     proxy.refuse(true);
     proxy.cut();
     tokio::time::sleep(ttl * 2).await;
-    until("its session ends", promised(Duration::ZERO), async || raw.node(&entry).unwrap().is_none()).await;
+    until("its session ends", HANG, async || raw.node(&entry).unwrap().is_none()).await;
     proxy.clear_rule();
     proxy.refuse(false);
     let lease = tokio::time::timeout(HANG, acquiring).await.expect("in time").unwrap();

@@ -2,7 +2,9 @@
 
 use std::path::Path;
 
-use crate::process::{Step, merge_errors, run_steps};
+use serde_json::Value;
+
+use crate::process::{Step, clean_command, merge_errors, output, run_steps};
 use crate::{bench, dependencies, steady, tidy};
 
 pub(crate) const HELP: &str = "\
@@ -19,6 +21,7 @@ By default, run the checks of CI:
 The nightly run also has these:
   docs          Build the API documentation, and fail on its warnings
   semver        Compare the public API and the features with those of the last release
+  features      Lint the library with each of its features alone
   licenses      Check the licenses and sources of the dependencies
   targets       Check that the library compiles for macOS and musl
 
@@ -35,7 +38,9 @@ const ALL_FEATURES: [&str; 3] = [
 ];
 
 /// The small feature sets with which the library is also linted.
-const SMALL_FEATURE_SETS: [&[&str]; 3] = [&[], &["--features", "redis-plain"], &["--features", "sqlite"]];
+const SMALL_FEATURE_SETS: [&str; 3] = ["", "redis-plain", "sqlite"];
+
+const DENY_WARNINGS: [&str; 2] = ["--", "-Dwarnings"];
 
 /// Runs the named checks, or those of CI. It continues after a failure, so that one run reports all failures.
 pub(crate) fn run(root: &Path, names: &[&str]) -> Result<(), String> {
@@ -67,6 +72,7 @@ fn run_one(root: &Path, name: &str) -> Result<(), String> {
         "python" => linter("scripts/check-python.sh"),
         "node" => linter("scripts/check-node.sh"),
         "docs" => run_steps(root, &[rustdoc()]),
+        "features" => run_steps(root, &single_features(root)?),
         "semver" => script("scripts/check-semver.sh", &[]),
         "licenses" => script("scripts/cargo-deny.sh", &["licenses", "sources"]),
         "targets" => script("scripts/check-targets.sh", &["daily,etcd,mysql,postgres,redis,zookeeper"]),
@@ -81,18 +87,35 @@ fn clippy(root: &Path) -> Vec<Step> {
         |targets| Step::cargo(&["clippy", "--workspace", "--locked", targets]).args(&ALL_FEATURES);
     // An example of the library selects no other crate, while `--workspace` keeps the features of the dependencies.
     let determinism = root.join("xtask/determinism");
-    let mut steps = vec![
+    let steps = [
         workspace("--example=fenced_write").env("CLIPPY_CONF_DIR", &determinism.to_string_lossy()),
         workspace("--all-targets"),
         // `--all-targets` omits the targets with `test = false`: the conformance suite and the nightly tests.
         workspace("--test=*"),
     ];
-    for features in SMALL_FEATURE_SETS {
-        let library =
-            Step::cargo(&["clippy", "--package", "tenure", "--lib", "--locked", "--no-default-features"]);
-        steps.push(library.args(features));
-    }
-    steps.into_iter().map(|step| step.args(&["--", "-Dwarnings"])).collect()
+    let steps = steps.into_iter().map(|step| step.args(&DENY_WARNINGS));
+    steps.chain(SMALL_FEATURE_SETS.map(lint_library)).collect()
+}
+
+fn lint_library(features: &str) -> Step {
+    Step::cargo(&["clippy", "--package", "tenure", "--lib", "--locked", "--no-default-features"])
+        .args(&[&format!("--features={features}")])
+        .args(&DENY_WARNINGS)
+}
+
+/// A program that depends on the library by its path sees the library's warnings, and most programs enable few
+/// features.
+fn single_features(root: &Path) -> Result<Vec<Step>, String> {
+    let arguments = ["metadata", "--locked", "--no-deps", "--format-version=1"];
+    let metadata = output(clean_command("cargo").args(arguments).current_dir(root))?;
+    let metadata: Value =
+        serde_json::from_str(&metadata).map_err(|error| format!("cargo metadata: {error}"))?;
+    let library =
+        metadata["packages"].as_array().into_iter().flatten().find(|package| package["name"] == "tenure");
+    let features = library.and_then(|package| package["features"].as_object());
+    let names = features.ok_or("cargo metadata does not list the library's features")?.keys();
+    // Programs must not enable the features whose names start with an underscore.
+    Ok(names.filter(|name| !name.starts_with('_')).map(|name| lint_library(name)).collect())
 }
 
 fn rustdoc() -> Step {

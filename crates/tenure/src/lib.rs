@@ -89,6 +89,11 @@
 // On docs.rs, every item shows the features that it needs. Internal features are not shown.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![cfg_attr(docsrs, doc(auto_cfg(hide(feature = "_servers", feature = "_tls"))))]
+// The build with all engines still reports the code that none of them uses.
+#![cfg_attr(
+    not(feature = "full"),
+    allow(dead_code, unused_macros, reason = "each engine uses only a part of the shared code")
+)]
 
 #[cfg(all(feature = "sqlite", not(target_os = "linux")))]
 compile_error!(

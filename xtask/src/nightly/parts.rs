@@ -278,6 +278,7 @@ fn check_parts() -> Vec<Part> {
         Part::new("install-package-tools", Sharing::Alone, [Step::cargo(&["xtask", "package", "tools"])]),
         check("semver"),
         check("docs"),
+        check("features"),
         check("licenses"),
         check("targets"),
         python("wheel"),

@@ -81,10 +81,6 @@ impl ClassMeters {
 pub(crate) struct GateMeters {
     pub(crate) refused_breaker: Counter,
     pub(crate) refused_waiting: Counter,
-    #[cfg_attr(
-        not(feature = "rate-limit"),
-        expect(dead_code, reason = "the names are the same in every build")
-    )]
     pub(crate) refused_rate: Counter,
     pub(crate) breaker_open: Gauge,
 }

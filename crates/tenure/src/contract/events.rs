@@ -1,10 +1,5 @@
 //! What a built-in engine tells the core about its store as a whole, apart from the replies to requests.
 
-#![cfg_attr(
-    not(feature = "redis-plain"),
-    allow(dead_code, reason = "only the Redis engines report every kind of event")
-)]
-
 use std::sync::Arc;
 
 use super::Doubt;

@@ -7,8 +7,6 @@
 //! The interest is a task-local value, so that it also passes through the wrappers that programs put around an engine.
 //! An engine must read it before it hands the request to another task.
 
-#![cfg_attr(not(feature = "full"), allow(dead_code, reason = "each engine uses only a part"))]
-
 use std::sync::Arc;
 use std::time::Duration;
 

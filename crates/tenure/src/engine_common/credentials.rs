@@ -95,7 +95,6 @@ impl Source {
 
     /// Returns fixed credentials, or calls a synchronous callback on this thread. The public methods of `Options` use
     /// it, and options that a program can reach never have an asynchronous provider.
-    #[cfg_attr(not(feature = "full"), allow(dead_code))]
     pub(crate) fn get_now(&self) -> Option<Credentials> {
         match self {
             Source::Fixed(credentials) => credentials.clone(),

@@ -1,8 +1,5 @@
 //! The choices of a [`Builder`](crate::Builder) that a URL cannot express.
 
-// A build with only some of the engines does not use every item.
-#![cfg_attr(not(feature = "full"), allow(dead_code))]
-
 #[cfg(feature = "_servers")]
 use std::sync::Arc;
 use std::time::Duration;

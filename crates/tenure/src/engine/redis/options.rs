@@ -101,7 +101,6 @@ pub struct Options {
     pub(super) host: String,
     pub(super) port: u16,
     /// Other names for which the server's certificate may be issued.
-    #[cfg_attr(not(feature = "redis"), allow(dead_code))]
     pub(super) aliases: Vec<String>,
     /// The Sentinels that supply the host and port.
     pub(super) sentinels: Option<Arc<Sentinels>>,

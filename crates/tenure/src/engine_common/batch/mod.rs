@@ -105,7 +105,6 @@ pub(crate) enum Reply {
     Alone,
     /// The request has partly taken effect, and must be retried alone to complete. If that fails, the caller must undo
     /// it.
-    #[cfg_attr(not(feature = "etcd"), allow(dead_code))]
     Unfinished,
     /// The request was rejected and changed nothing, for example because the permit total differs or the queue is full.
     Refused(Error),

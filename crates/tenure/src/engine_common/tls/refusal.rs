@@ -22,7 +22,6 @@ pub(crate) enum Refusal {
     ClientCertificateRequired,
     ClientCertificateRejected,
     /// The client connected without TLS to a port that requires it.
-    #[cfg_attr(not(any(feature = "etcd", feature = "zookeeper")), allow(dead_code))]
     PlainToTls,
     UntrustedIssuer,
     SelfSigned,
@@ -132,7 +131,6 @@ pub(crate) fn rustls_cause<'a>(error: &'a (dyn StdError + 'static)) -> Option<&'
 }
 
 /// Returns an error for a TLS failure that a retry cannot fix, and `None` for any other failure.
-#[cfg_attr(not(feature = "full"), allow(dead_code))]
 pub(crate) fn refusal(failure: &(dyn StdError + 'static)) -> Option<Error> {
     Refusal::of(failure).map(Refusal::error)
 }

@@ -6,9 +6,6 @@
 //!
 //! Drivers spell one name in several ways, so the tables match without regard to case, `_`, `-` and `.`.
 
-// A build with only some of the engines does not use every item.
-#![cfg_attr(not(feature = "full"), allow(dead_code))]
-
 mod coordination;
 mod mysql;
 mod postgres;

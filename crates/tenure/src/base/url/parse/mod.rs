@@ -3,9 +3,6 @@
 //! A general URL parser does not fit, because these URLs may list several hosts, and errors must never repeat a
 //! password.
 
-// A build with only some of the engines does not use every item.
-#![cfg_attr(not(feature = "full"), allow(dead_code))]
-
 #[cfg(test)]
 mod driver_tests;
 mod security;

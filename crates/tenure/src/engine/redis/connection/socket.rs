@@ -17,7 +17,6 @@ use crate::engine::redis::resp::Incoming;
 /// Who may write to a socket. The descriptor is a duplicate of the socket's own.
 pub(crate) enum WriteAccess {
     /// Only the task writes, because the socket uses TLS.
-    #[cfg_attr(not(feature = "redis"), allow(dead_code))]
     TaskOnly,
     /// Callers write too.
     Callers(OwnedFd),

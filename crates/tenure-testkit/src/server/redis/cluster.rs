@@ -104,12 +104,15 @@ impl RedisCluster {
     }
 
     fn tune_node_timeout(&self, timeout: Duration) -> io::Result<()> {
-        if is_tuned() {
-            for node in &self.nodes {
-                node.demand(&["CONFIG", "SET", "cluster-node-timeout", &timeout.as_millis().to_string()])?;
-            }
-        }
-        Ok(())
+        if is_tuned() { self.set_node_timeout(timeout) } else { Ok(()) }
+    }
+
+    pub(super) fn set_node_timeout(&self, timeout: Duration) -> io::Result<()> {
+        self.configure("cluster-node-timeout", &timeout.as_millis().to_string())
+    }
+
+    pub(super) fn configure(&self, setting: &str, value: &str) -> io::Result<()> {
+        self.nodes.iter().try_for_each(|node| node.demand(&["CONFIG", "SET", setting, value]).map(drop))
     }
 
     /// Waits until all nodes know each other by their IDs.
@@ -136,14 +139,29 @@ impl RedisCluster {
     /// # Errors
     /// If the nodes do not converge in time.
     pub fn agree(&self) -> io::Result<()> {
-        self.until("all nodes agree", |node| {
+        self.agree_within(HANG)
+    }
+
+    pub(super) fn agree_within(&self, timeout: Duration) -> io::Result<()> {
+        let is_ready = |node: &RedisServer| {
             let follows = node.is_primary() || node.text(&REPLICATION).contains("master_link_status:up");
             follows && node.serves_its_slots()
+        };
+        poll(timeout, || self.running_nodes().all(is_ready).then_some(())).ok_or_else(|| {
+            let mut message = format!("timed out after {timeout:?} waiting until all nodes agree");
+            if let Some(node) = self.running_nodes().find(|node| !is_ready(node)) {
+                message += &format!("; {} reports:\n{}", node.address(), node.text(&["CLUSTER", "NODES"]));
+            }
+            io::Error::other(message)
         })
     }
 
     pub(super) fn until(&self, what: &str, condition: impl Fn(&RedisServer) -> bool) -> io::Result<()> {
-        until(what, || self.nodes.iter().filter(|node| node.process_id().is_some()).all(&condition))
+        until(what, || self.running_nodes().all(&condition))
+    }
+
+    fn running_nodes(&self) -> impl Iterator<Item = &RedisServer> {
+        self.nodes.iter().filter(|node| node.process_id().is_some())
     }
 
     /// Transfers ownership of the servers to the caller.
@@ -235,12 +253,18 @@ impl RedisCluster {
     /// # Errors
     /// If the replica cannot be reached, or does not take over in time.
     pub fn promote(&self, replica: usize) -> io::Result<()> {
+        self.elect(replica)?;
+        self.agree()
+    }
+
+    /// Requests manual failovers until a replica considers itself a primary.
+    pub(super) fn elect(&self, replica: usize) -> io::Result<()> {
         let node = &self.nodes[replica];
         for _ in 0..10 {
             // A replica that is still catching up abandons the failover after some seconds.
             node.raw(0)?.ask(&["CLUSTER", "FAILOVER"])?;
             if poll(HANG / 10, || node.is_primary().then_some(())).is_some() {
-                return self.agree();
+                return Ok(());
             }
         }
         Err(io::Error::other("the replica did not take over"))

@@ -4,11 +4,12 @@ use std::io;
 use std::time::Duration;
 
 use super::{NODE_TIMEOUT, PRIMARY, REPLICATION, RedisCluster, RedisServer, WatchedRedis};
+use crate::patience::HANG;
 use crate::raw::Value;
 use crate::server::wait::{poll, until, wait_for};
 
-/// How long a server may be unresponsive before it is replaced, in milliseconds, if only planned failovers are wanted.
-const LONG_NODE_TIMEOUT: &str = "30000";
+/// How long a server may be unresponsive before it is replaced, if only planned failovers are wanted.
+const LONG_NODE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a Sentinel gets to carry out a failover before it is requested again.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(12);
 
@@ -28,11 +29,7 @@ impl RedisCluster {
     /// If a node rejects the settings.
     pub fn allow_only_planned_failovers(&self) -> io::Result<()> {
         self.configure("cluster-replica-no-failover", "yes")?;
-        self.configure("cluster-node-timeout", LONG_NODE_TIMEOUT)
-    }
-
-    fn configure(&self, setting: &str, value: &str) -> io::Result<()> {
-        self.nodes.iter().try_for_each(|node| node.demand(&["CONFIG", "SET", setting, value]).map(drop))
+        self.set_node_timeout(LONG_NODE_TIMEOUT)
     }
 
     /// [Promotes](RedisCluster::promote) every replica, one after the other. Call
@@ -43,15 +40,18 @@ impl RedisCluster {
     pub fn promote_all(&self) -> io::Result<()> {
         let is_replica = |node: &usize| !self.nodes[*node].is_primary();
         let replicas: Vec<usize> = (0..self.nodes.len()).filter(is_replica).collect();
-        // A replica starts no election for four node timeouts after its previous one.
-        self.configure("cluster-node-timeout", &NODE_TIMEOUT.as_millis().to_string())?;
         for replica in replicas {
-            self.promote(replica)?;
+            // A replica starts no election for four node timeouts after its previous one. The timeout is short only
+            // for the election, because the nodes of a busy machine would keep marking each other as failed.
+            self.set_node_timeout(NODE_TIMEOUT)?;
+            self.elect(replica)?;
+            self.set_node_timeout(LONG_NODE_TIMEOUT)?;
             let demoted = &self.nodes[(replica + self.nodes.len() / 2) % self.nodes.len()];
             until("the old primary is demoted", || !demoted.is_primary())?;
+            // A primary that was marked as failed during the election keeps that mark for two node timeouts.
+            self.agree_within(LONG_NODE_TIMEOUT * 2 + HANG)?;
         }
-        self.configure("cluster-node-timeout", LONG_NODE_TIMEOUT)?;
-        self.agree()
+        Ok(())
     }
 
     /// Starts migrating the slots of `names` to other primaries.
@@ -105,7 +105,7 @@ impl WatchedRedis {
                 let command = [&["SENTINEL", "SET", PRIMARY], setting].concat();
                 until("the Sentinel accepts a setting", || sentinel.ask(&command).is_ok())
             };
-            set(&["down-after-milliseconds", LONG_NODE_TIMEOUT])?;
+            set(&["down-after-milliseconds", &LONG_NODE_TIMEOUT.as_millis().to_string()])?;
             set(&["failover-timeout", "10000"])?;
             // The Sentinel in charge needs up to a second to see the promotion. The others undo it after four of these
             // periods.

@@ -23,6 +23,21 @@ const SERIAL_PARTS: [(&str, &[&str]); 5] = [
     ("many-clients", &["many::"]),
 ];
 
+/// The parts whose tests contain timing guarantees, and run in no other part.
+const TIMED_ONLY_PARTS: [(&str, &[&str]); 5] = [
+    ("timed-simulation", &["sim::"]),
+    ("timed-maintenance", &["maintenance::"]),
+    (
+        "timed-operations-redis",
+        &["torture::operations::redis", "torture::operations::cluster", "torture::operations::redlock"],
+    ),
+    (
+        "timed-operations-sql",
+        &["torture::operations::postgres", "torture::operations::mysql", "torture::operations::sqlite"],
+    ),
+    ("timed-operations-remaining", &["torture::operations::"]),
+];
+
 /// The parts whose tests run the programs of the [`RELEASES`], or open their data.
 const COMPATIBILITY_PARTS: [(&str, &[&str]); 2] =
     [("mixed-fleet", &["mixed_fleet::"]), ("released-data", &["released::"])];
@@ -162,8 +177,8 @@ fn nightly_target_parts() -> Vec<Part> {
         let step = division.take(tests(&["nightly"]).args(&ONE_THREAD), patterns);
         parts.push(Part::new(name, Sharing::Alone, [step]));
     }
-    for (name, module) in [("timed-simulation", "sim::"), ("timed-maintenance", "maintenance::")] {
-        parts.push(Part::new(name, Sharing::Alone, [division.take(timed_tests("nightly"), &[module])]));
+    for (name, patterns) in TIMED_ONLY_PARTS {
+        parts.push(Part::new(name, Sharing::Alone, [division.take(timed_tests("nightly"), patterns)]));
     }
     for (name, patterns) in COMPATIBILITY_PARTS {
         let steps = RELEASES.map(build_release).into_iter().chain([division.take(nightly(), patterns)]);

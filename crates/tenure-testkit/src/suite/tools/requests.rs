@@ -1,7 +1,7 @@
 //! Requests at the engine interface. Each helper panics unless it gets the reply that it expects.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
 use rand::Rng;
@@ -15,6 +15,9 @@ use crate::patience::HANG;
 
 /// The limit on concurrent requests in a case that needs many locks.
 const MAX_CONCURRENT_ACQUIRES: usize = 32;
+
+/// The error message of a renewal that overlaps the move of its ZooKeeper entry.
+const ENTRY_IS_MOVING: &str = "another request for this lock entry is still in progress";
 
 /// Returns an acquire request of a new owner, which joins the queue if the key is busy.
 pub(crate) fn waiting_request(key: &Key, ttl: Duration) -> Claim {
@@ -64,10 +67,23 @@ pub(crate) async fn join_queue(engine: &dyn Engine, key: &Key, ttl: Duration) ->
 }
 
 /// Renews one lock entry.
+///
+/// On ZooKeeper, a refresh moves a waiter to a shorter session in the background, and a renewal that overlaps the move
+/// has no answer. Such a renewal is repeated, as the core does.
 pub(crate) async fn renew(engine: &dyn Engine, stake: &Stake) -> Renewed {
-    let mut replies = engine.renew(std::slice::from_ref(stake)).await;
-    assert_eq!(replies.len(), 1, "{replies:?}");
-    replies.remove(0)
+    let start = Instant::now();
+    loop {
+        let mut replies = engine.renew(std::slice::from_ref(stake)).await;
+        assert_eq!(replies.len(), 1, "{replies:?}");
+        match replies.remove(0) {
+            Renewed::Unknown(error)
+                if error.to_string().contains(ENTRY_IS_MOVING) && start.elapsed() < HANG =>
+            {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+            reply => return reply,
+        }
+    }
 }
 
 /// Renews a lock that must be held, and returns its remaining TTL.

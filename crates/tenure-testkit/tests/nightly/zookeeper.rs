@@ -105,21 +105,30 @@ async fn r5_the_server_determines_the_ttl_bounds() {
     let _ = lease.release().await.unwrap();
 }
 
-/// Locks are spread over several sessions, because closing a larger one would make the server's log unreadable.
-#[tokio::test(flavor = "multi_thread")]
-async fn r14_a_session_carries_half_a_megabyte() {
-    let server = ZookeeperServer::start(ZookeeperOptions::default()).unwrap();
-    let tenure = connect(format!("zk://{}", server.address())).await;
-    let locks = (0..1200).map(|number| tenure.mutex(format!("{number}/{}", "x".repeat(1000))));
-    let leases = futures_util::future::try_join_all(locks.map(acquiring)).await.unwrap();
+/// Returns the total length of the ephemeral paths of each session that has any, in ascending order.
+fn path_bytes_per_session(server: &ZookeeperServer) -> Vec<usize> {
     let dump = server.word("dump").unwrap();
-    let carried: Vec<usize> = dump
+    let mut totals: Vec<usize> = dump
         .split("\n0x")
         .map(|session| session.lines().filter(|line| line.starts_with("\t/")).map(str::len).sum())
         .filter(|bytes| *bytes > 0)
         .collect();
+    totals.sort_unstable();
+    totals
+}
+
+/// Locks are spread over several sessions, because closing a larger one would make the server's log unreadable.
+#[tokio::test(flavor = "multi_thread")]
+async fn r14_a_session_carries_half_a_megabyte() {
+    let server = ZookeeperServer::start(ZookeeperOptions::default()).unwrap();
+    let tenure = connect(format!("zk://{}?timeout=60s", server.address())).await;
+    let ttl = Duration::from_secs(3600);
+    let locks = (0..1200).map(|number| tenure.mutex(format!("{number}/{}", "x".repeat(1000))).ttl(ttl));
+    let leases = futures_util::future::try_join_all(locks.map(acquiring)).await.unwrap();
+    let carried = path_bytes_per_session(&server);
     assert!(carried.len() >= 3 && carried.iter().all(|bytes| *bytes < 800 << 10), "{carried:?}");
     // The server must be able to restart from its log.
     server.restart(Data::Kept).unwrap();
+    assert_eq!(path_bytes_per_session(&server), carried);
     assert!(leases.iter().all(tenure::Lease::is_held));
 }

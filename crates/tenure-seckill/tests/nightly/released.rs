@@ -12,6 +12,9 @@ use crate::support::{Database, redis, redis_url};
 const VERSION_0_1_0: &str = "bd52f63";
 const VERSION_0_1_1: &str = "ec28f570";
 
+/// How many sales a node may take to reach its crash point.
+const MAX_SALES: u32 = 20;
+
 fn node(program: &Path, database: &Database, redis: &RedisServer) -> Command {
     let url = redis_url(redis);
     let mut node = serve_with(program, &database.url(), &url);
@@ -88,10 +91,14 @@ fn released_and_current_nodes_sell_each_unit_once_while_one_of_them_dies() {
             let mut victim =
                 Served::ready(node(victim, &database, &redis).env("SECKILL_DIES_AT", "after-commit:5"));
             let arguments = ["--stock", "150", "--buyers", "400", "--rate", "200", "--twice", "30"];
-            let end = seckill(&["load", &survivor.url, &victim.url]).args(arguments).output().unwrap();
-            let printed = report(&end);
-            assert!(end.status.success() && printed["audit"]["units_sold"] == 150, "{printed}");
-            assert!(victim.child.try_wait().unwrap().is_some(), "the node has died");
+            // A busy machine forms larger batches, so one sale may end before the node reaches its crash point.
+            let has_died = (0..MAX_SALES).any(|_| {
+                let end = seckill(&["load", &survivor.url, &victim.url]).args(arguments).output().unwrap();
+                let printed = report(&end);
+                assert!(end.status.success() && printed["audit"]["units_sold"] == 150, "{printed}");
+                victim.child.try_wait().unwrap().is_some()
+            });
+            assert!(has_died, "the node has survived {MAX_SALES} sales");
         }
     }
 }

@@ -350,7 +350,10 @@ async fn redlock_is_sound_under_faults() {
     tokio::time::sleep(TTL).await;
     let expectations =
         Expectations { fifo: false, patience: promised(Duration::from_secs(5)), ..at_work.expectations() };
-    at_work.is_sound(harness.leftovers().await.len(), &expectations);
+    // A waiter with slow round trips reserves the next turn. That is no lock, and it lasts for 10 s.
+    let mut locks = harness.leftovers().await;
+    locks.retain(|name| !name.contains("{turn}:reserved:"));
+    at_work.is_sound(locks.len(), &expectations);
 }
 
 /// A grant counts only when both replicas have it, so the promoted one knows of it, and no two leases overlap. The old

@@ -169,7 +169,7 @@ impl Nodes {
     /// Returns the node that has a slot, according to the cached map.
     pub(super) fn of_slot(&self, slot: u16) -> Result<Arc<Node>> {
         let topology = &mut *self.lock();
-        let Some(address) = topology.map.slots.get(usize::from(slot)).cloned().flatten() else {
+        let Some(address) = topology.map.primary_of(slot).cloned() else {
             let what = format!("no node has slot {slot}");
             return Err(Error::new(ErrorKind::Unavailable, what).source_error(RetryHint::NodeUnavailable));
         };

@@ -1,6 +1,6 @@
 //! The map from hash slots to the addresses of their primaries.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -38,8 +38,9 @@ pub(super) struct SlotMap {
     pub(super) epoch: u64,
     /// The host names of the nodes that have one.
     pub(super) host_names: HashMap<Address, String>,
-    /// The address of each slot's primary, or `None` if the slot is unassigned.
-    pub(super) slots: Vec<Option<Arc<Address>>>,
+    /// The first slot of each range, with the address of its primary unless it is unassigned. Adjacent ranges differ,
+    /// so equal assignments have equal maps.
+    pub(super) slots: BTreeMap<u16, Option<Arc<Address>>>,
 }
 
 impl SlotMap {
@@ -57,11 +58,8 @@ impl SlotMap {
             other => return Err(unexpected(other)),
         };
         let epoch = field(&info, "cluster_current_epoch").and_then(|epoch| epoch.trim().parse().ok());
-        let mut map = SlotMap {
-            epoch: epoch.unwrap_or(0),
-            host_names: HashMap::new(),
-            slots: vec![None; SLOTS.into()],
-        };
+        let mut map =
+            SlotMap { epoch: epoch.unwrap_or(0), host_names: HashMap::new(), slots: BTreeMap::new() };
         for range in ranges {
             let Value::List(range) = range else { return Err(unexpected(replies)) };
             let [first, last, Value::List(primary), ..] = &range[..] else { return Err(unexpected(replies)) };
@@ -81,7 +79,7 @@ impl SlotMap {
             }
             map.assign(first..=last, address);
         }
-        if map.slots.iter().all(Option::is_none) {
+        if map.slots.is_empty() {
             return Err(Error::new(
                 ErrorKind::Unavailable,
                 format!("{asked} reports no node that has slots"),
@@ -91,17 +89,32 @@ impl SlotMap {
     }
 
     pub(super) fn assign(&mut self, slots: RangeInclusive<u16>, address: Address) {
-        let range = usize::from(*slots.start())..=usize::from((*slots.end()).min(SLOTS - 1));
-        self.slots.get_mut(range).unwrap_or_default().fill(Some(Arc::new(address)));
+        let first = *slots.start();
+        let end = (*slots.end()).min(SLOTS - 1) + 1;
+        if first >= end {
+            return;
+        }
+        let assigned = Some(Arc::new(address));
+        let following = self.primary_of(end).cloned();
+        self.slots.extract_if(first..=end, |_, _| true).for_each(drop);
+        for (slot, primary) in [(first, assigned), (end, following)] {
+            if self.primary_of(slot) != primary.as_ref() {
+                self.slots.insert(slot, primary);
+            }
+        }
     }
 
     pub(super) fn address_of(&self, slot: u16) -> Option<&Address> {
-        self.slots.get(usize::from(slot))?.as_deref()
+        self.primary_of(slot).map(Arc::as_ref)
+    }
+
+    pub(super) fn primary_of(&self, slot: u16) -> Option<&Arc<Address>> {
+        self.slots.range(..=slot).next_back()?.1.as_ref()
     }
 
     /// Returns the sorted addresses of all nodes that have slots.
     pub(super) fn addresses(&self) -> Vec<Address> {
-        let ranges = self.slots.chunk_by(PartialEq::eq).filter_map(|range| range[0].as_deref());
+        let ranges = self.slots.values().filter_map(Option::as_deref);
         ranges.collect::<BTreeSet<_>>().into_iter().cloned().collect()
     }
 }
@@ -117,6 +130,29 @@ mod tests {
     fn range(first: i64, last: i64, host: Value, port: i64) -> Value {
         let node = |port| Value::List(vec![host.clone(), Value::Int(port), text("id"), Value::List(vec![])]);
         Value::List(vec![Value::Int(first), Value::Int(last), node(port), node(port + 1)])
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn the_ranges_equal_a_table_of_all_slots(
+            assignments in proptest::collection::vec((0..12_u16, 0..12_u16, 0..3_u16), 0..8),
+        ) {
+            let address = |port| Address { host: "a".to_owned(), port };
+            let mut map = SlotMap::default();
+            let mut table = BTreeMap::new();
+            for (first, last, port) in assignments {
+                map.assign(first..=last, address(port));
+                table.extend((first..=last).map(|slot| (slot, address(port))));
+            }
+            for slot in 0..14 {
+                assert_eq!(map.address_of(slot), table.get(&slot));
+            }
+            let mut slot_by_slot = SlotMap::default();
+            for (slot, address) in table {
+                slot_by_slot.assign(slot..=slot, address);
+            }
+            assert_eq!(map, slot_by_slot);
+        }
     }
 
     #[test]

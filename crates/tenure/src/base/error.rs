@@ -165,7 +165,10 @@ impl Error {
         self.with(|inner| inner.contended = true)
     }
 
-    pub(crate) fn is_contended(&self) -> bool {
+    /// Returns whether the store replied, but was busy with other requests for the same key.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_contended(&self) -> bool {
         self.0.contended
     }
 

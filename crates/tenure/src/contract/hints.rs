@@ -60,7 +60,7 @@ impl fmt::Debug for Wake {
 #[derive(Clone)]
 pub struct Doubt {
     on_hint: Arc<dyn Fn(Owner) + Send + Sync>,
-    /// Receives what a built-in engine notices about the store as a whole. It travels with the callback, because every
+    /// Receives what a built-in engine notices about the store. It travels with the callback, because every
     /// wrapper of an engine forwards that.
     pub(crate) on_event: Arc<dyn Fn(StoreEvent) + Send + Sync>,
 }

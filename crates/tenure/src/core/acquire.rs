@@ -178,7 +178,7 @@ impl<W: Waiters> Acquisition<'_, W> {
         let claim = self.claim();
         let may_meet_leftover = !claim.join && self.core.undos.has_any(&claim.key);
         let sent = self.now();
-        self.waiters.report(Report::Sent(sent));
+        self.waiters.report(Report::Sent(claim.owner, sent));
         let answer = self.core.engine.claim(&claim).await;
         if store_replied(&answer) {
             self.waiters.report(Report::Answered { sent, error: answer.as_ref().err() });

@@ -2,10 +2,12 @@
 //!
 //! Events arrive on the engine's threads. No other lock is taken while this module's mutex is held.
 
+use std::collections::HashMap;
 use std::sync::MutexGuard;
 
 use crate::base::error::Error;
-use crate::base::time::Moment;
+use crate::base::key::Owner;
+use crate::base::time::{DEFAULT_TIMEOUT, Moment};
 use crate::base::unpoisoned::Mutex;
 use crate::contract::events::StoreEvent;
 
@@ -18,6 +20,9 @@ struct Latest {
     server_change: Option<Moment>,
     /// The last failure to connect, unless an attempt has succeeded since.
     connection_failure: Option<(Moment, Error)>,
+    /// When the store last answered a step of each owner's acquire request. Only recent steps are kept.
+    steps: HashMap<Owner, Moment>,
+    steps_pruned_at: Moment,
 }
 
 impl StoreEvents {
@@ -31,12 +36,24 @@ impl StoreEvents {
             StoreEvent::ServerChanged => latest.server_change = Some(now),
             StoreEvent::ConnectionFailed(error) => latest.connection_failure = Some((now, error)),
             StoreEvent::Connected => latest.connection_failure = None,
+            StoreEvent::StepAnswered(owner) => {
+                if now.since(latest.steps_pruned_at) > DEFAULT_TIMEOUT {
+                    latest.steps.retain(|_, at| now.since(*at) <= DEFAULT_TIMEOUT);
+                    latest.steps_pruned_at = now;
+                }
+                latest.steps.insert(owner, now);
+            }
         }
     }
 
     /// Returns whether a lock that a request sent at `since` has confirmed may have been lost with its server.
     pub(super) fn has_server_changed(&self, since: Moment) -> bool {
         self.lock().server_change.is_some_and(|at| at >= since)
+    }
+
+    /// Returns when the store last answered a step of an owner's acquire request, if that was recently.
+    pub(super) fn last_step(&self, owner: Owner) -> Option<Moment> {
+        self.lock().steps.get(&owner).copied()
     }
 
     /// Returns why the engine has no connection, if it has tried to open one since `since`.

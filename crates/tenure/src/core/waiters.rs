@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::queue_entry::{Blocker, QueueEntry};
 use crate::base::error::Error;
+use crate::base::key::Owner;
 use crate::base::time::Moment;
 
 /// The tasks that wait for one acquisition.
@@ -19,7 +20,7 @@ pub(super) trait Waiters {
 /// A step of an acquisition that concerns its waiters.
 pub(super) enum Report<'a> {
     /// An acquire request is being sent.
-    Sent(Moment),
+    Sent(Owner, Moment),
     /// The store has replied to the request that was sent at `sent`, possibly with an error.
     Answered { sent: Moment, error: Option<&'a Error> },
     /// Another owner holds the lock, which ends the single attempts. `wait` is set if the acquisition now waits.

@@ -68,13 +68,14 @@ impl Waiters for LocalQueue {
     fn report(&self, report: Report<'_>) {
         let mut state = self.lock();
         match report {
-            Report::Sent(time) => {
+            Report::Sent(owner, time) => {
+                state.progress.requests.owner = Some(owner);
                 state.progress.requests.unanswered_since.get_or_insert(time);
             }
             Report::Answered { sent, error } => {
                 let is_contended = error.is_some_and(Error::is_contended);
                 state.progress.requests =
-                    Requests { unanswered_since: None, last_answered: Some(sent), is_contended };
+                    Requests { owner: None, unanswered_since: None, last_answered: Some(sent), is_contended };
                 // An `Unavailable` reply still counts toward the time for which the policy waits.
                 if !error.is_some_and(Error::is_unavailable) {
                     state.outage.end();

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use crate::base::error::{Error, ErrorKind};
+use crate::base::key::Owner;
 use crate::base::time::{DEFAULT_TIMEOUT, Moment};
 use crate::core::Core;
 
@@ -19,6 +20,8 @@ pub(super) const MIN_STALL: Duration = Duration::from_millis(20);
 /// The progress of a queue's acquire requests.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Requests {
+    /// The owner of the latest request, while it is unanswered.
+    pub(super) owner: Option<Owner>,
     /// When the oldest unanswered request was sent.
     pub(super) unanswered_since: Option<Moment>,
     /// When the latest request that got a reply was sent.
@@ -36,12 +39,15 @@ impl Requests {
             let what = format!("not granted within {timeout:?}, because of contention inside the store");
             return Some(Error::new(ErrorKind::Unavailable, what).advice("try again").inconclusive());
         }
+        let last_step =
+            self.owner.and_then(|owner| core.store_events.last_step(owner)).filter(|at| *at >= began);
         // The silence before the wait began belongs to another task's request.
-        let silence = core.background.now().since(self.unanswered_since?.max(began)).min(timeout);
+        let silence =
+            core.background.now().since(self.unanswered_since?.max(last_step.unwrap_or(began))).min(timeout);
         if let Some(error) = core.store_events.connection_failure(began) {
             return Some(error.prefixed(&format!("the engine did not answer within {timeout:?}: ")));
         }
-        let has_replied = self.last_answered.is_some_and(|sent| sent >= began);
+        let has_replied = last_step.is_some() || self.last_answered.is_some_and(|sent| sent >= began);
         if silence < if has_replied { MIN_SILENCE_AFTER_REPLY } else { MIN_SILENCE } {
             return None;
         }

@@ -29,6 +29,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::{Key, Owner};
 use crate::base::request_slots::RequestSlots;
 use crate::base::unpoisoned::Mutex;
+use crate::contract::events::{EventSender, StoreEvent};
 use crate::contract::interest::{AttemptKind, Interest, not_needed};
 
 /// The maximum number of concurrent requests in [`Lane::Others`].
@@ -87,6 +88,7 @@ pub(super) struct Client {
     pub(super) profile: Profile,
     pub(super) options: Options,
     pub(super) background: Background,
+    pub(super) events: EventSender,
     cells: Mutex<KnownCells>,
     pub(super) renewal_slots: RenewalSlots,
     other_slots: RequestSlots,
@@ -99,6 +101,7 @@ impl Client {
             store,
             options,
             background: background.clone(),
+            events: EventSender::default(),
             cells: Mutex::default(),
             renewal_slots: RenewalSlots::new(background),
             other_slots: RequestSlots::new(MAX_CONCURRENT_REQUESTS, background),
@@ -210,6 +213,10 @@ impl Client {
         loop {
             if must_read {
                 self.read(call.cell, call.lane).await?;
+                // A store that answers reads but rejects every write makes no progress.
+                if !has_read && let Some(owner) = call.acquirer {
+                    self.events.send(StoreEvent::StepAnswered(owner));
+                }
                 has_read = true;
             }
             must_read = true;

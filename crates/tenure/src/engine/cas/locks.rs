@@ -34,7 +34,7 @@ impl Client {
             acquirer: Some(owner),
         };
         let host = process::label();
-        let acquired = match self.check_renewals(cell).await {
+        let acquired = match self.events.step(owner, self.check_renewals(cell)).await {
             Ok(()) => self.run(&call, |rules| rules.acquire(claim, &host)).await,
             Err(error) => Err(error),
         };

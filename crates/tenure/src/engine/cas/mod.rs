@@ -52,8 +52,8 @@ use crate::base::url::parse::{checked_prefix, clamp_timeout, invalid};
 use crate::contract::interest::Interest;
 use crate::contract::update::not_held;
 use crate::contract::{
-    Answer, Claim, Cursor, Grant, Mode, Page, PrunePage, Record, RecordPage, Released, Renewed, Stake, View,
-    update,
+    Answer, Claim, Cursor, Doubt, Grant, Mode, Page, PrunePage, Record, RecordPage, Released, Renewed, Stake,
+    View, update,
 };
 use crate::engine_common::driver;
 
@@ -128,6 +128,10 @@ impl driver::Driver for CasEngine {
         let guarantees = self.0.profile.promises();
         let max_ttl = guarantees.longest_term.min(self.0.options.max_ttl.unwrap_or(Duration::MAX));
         Guarantees { longest_term: max_ttl, ..guarantees }
+    }
+
+    fn on_doubt(&self, doubt: Doubt) {
+        self.0.events.register(doubt);
     }
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {

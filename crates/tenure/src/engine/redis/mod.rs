@@ -59,7 +59,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::{Ends, Guarantees, Wakes};
 use crate::base::key::{Key, Owner};
 use crate::base::time::drift;
-use crate::contract::events::EventSender;
+use crate::contract::events::{EventSender, StoreEvent};
 use crate::contract::update::not_held;
 use crate::contract::{
     Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, Record, RecordPage, Released,
@@ -264,6 +264,7 @@ impl Redis {
             FastPath::Acquired { .. } => ClaimKind::AfterCreation,
             FastPath::Occupied => ClaimKind::Ordinary,
         };
+        self.group.events.send(StoreEvent::StepAnswered(claim.owner));
         // Boxing keeps the future small on the fast path.
         Box::pin(self.claim_by_script(claim, names, kind)).await
     }
@@ -277,7 +278,8 @@ impl Redis {
         let mut has_lock = kind == ClaimKind::AfterCreation;
         let failure = |error: Error, has_lock| if has_lock { error.maybe() } else { error };
         let channel = if claim.join {
-            self.ensure_subscribed(names.slot()).await.map_err(|error| failure(error.surely(), has_lock))?
+            let subscribing = self.group.events.step(claim.owner, self.ensure_subscribed(names.slot()));
+            subscribing.await.map_err(|error| failure(error.surely(), has_lock))?
         } else {
             Cow::default()
         };

@@ -22,7 +22,7 @@
 //! is held across an `await`. The request thread, the renewer and the session tasks all use these records.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, MutexGuard, OnceLock};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -31,7 +31,8 @@ use super::sessions::{EndedSession, Reservation};
 use crate::base::key::{Key, Owner};
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
-use crate::contract::{Claim, Doubt, Mode};
+use crate::contract::events::EventSender;
+use crate::contract::{Claim, Mode};
 
 /// The record of one entry.
 #[derive(Debug)]
@@ -148,7 +149,7 @@ pub(super) struct Nodes {
     registry: Mutex<Registry>,
     /// Wakes the expiry task when an entry will expire before its next check.
     pub(super) wake_expiry: Notify,
-    pub(super) loss_hints: OnceLock<Doubt>,
+    pub(super) events: EventSender,
 }
 
 #[derive(Debug, Default)]
@@ -325,8 +326,8 @@ impl Nodes {
             self.lock().abandoned.extend(holders.iter().map(|node| (node.owner, until)));
         }
         lost.iter().filter(|node| node.lock().pending_session.is_none()).for_each(|node| self.forget(node));
-        if let Some(loss_hints) = self.loss_hints.get() {
-            lost.iter().for_each(|node| loss_hints.tell(node.owner));
+        for node in &lost {
+            self.events.send_loss_hint(node.owner);
         }
     }
 }

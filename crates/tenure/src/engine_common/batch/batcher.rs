@@ -15,6 +15,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
+use crate::contract::events::{EventSender, StoreEvent};
 
 /// The maximum number of requests that can wait for a batch.
 const MAX_QUEUED_REQUESTS: usize = 65_536;
@@ -30,6 +31,7 @@ pub(super) struct Batcher {
     pub(super) database: Arc<dyn Database>,
     capacity: Capacity,
     pub(super) background: Background,
+    pub(super) events: EventSender,
     state: Mutex<State>,
     /// Limits the concurrent requests that are sent alone, because each may occupy a connection while it waits for a
     /// row. One connection remains for the batches.
@@ -84,6 +86,7 @@ impl Batcher {
             database,
             capacity,
             background: background.clone(),
+            events: EventSender::default(),
             state: Mutex::default(),
             solo_permits,
             gathered: Notify::new(),
@@ -195,6 +198,7 @@ impl Batcher {
             self.complete(pending, Err(error));
         }
         if !batch.is_empty() {
+            self.report_progress(&batch);
             let requests: Vec<Request> = batch.iter().map(|pending| pending.request.clone()).collect();
             // On a contended key, the row is often locked for a moment. Skipping it would cost a second call.
             let may_wait = requests.len() == 1 && !self.capacity.is_pipelined;
@@ -248,6 +252,17 @@ impl Batcher {
             self.end_batch();
         } else {
             self.schedule(&mut self.lock());
+        }
+    }
+
+    /// Reports the acquire requests that were queued behind a batch which the store has answered.
+    fn report_progress(&self, batch: &[Pending]) {
+        let last_progress = self.lock().last_progress;
+        for pending in batch.iter().filter(|pending| pending.requeues == 0 && pending.queued < last_progress)
+        {
+            if let Request::Claim(claim) = &pending.request {
+                self.events.send(StoreEvent::StepAnswered(claim.owner));
+            }
         }
     }
 

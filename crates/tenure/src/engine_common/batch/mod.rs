@@ -443,6 +443,7 @@ impl driver::Driver for Batched {
     }
 
     fn on_doubt(&self, doubt: Doubt) {
+        self.batcher.events.register(doubt.clone());
         self.batcher.database.on_doubt(doubt);
     }
 }

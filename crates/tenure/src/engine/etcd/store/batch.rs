@@ -8,6 +8,7 @@ use super::release::Deletion;
 use super::{LOG_TARGET, Store};
 use crate::base::error::{Error, Result};
 use crate::base::time::Moment;
+use crate::contract::events::StoreEvent;
 use crate::contract::{Claim, Stake};
 use crate::engine::etcd::client::Failure;
 use crate::engine::etcd::client::proto::{Op, OpResult, RangeRequest, TxnRequest, TxnResponse};
@@ -87,6 +88,11 @@ impl Store {
                 return Ok(Executed::Flat { revision: response.header.map_or(0, |header| header.revision) });
             }
             self.uncontended.record(false);
+            for request in requests {
+                if let Request::Claim(claim) = request {
+                    self.events.send(StoreEvent::StepAnswered(claim.owner));
+                }
+            }
         }
         let response = self.requests.send(&self.nested_txn(requests, planned)).await?;
         let has_succeeded = |result: &OpResult| result.txn.as_ref().is_none_or(|txn| txn.succeeded);
@@ -124,10 +130,10 @@ impl Store {
     async fn leases_for(&self, requests: &[Request]) -> Result<LeasesByTtl, Failure> {
         let mut leases = HashMap::new();
         for request in requests {
-            if let Request::Claim(Claim { term: ttl, .. }) = request
+            if let Request::Claim(Claim { term: ttl, owner, .. }) = request
                 && !leases.contains_key(ttl)
             {
-                let lease = match self.leases.for_ttl(*ttl, &self.requests).await {
+                let lease = match self.events.step(*owner, self.leases.for_ttl(*ttl, &self.requests)).await {
                     Err(failure) if failure.is_full() => Err(Error::from(failure)),
                     granted => Ok(granted?),
                 };

@@ -35,7 +35,7 @@
 //!
 //! Batches, wait tasks, listeners and the expiry task run on the request runtime and use the `requests` connection.
 //! Renewals run in the renewer's task and use the `renewals` connection. The locks of `entries`, `leases`, `listeners`
-//! and `loss_hints` are never nested and never held across an `await`. Long-lived tasks hold only a weak reference to
+//! and `events` are never nested and never held across an `await`. Long-lived tasks hold only a weak reference to
 //! the store while they sleep, so they do not keep the client alive.
 //!
 //! # Cancellation
@@ -76,8 +76,8 @@ use super::{Options, names};
 use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::Guarantees;
-use crate::base::key::{Key, Owner};
-use crate::base::unpoisoned::Mutex;
+use crate::base::key::Key;
+use crate::contract::events::EventSender;
 use crate::contract::{Claim, Cursor, Doubt, Page, PrunePage, Record, RecordPage, Stake};
 use crate::engine_common::batch::{Capacity, Database, RenewReply, Reply, Request, Snapshot};
 use crate::engine_common::mailboxes::Mailboxes;
@@ -111,7 +111,7 @@ pub(super) struct Store {
     listeners: Listeners,
     uncontended: Streak,
     mailboxes: OnceLock<Arc<Mailboxes>>,
-    loss_hints: Mutex<Option<Doubt>>,
+    events: EventSender,
     weak_self: Weak<Store>,
 }
 
@@ -152,7 +152,7 @@ impl Store {
             listeners: Listeners::default(),
             uncontended: Streak::default(),
             mailboxes: OnceLock::new(),
-            loss_hints: Mutex::default(),
+            events: EventSender::default(),
             weak_self: weak_self.clone(),
         });
         background.requests().spawn(expiry::run(Arc::downgrade(&store)));
@@ -166,14 +166,6 @@ impl Store {
     /// Sets where handoffs are delivered. Only the first call has an effect.
     pub(super) fn set_mailboxes(&self, mailboxes: Arc<Mailboxes>) {
         let _ = self.mailboxes.set(mailboxes);
-    }
-
-    /// Tells the renewer that an owner's entry may be gone, so that it checks immediately.
-    fn send_loss_hint(&self, owner: Owner) {
-        let loss_hints = self.loss_hints.lock().clone();
-        if let Some(loss_hints) = loss_hints {
-            loss_hints.tell(owner);
-        }
     }
 
     fn directory(&self, key: &Key) -> Vec<u8> {
@@ -272,6 +264,6 @@ impl Database for Store {
     }
 
     fn on_doubt(&self, loss_hints: Doubt) {
-        *self.loss_hints.lock() = Some(loss_hints);
+        self.events.register(loss_hints);
     }
 }

@@ -113,7 +113,7 @@ impl Store {
         let keep_alives = leases.iter().map(|lease| async move {
             if !lease.keep_alive(connection).await? && lease.mark_gone() {
                 for owner in self.entries.owners_on(lease) {
-                    self.send_loss_hint(owner);
+                    self.events.send_loss_hint(owner);
                 }
             }
             Ok(())

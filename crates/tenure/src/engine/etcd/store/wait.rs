@@ -155,7 +155,7 @@ async fn run(
         let Some(store) = weak_store.upgrade() else { return };
         match outcome {
             Outcome::Admitted => return store.hand_over(owner),
-            Outcome::Deleted => return store.send_loss_hint(owner),
+            Outcome::Deleted => return store.events.send_loss_hint(owner),
             Outcome::Retry => {}
         }
     }

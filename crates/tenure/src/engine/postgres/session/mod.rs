@@ -393,6 +393,6 @@ impl driver::Driver for Sessions {
     }
 
     fn on_doubt(&self, doubt: Doubt) {
-        let _ = self.shared.doubt.set(doubt);
+        self.shared.events.register(doubt);
     }
 }

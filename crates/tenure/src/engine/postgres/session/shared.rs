@@ -1,7 +1,7 @@
 //! The state that the engine, its workers and its control session share.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, OnceLock};
 
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_postgres::{Client, Row};
@@ -10,11 +10,10 @@ use super::Value;
 use super::backend::Backend;
 use crate::base::background::Background;
 use crate::base::error::{Error, Result};
-use crate::base::key::Owner;
 use crate::base::request_slots::RequestSlots;
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
-use crate::contract::Doubt;
+use crate::contract::events::EventSender;
 use crate::engine::postgres::Options;
 use crate::engine::postgres::failure::{failure, is_read_only};
 use crate::engine_common::sql::errors::unavailable;
@@ -32,7 +31,7 @@ pub(super) struct Shared {
     /// The ID of the advisory lock that shows other clients that this one is alive.
     pub(super) liveness_lock: AtomicI64,
     /// The core's callback for loss hints.
-    pub(super) doubt: OnceLock<Doubt>,
+    pub(super) events: EventSender,
     /// The connection of the control session, or `None` while that session is being replaced.
     pub(super) client: watch::Sender<Option<Arc<Client>>>,
     queries: RequestSlots,
@@ -56,7 +55,7 @@ impl Shared {
             background: background.clone(),
             options,
             liveness_lock: AtomicI64::new(0),
-            doubt: OnceLock::new(),
+            events: EventSender::default(),
             client: watch::Sender::new(None),
             queries: RequestSlots::new(MAX_CONCURRENT_QUERIES, background),
             reopen_error: Mutex::default(),
@@ -86,13 +85,6 @@ impl Shared {
 
     pub(super) fn liveness_lock(&self) -> i64 {
         self.liveness_lock.load(Ordering::Acquire)
-    }
-
-    /// Tells the core that the owner may have lost its lock.
-    pub(super) fn send_loss_hint(&self, owner: Owner) {
-        if let Some(doubt) = self.doubt.get() {
-            doubt.tell(owner);
-        }
     }
 
     /// Runs a query in the control session, and waits for that session if it is being replaced. `@` stands for the

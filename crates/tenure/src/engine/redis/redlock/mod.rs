@@ -55,11 +55,12 @@ use crate::base::guarantees::{Ends, Guarantees, Wakes};
 use crate::base::key::{Key, Owner};
 use crate::base::time::{DEFAULT_TIMEOUT, Moment};
 use crate::base::unpoisoned::Mutex;
+use crate::contract::events::{EventSender, StoreEvent};
 use crate::contract::interest::Interest;
 use crate::contract::update::not_held;
 use crate::contract::{
-    Answer, Busy, Claim, Cursor, Engine, Grant, Mode, Page, Record, Released, Renewed, Stake, View, Wake,
-    update,
+    Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, Record, Released, Renewed, Stake, View,
+    Wake, update,
 };
 use crate::engine_common::driver;
 
@@ -123,6 +124,7 @@ pub struct Redlock {
     warned: AtomicBool,
     /// The last bid of each of this client's owners, for as long as its lock may exist.
     bids: Mutex<HashMap<Owner, LastBid>>,
+    events: EventSender,
 }
 
 /// The last bid of an owner.
@@ -192,6 +194,7 @@ impl Redlock {
             background,
             warned: AtomicBool::new(false),
             bids: Mutex::default(),
+            events: EventSender::default(),
         }
     }
 
@@ -350,6 +353,7 @@ impl Redlock {
         let deadline = self.background.now() + (claim.term / 2).min(self.voters.timeout);
         for attempt in 0..MAX_BIDS {
             if attempt > 0 {
+                self.events.send(StoreEvent::StepAnswered(claim.owner));
                 let delay = self.background.jitter(REBID_DELAY);
                 self.background.sleep_until(self.background.now() + delay).await;
             }
@@ -516,6 +520,10 @@ impl driver::Driver for Redlock {
         let announcing = self.voters.all.iter().filter(|voter| voter.announces()).count();
         let wakes = if announcing >= self.voters.majority() { Wakes::Push } else { Wakes::Poll };
         Guarantees { longest_term: self.max_ttl, wakes, ..guarantees() }
+    }
+
+    fn on_doubt(&self, doubt: Doubt) {
+        self.events.register(doubt);
     }
 
     async fn claim(&self, claim: &Claim) -> Result<Answer> {

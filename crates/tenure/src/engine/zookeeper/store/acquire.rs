@@ -10,6 +10,7 @@ use super::wait::{OnDrop, Status};
 use crate::Token;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::time::{Moment, pushed_term, refresh_interval};
+use crate::contract::events::StoreEvent;
 use crate::contract::update::not_held;
 use crate::contract::{Answer, Busy, Claim, Grant, Wake, update};
 use crate::engine::zookeeper::MAX_WAITERS;
@@ -76,8 +77,8 @@ impl Store {
     async fn join_queue(self: &Arc<Self>, claim: &Claim, node: &Arc<Node>) -> Result<Answer> {
         let directory = self.options().names.directory(&claim.key);
         // No entry exists before `create_entry`, so all earlier errors are definite.
-        let reservation = self.sessions.reserve(claim.term, directory.len() + entry::MAX_NAME_BYTES).await;
-        let session = reservation.map_err(Error::surely)?;
+        let reserving = self.sessions.reserve(claim.term, directory.len() + entry::MAX_NAME_BYTES);
+        let session = self.nodes.events.step(claim.owner, reserving).await.map_err(Error::surely)?;
         // A non-blocking attempt creates no entry if the lock is busy.
         if !claim.join && !self.would_admit(&session, &directory, claim).await.map_err(Error::surely)? {
             return Ok(busy_without_entry(claim));
@@ -100,6 +101,7 @@ impl Store {
                 return Ok(busy_without_entry(claim));
             }
             self.nodes.postpone_expiry(node, self.now() + pushed_term(claim.term));
+            self.nodes.events.send(StoreEvent::StepAnswered(claim.owner));
             match self
                 .watch_blockers(&session, &directory, node, &queue, index)
                 .await
@@ -139,7 +141,7 @@ impl Store {
         let step = Step { dispatch: Dispatch::Batched, writes: vec![create], reads };
         let (result, token_offset) = tokio::join!(
             biased;
-            self.execute_in_directory(session, directory, step),
+            self.execute_in_directory(session, directory, claim.owner, step),
             self.sessions.token_offset(session),
         );
         let mut result = result?;

@@ -10,6 +10,8 @@ use futures_util::future::join_all;
 
 use super::Store;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::Owner;
+use crate::contract::events::StoreEvent;
 use crate::engine::zookeeper::client::failure::Failure;
 use crate::engine::zookeeper::client::proto::{CreateMode, Write, code};
 use crate::engine::zookeeper::names::ancestors;
@@ -26,10 +28,14 @@ impl Store {
         &self,
         session: &Session,
         directory: &str,
+        owner: Owner,
         step: Step,
     ) -> Outcome<StepResult> {
         let create = |path: &str| Write::Create(path.to_owned(), Vec::new(), CreateMode::Container);
-        for _ in 0..MAX_ATTEMPTS {
+        for attempt in 0..MAX_ATTEMPTS {
+            if attempt > 0 {
+                self.nodes.events.send(StoreEvent::StepAnswered(owner));
+            }
             let unknown = self.unknown_directories(directory);
             let creates_directory = !unknown.is_empty();
             let unknown_ancestors = &unknown[..unknown.len().saturating_sub(1)];

@@ -126,9 +126,9 @@ impl Store {
         }
     }
 
-    /// Sets where loss hints are sent. Only the first call has an effect.
+    /// Sets where loss hints are sent.
     pub(super) fn set_loss_hints(&self, loss_hints: Doubt) {
-        let _ = self.nodes.loss_hints.set(loss_hints);
+        self.nodes.events.register(loss_hints);
     }
 
     pub(super) fn background(&self) -> &Background {

@@ -12,6 +12,7 @@ use super::lock_state::{Held, PendingClaim, Waiter};
 use super::{ClaimSender, Command, Worker, queue_entry_ttl, session_gone, unusable};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Owner;
+use crate::contract::events::StoreEvent;
 use crate::contract::update::not_held;
 use crate::contract::{Answer, Busy, Claim, Grant, Wake, Woken};
 use crate::engine::postgres::failure::is_read_only;
@@ -170,6 +171,7 @@ impl Worker {
         // Any later release sees the new queue entry, but an earlier one did not. Retry once to avoid a lost wakeup.
         if joined && !pending.is_unwanted() {
             pending.attempt = Attempt::Retry;
+            self.shared.events.send(StoreEvent::StepAnswered(owner));
             return self.send_claim(lock, owner);
         }
         let wake = if pending.reply.is_some() { waiter.new_wake() } else { Wake::never() };

@@ -38,7 +38,7 @@ impl Worker {
             Request::Wake => self.retry_claim(lock, owner),
             Request::Revoke => {
                 self.release(lock, owner, None);
-                self.shared.send_loss_hint(owner);
+                self.shared.events.send_loss_hint(owner);
             }
         }
         self.schedule_check(lock);

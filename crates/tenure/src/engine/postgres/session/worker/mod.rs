@@ -157,7 +157,7 @@ impl Drop for Worker {
     fn drop(&mut self) {
         self.connection = None;
         for held in self.locks.values_mut().filter_map(|entry| entry.held.take()) {
-            self.shared.send_loss_hint(held.owner);
+            self.shared.events.send_loss_hint(held.owner);
         }
     }
 }
@@ -340,7 +340,7 @@ impl Worker {
             tracing::warn!(%error, holds = lost.len(), "a session ended, and its locks are lost");
         }
         for owner in lost {
-            self.shared.send_loss_hint(owner);
+            self.shared.events.send_loss_hint(owner);
         }
         self.wake_all();
         if let Some(backend) = backend {

@@ -28,8 +28,9 @@ for way in "$@"; do
     esac
     venv=$folder/$way
     /usr/bin/python3 -m venv "$venv"
-    # The builds from source share their compiled dependencies.
-    env -C "$folder" CARGO_TARGET_DIR="$root/target" "$venv/bin/pip" install --quiet --no-cache-dir "$source"
+    # The builds from source check which files are included, so they are not optimized. They share their dependencies.
+    env -C "$folder" CARGO_TARGET_DIR="$root/target" MATURIN_PEP517_ARGS='--profile trial' \
+        "$venv/bin/pip" install --quiet --no-cache-dir "$source"
     (
         cd "$folder"
         # Only the installed command may be found.

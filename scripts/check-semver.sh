@@ -1,14 +1,11 @@
 #!/usr/bin/env bash
-# Checks that the library crates keep the public API and the features of a released version. Needs the git history.
-#
-#     scripts/check-semver.sh            compares the working tree with ec28f570
-#     scripts/check-semver.sh install    only installs cargo-semver-checks, into the user's cache
+# Checks that the library crates keep the public API and the features of the latest release. Needs the git history.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 say() { printf 'check-semver.sh: %s\n' "$*" >&2; }
 
-baseline=ec28f570
+baseline=$(scripts/released.sh list | tail -n 1)
 crates=(tenure tenure-kubernetes tenure-raw tenure-testkit tenure-seckill)
 features=tenure/full,tenure/s3,tenure/tls-ring,tenure-kubernetes/earliest-api,tenure-kubernetes/tls-ring,tenure-testkit/s3
 # This version reads rustdoc's JSON formats 57 (Rust 1.95), 60 and 61.
@@ -57,54 +54,35 @@ for package in json.load(sys.stdin)["packages"]:
 '
 }
 
-# Prints the methods that a report lists as newly #[must_use], except for those that create a primitive. A statement
-# such as `tenure.mutex("k");` looks like a lock but holds none, so it is worth a new warning.
-unexpected_must_use() { # REPORT
-    sed -n '/^--- failure inherent_method_must_use_added/,/^--- /s/^  method \([A-Za-z_:]*\) in .*/\1/p' <<<"$1" |
-        grep -vE '(^|::)Tenure::(mutex|rw_lock|semaphore|lock_set|election|once)$' || true
-}
-
-# Compares two versions of a crate. Apart from those methods, the only change that is allowed is that an item becomes
-# hidden: programs can still use it, which the test kit's tests/it/hidden_items.rs checks. The tool reads no lint
-# settings when it is given JSON files.
+# Compares two versions of a crate. The only change that is allowed is that an item becomes hidden: programs can still
+# use it, which the test kit's tests/it/hidden_items.rs checks. The tool reads no lint settings when it is given JSON
+# files.
 compare() { # RELEASED-JSON CURRENT-JSON
     local report failed
     # The rules for a patch release also reject a new #[must_use] or #[deprecated], which breaks builds that deny
     # warnings.
     report=$("$tool" semver-checks --color never --release-type patch --baseline-rustdoc "$1" --current-rustdoc "$2" 2>&1) && return
     failed=$(sed -n 's/^--- failure \([a-z0-9_]*\): .*/\1/p' <<<"$report")
-    if grep -q 'Summary semver requires' <<<"$report" && [ -z "$(unexpected_must_use "$report")" ] &&
-        ! grep -qvE '_now_doc_hidden$|^inherent_method_must_use_added$' <<<"$failed"; then
+    if grep -q 'Summary semver requires' <<<"$report" && ! grep -qv '_now_doc_hidden$' <<<"$failed"; then
         return 0
     fi
     printf '%s\n' "$report" >&2
     return 1
 }
 
-case ${1-} in
-    '') ;;
-    install)
-        install_tool
-        exit
-        ;;
-    *)
-        say 'usage: scripts/check-semver.sh [install]'
-        exit 64
-        ;;
-esac
-
-released=$(scripts/released.sh source "$baseline")
-describe "$released" "$work/released"
+# The release's description depends only on the compiler and on this script. Its list of features is written last.
+released=$work/$baseline-$(rustc --version | cat - scripts/check-semver.sh | cksum | cut -d ' ' -f 1)
+[ -s "$released/features" ] || describe "$(scripts/released.sh source "$baseline")" "$released"
 describe "$PWD" "$work/current"
 install_tool
 
 status=0
 for crate in "${crates[@]}"; do
     say "checking $crate against $baseline"
-    compare "$work/released/${crate//-/_}.json" "$work/current/${crate//-/_}.json" || status=1
+    compare "$released/${crate//-/_}.json" "$work/current/${crate//-/_}.json" || status=1
 done
-python3 scripts/check-new-types.py "$work/current/tenure.json" "$work/released/tenure.json" || status=1
-missing=$(comm -23 "$work/released/features" "$work/current/features")
+python3 scripts/check-new-types.py "$work/current/tenure.json" "$released/tenure.json" || status=1
+missing=$(comm -23 "$released/features" "$work/current/features")
 if [ -n "$missing" ]; then
     say "these features of $baseline are missing, and must be restored:"$'\n'"$missing"
     status=1

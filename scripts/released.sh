@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Takes a released version from the repository's history, and prints the folder that holds the result.
 #
+#     scripts/released.sh list             prints the commits of the numbered versions instead, oldest first
 #     scripts/released.sh source COMMIT    the source tree, in target/released/COMMIT/source
 #     scripts/released.sh build COMMIT     tenure, seckill and fence_probe, in target/released/COMMIT/bin
 #
@@ -11,8 +12,11 @@ cd "$(dirname "$0")/.."
 
 say() { printf 'released.sh: %s\n' "$*" >&2; }
 
+if [ "$*" = list ]; then
+    exec awk 'NF == 2 { print $1 }' released/commits.txt
+fi
 if [ $# != 2 ] || [[ ! $1 =~ ^(source|build)$ ]] || [[ ! $2 =~ ^[0-9a-f]{7,40}$ ]]; then
-    say 'usage: scripts/released.sh source|build COMMIT, where COMMIT is a hash such as bd52f63'
+    say 'usage: scripts/released.sh list | source COMMIT | build COMMIT, where COMMIT is a hash such as bd52f63'
     exit 64
 fi
 action=$1

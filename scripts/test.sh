@@ -22,8 +22,9 @@ find_cargo() {
     fi
 }
 
-# Checks the output of `cargo test`: at least one test must have passed, and none may have been skipped. Failures are
-# printed again, because CI may keep only the end of a long log.
+# Checks the output of `cargo test`: at least one test must have passed, and none may have been skipped, except for the
+# cases that the suite omits because an engine cannot run them. Failures are printed again, because CI may keep only the
+# end of a long log.
 check_results() {
     awk '
         /^test result:/ {
@@ -32,40 +33,15 @@ check_results() {
                 if ($i ~ /^ignored/) ignored += $(i - 1)
             }
         }
+        /\(omitted: / { omitted++; ignored--; next }
         /^test .* \.\.\. (ignored|FAILED)/ { names = names "\n  " $0 }
         /^---- .* ----$/ { lines = 12 }
         /^failures:$/ { lines = 0 }
         lines > 0 && NF { lines--; why = why "\n" substr($0, 1, 400) }
         END {
-            printf "%s\ntest.sh: %d passed, %d ignored%s\n", why, passed, ignored, names > "/dev/stderr"
+            printf "%s\ntest.sh: %d passed, %d omitted, %d ignored%s\n", why, passed, omitted, ignored, names > "/dev/stderr"
             exit !(passed > 0 && ignored == 0)
         }' "$1"
-}
-
-# Puts the servers' data in /dev/shm if it has enough space. A disk that is still flushing the build would stall them.
-use_ram_disk() {
-    local memory=/dev/shm free
-    free=$(df --output=avail -k "$memory" 2>/dev/null | tail -n 1) || return 0
-    if [ -n "${TMPDIR:-}" ] || [ "${free:-0}" -lt $((6 * 1024 * 1024)) ]; then
-        return 0
-    fi
-    folder=$(mktemp -d "$memory/tenure-tests-XXXXXX")
-    # Databases run under dedicated accounts, which must be able to write there.
-    chmod 1777 "$folder"
-    # Tests run the programs that they build there, so the mount must allow execution.
-    if cp /bin/true "$folder/" && "$folder/true" 2>/dev/null; then
-        export TMPDIR=$folder
-    fi
-}
-
-# Shared servers stop only after their test program has exited, and write to their folders meanwhile.
-clean_up() {
-    local attempt
-    for attempt in 1 2 3 4 5 6 7 8 9 10; do
-        rm -rf "$log" "$log.background" "$log.taken" "$folder" 2>/dev/null && return
-        sleep 1
-    done
-    say "could not remove $folder in $attempt attempts"
 }
 
 find_cargo
@@ -78,9 +54,8 @@ else
 fi
 packages=$((SECONDS - begun))
 
-log= folder=
-trap clean_up EXIT
 log=$(mktemp)
+trap 'rm -rf "$log" "$log.background" "$log.taken"' EXIT
 export TENURE_REQUIRE_ALL=1
 # Tests spend most of their time waiting, so many can run concurrently. The conformance suite sets its own number of
 # threads.
@@ -115,7 +90,7 @@ if [ "$run" = no ]; then
     exit
 fi
 
-use_ram_disk
+test=(scripts/ram-disk.sh "${test[@]}")
 begun=$SECONDS passed=yes
 if [ ${#suite_arguments[@]} -gt 0 ]; then
     # Two jobs run the test programs, because each program ends with a few tests that only wait. Both jobs walk through

@@ -24,7 +24,15 @@ jobs:
           # The nightly tests build released versions from the history.
           fetch-depth: 0
       - run: .ci/run
-      # A new checkout has no results, so this runs every part. It ends with their table.
+      # The nightly run downloads servers with micromamba, and builds etcd with a newer Go than Debian's.
+      - uses: mamba-org/setup-micromamba@v2
+        if: github.event_name == 'schedule'
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+      - uses: actions/setup-go@v5
+        if: github.event_name == 'schedule'
+        with:
+          go-version: stable
       - run: cargo xtask nightly
         if: github.event_name == 'schedule'
   dependencies:

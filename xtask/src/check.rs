@@ -23,6 +23,8 @@ The nightly run also has these:
   semver        Compare the public API and the features with those of the last release
   features      Lint the library with each of its features alone
   licenses      Check the licenses and sources of the dependencies
+
+The release check has this:
   targets       Check that the library compiles for macOS and musl
 
 These run only on demand:
@@ -31,7 +33,7 @@ These run only on demand:
 ";
 
 /// Selects all features, with one TLS provider.
-const ALL_FEATURES: [&str; 3] = [
+pub(crate) const ALL_FEATURES: [&str; 3] = [
     "--no-default-features",
     "--features=tenure/full,tenure/tls-ring,tenure-cli/lab",
     "--features=tenure-cli/kubernetes,tenure-cli/s3,tenure-testkit/s3",

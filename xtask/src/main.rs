@@ -7,13 +7,14 @@ use std::process::ExitCode;
 mod bench;
 mod check;
 mod dependencies;
-mod nightly;
+mod full_check;
 mod package;
 mod process;
 mod steady;
 mod store;
 mod tidy;
 
+use self::full_check::{nightly, release};
 use self::process::{Step, clean_command, run_steps};
 
 const HELP: &str = "\
@@ -21,7 +22,8 @@ Usage: cargo xtask TASK
 
   ci        Run the quick tests and the checks, as CI does
   check     Run the linters, or other checks
-  nightly   Run the slow tests, in parts
+  nightly   Run every test in its strict form, with new seeds
+  release   Check the packages, and what else the nightly run omits
   store     Start a temporary store, and run a command with its URL
   download  Download another server version, and run a command that uses it
   bench     Measure Tenure against other libraries and the servers' baselines
@@ -39,13 +41,15 @@ fn main() -> ExitCode {
     let outcome = match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["help" | "--help" | "-h"] | ["ci", "--help" | "-h"] => print_help(HELP),
         ["check", "--help" | "-h"] => print_help(check::HELP),
-        ["nightly", "--help" | "-h"] => print_help(nightly::HELP),
+        ["nightly", "--help" | "-h"] => print_help(&nightly::CHECK.help()),
+        ["release", "--help" | "-h"] => print_help(&release::CHECK.help()),
         ["package", "--help" | "-h"] => print_help(package::HELP),
         ["ci"] => {
             run_steps(&root, &[Step::new("scripts/test.sh", &[])]).and_then(|()| check::run(&root, &[]))
         }
         ["check", ref names @ ..] => check::run(&root, names),
-        ["nightly", ref arguments @ ..] => nightly::run(&root, arguments),
+        ["nightly", ref arguments @ ..] => nightly::CHECK.run(&root, arguments),
+        ["release", ref arguments @ ..] => release::CHECK.run(&root, arguments),
         ["download", ref arguments @ ..] => download(&root, arguments),
         ["bench", ref arguments @ ..] => bench::run(&root, arguments),
         ["store", ref arguments @ ..] => store::run(&root, arguments),

@@ -32,6 +32,7 @@ pub(crate) fn output(command: &mut Command) -> Result<String, String> {
 }
 
 /// A command that runs in the root of the workspace.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Step {
     /// A path relative to the root if it contains a slash, and otherwise a program on the search path.
     program: String,
@@ -58,15 +59,16 @@ impl Step {
         self
     }
 
-    fn run(&self, root: &Path) -> Result<(), String> {
+    pub(crate) fn command(&self, root: &Path) -> Command {
         let program =
             if self.program.contains('/') { root.join(&self.program) } else { (&self.program).into() };
-        let status = clean_command(program)
-            .args(&self.arguments)
-            .envs(self.variables.iter().map(|(name, value)| (name, value)))
-            .current_dir(root)
-            .status()
-            .map_err(|error| format!("{self}: {error}"))?;
+        let mut command = clean_command(program);
+        command.args(&self.arguments).envs(self.variables.iter().cloned()).current_dir(root);
+        command
+    }
+
+    fn run(&self, root: &Path) -> Result<(), String> {
+        let status = self.command(root).status().map_err(|error| format!("{self}: {error}"))?;
         if status.success() { Ok(()) } else { Err(format!("{self}: {status}")) }
     }
 }

@@ -42,7 +42,7 @@ pub(crate) fn violations(root: &Path) -> Result<Vec<String>, String> {
 }
 
 /// Returns the files that git tracks, or would track after `git add`, relative to the root.
-fn tracked_files(root: &Path) -> Result<Vec<String>, String> {
+pub(crate) fn tracked_files(root: &Path) -> Result<Vec<String>, String> {
     let arguments = ["ls-files", "-z", "--cached", "--others", "--exclude-standard"];
     let names = output(Command::new("git").args(arguments).current_dir(root))?;
     Ok(names.split_terminator('\0').map(str::to_owned).collect())

@@ -13,9 +13,9 @@ use self::engine::{BrokenEngine, State};
 
 mod engine;
 
-/// Defines [`Broken`] from one row per mistake, with its name and its side.
+/// Defines [`Broken`] from one row per mistake, with its name, its side and the invariants that it breaks.
 macro_rules! mistakes {
-    ($($(#[$doc:meta])+ $mistake:ident = $name:literal, $side:ident;)+) => {
+    ($($(#[$doc:meta])+ $mistake:ident = $name:literal, $side:ident, $invariants:expr;)+) => {
         /// A deliberate mistake.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         #[non_exhaustive]
@@ -35,6 +35,15 @@ macro_rules! mistakes {
                 }
             }
 
+            /// Returns the invariants that the mistake breaks. A violation of any other does not show the mistake.
+            #[doc(hidden)]
+            #[must_use]
+            pub fn invariants(self) -> &'static [&'static str] {
+                match self {
+                    $(Broken::$mistake => &$invariants,)+
+                }
+            }
+
             /// Returns whether the client or the store makes the mistake.
             #[must_use]
             pub fn side(self) -> Side {
@@ -48,47 +57,47 @@ macro_rules! mistakes {
 
 mistakes! {
     /// A release deletes the key's holder without checking the owner.
-    ReleaseWithoutOwnerCheck = "release_without_owner_check", Store;
+    ReleaseWithoutOwnerCheck = "release_without_owner_check", Store, ["exclusion", "tokens_grow", "fifo"];
     /// Validity counts from the reply, not from before the request was sent.
-    ValidityAfterReply = "validity_after_reply", Client;
+    ValidityAfterReply = "validity_after_reply", Client, ["exclusion", "tokens_grow"];
     /// A holder trusts its whole TTL, without a drift allowance.
-    NoAllowance = "no_allowance", Client;
+    NoAllowance = "no_allowance", Client, ["exclusion", "tokens_grow", "fifo"];
     /// The token counter restarts whenever the key is free.
-    CounterRestarts = "counter_restarts", Store;
+    CounterRestarts = "counter_restarts", Store, ["tokens_grow"];
     /// Renewing a lock that is gone recreates it.
-    RenewalRecreates = "renewal_recreates", Store;
+    RenewalRecreates = "renewal_recreates", Store, ["gone_is_gone", "exclusion", "tokens_grow"];
     /// Renewing a lock that is gone reports success.
-    RenewalAlwaysKept = "renewal_always_kept", Store;
+    RenewalAlwaysKept = "renewal_always_kept", Store, ["exclusion", "tokens_grow"];
     /// An acquire request that timed out is not undone.
-    NoUndoAfterTimeout = "no_undo_after_timeout", Client;
+    NoUndoAfterTimeout = "no_undo_after_timeout", Client, ["gone_is_gone"];
     /// After an undo, the client acquires again with the same owner ID.
-    OwnerReusedAfterUndo = "owner_reused_after_undo", Client;
+    OwnerReusedAfterUndo = "owner_reused_after_undo", Client, ["gone_is_gone"];
     /// An acquire request is sent again after its owner was released.
-    ClaimResentAfterRelease = "claim_resent_after_release", Store;
+    ClaimResentAfterRelease = "claim_resent_after_release", Store, ["gone_is_gone"];
     /// The lock is handed off, but the waiter is not notified, even by a queue refresh.
-    WaiterNotWoken = "waiter_not_woken", Store;
+    WaiterNotWoken = "waiter_not_woken", Store, ["served"];
     /// A departure wakes all waiters.
-    EveryoneWoken = "everyone_woken", Store;
+    EveryoneWoken = "everyone_woken", Store, ["no_herd"];
     /// A waiter that comes later is served before the head of the queue.
-    HeadIsSkipped = "head_is_skipped", Store;
+    HeadIsSkipped = "head_is_skipped", Store, ["fifo"];
     /// A handoff grants the full TTL before the new holder has shown that it is alive.
-    PushedGrantWithoutShortTerm = "pushed_grant_without_short_term", Store;
+    PushedGrantWithoutShortTerm = "pushed_grant_without_short_term", Store, ["served"];
     /// One notification wakes two waiters.
-    PushCountedTwice = "push_counted_twice", Store;
+    PushCountedTwice = "push_counted_twice", Store, ["exclusion", "tokens_grow", "fifo"];
     /// The fencing token is issued with the request instead of with the grant.
-    TokenMintedBeforeTheGrant = "token_minted_before_the_grant", Client;
+    TokenMintedBeforeTheGrant = "token_minted_before_the_grant", Client, ["tokens_grow"];
     /// A reader overtakes a waiting writer.
-    ReadersPassWriter = "readers_pass_writer", Store;
+    ReadersPassWriter = "readers_pass_writer", Store, ["fifo", "served"];
     /// A semaphore counts its holders instead of their permits.
-    PermitsWithoutWeight = "permits_without_weight", Store;
+    PermitsWithoutWeight = "permits_without_weight", Store, ["exclusion"];
     /// The first reader that leaves frees the key.
-    OneReaderFreesAll = "one_reader_frees_all", Store;
+    OneReaderFreesAll = "one_reader_frees_all", Store, ["exclusion"];
     /// A writer that becomes a reader releases the key first.
-    DowngradeWithGap = "downgrade_with_gap", Store;
+    DowngradeWithGap = "downgrade_with_gap", Store, ["exclusion", "tokens_grow", "served"];
     /// The permits of a dead holder never expire.
-    PermitsWithoutTerm = "permits_without_term", Store;
+    PermitsWithoutTerm = "permits_without_term", Store, ["served", "nothing_left"];
     /// One released permit wakes all waiters for permits.
-    PermitWakesEveryone = "permit_wakes_everyone", Store;
+    PermitWakesEveryone = "permit_wakes_everyone", Store, ["no_herd"];
 }
 
 /// The side of the simulated network on which a mistake is made.

@@ -12,6 +12,13 @@ use std::sync::OnceLock;
 pub fn folder() -> &'static Path {
     static FOLDER: OnceLock<PathBuf> = OnceLock::new();
     FOLDER.get_or_init(|| {
+        // The folders of the examples and of the test programs have the same parent.
+        let tests = std::env::current_exe().expect("failed to locate the test program");
+        let built = tests.parent().and_then(Path::parent).expect("the test must be in a target folder");
+        // The nightly run has built them with other features, and allows no build alongside its tests.
+        if std::env::var_os("TENURE_EXAMPLES_BUILT").is_some() {
+            return built.join("examples");
+        }
         let mut cargo = Command::new(env!("CARGO"));
         cargo.args(["build", "--quiet", "--locked", "--workspace", "--no-default-features", "--examples"]);
         cargo.args(["--features=tenure/full,tenure/tls-ring,tenure-cli/lab", "--exclude=tenure-kubernetes"]);
@@ -23,9 +30,6 @@ pub fn folder() -> &'static Path {
                 cargo.env_remove(&name);
             }
         }
-        // The folders of the examples and of the test programs have the same parent.
-        let tests = std::env::current_exe().expect("failed to locate the test program");
-        let built = tests.parent().and_then(Path::parent).expect("the test must be in a target folder");
         cargo.arg(if built.ends_with("release") { "--release" } else { "--profile=test" });
         assert!(cargo.stdin(Stdio::null()).status().expect("failed to start cargo").success());
         built.join("examples")

@@ -42,6 +42,8 @@ pub mod raw;
 pub mod register;
 #[deprecated(note = "use the timeouts of `patience`, which tolerate a busy machine")]
 pub mod room;
+#[doc(hidden)]
+pub mod seeds;
 pub mod server;
 pub mod sim;
 pub mod suite;

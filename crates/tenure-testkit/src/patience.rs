@@ -1,9 +1,17 @@
 //! Timeouts for tests. They tolerate a busy machine, and enforce timing guarantees only in the nightly run.
 
+use std::fmt::Display;
+use std::fs::File;
+use std::io::Write as _;
+use std::panic::Location;
 use std::time::{Duration, Instant};
 
 /// The timeout that detects a hang. It asserts nothing about speed, because a busy machine may be slow.
 pub const HANG: Duration = Duration::from_secs(60);
+
+/// The longest delay in a history that counts as a [missed time bound](miss_bound). A longer one is a failure.
+#[doc(hidden)]
+pub const MAX_DELAY: Duration = Duration::from_secs(2);
 
 /// Returns whether timing guarantees are enforced (`TENURE_FIGURES=1`). The nightly run sets this while nothing else is
 /// running.
@@ -17,6 +25,43 @@ pub fn figures_count() -> bool {
 #[must_use]
 pub fn promised(figure: Duration) -> Duration {
     if figures_count() { figure } else { HANG.max(figure) }
+}
+
+/// Checks a timing guarantee: something that `took` this long must stay below `bound`. See [`miss_bound`].
+///
+/// # Panics
+/// Also if it exceeds the timeout that detects a hang, whether or not timing guarantees are enforced.
+#[doc(hidden)]
+#[track_caller]
+pub fn check_bound(took: Duration, bound: Duration) {
+    assert!(took < HANG.max(bound), "it took {took:?}, but the bound is {bound:?}");
+    if took >= bound {
+        miss_bound(format!("it took {took:?}, but the bound is {bound:?}"));
+    }
+}
+
+/// Reports that the current test has missed a time bound. That counts only if timing guarantees are enforced.
+///
+/// The nightly run names a file in `TENURE_MISSED_BOUNDS`. The miss is then noted there, under the name of the test's
+/// thread, and the test continues. A delay therefore cannot hide a violation of safety that follows it.
+///
+/// # Panics
+/// If the miss counts, and no such file is named.
+#[doc(hidden)]
+#[track_caller]
+pub fn miss_bound(what: impl Display) {
+    if !figures_count() {
+        return;
+    }
+    let Some(path) = std::env::var_os("TENURE_MISSED_BOUNDS") else {
+        panic!("a time bound was missed: {what}")
+    };
+    let thread = std::thread::current();
+    let what = what.to_string();
+    let summary = what.lines().next().unwrap_or_default();
+    let line = format!("{}\t{summary} ({})\n", thread.name().unwrap_or_default(), Location::caller());
+    let noted = File::options().append(true).open(path).and_then(|mut file| file.write_all(line.as_bytes()));
+    noted.expect("failed to note a missed time bound");
 }
 
 /// Returns how often a test repeats its scenario: `nightly_rounds` times in the nightly run

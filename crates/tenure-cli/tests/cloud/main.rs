@@ -22,17 +22,21 @@ mod doctor;
 #[path = "../support/examined.rs"]
 #[allow(dead_code, reason = "its way to start the doctor does not isolate the environment")]
 mod examined;
-#[path = "../nightly/history.rs"]
-#[allow(dead_code, reason = "the first release lacks these engines")]
-mod history;
 mod input;
 mod locks;
-mod mixed_fleet;
 mod operators;
 mod python;
-mod released;
+#[path = "../../../tenure-testkit/tests/support/releases.rs"]
+mod releases;
 mod s3_stores;
 mod site;
 #[path = "../support/mod.rs"]
 mod support;
 mod torture;
+#[path = "../support/tortured.rs"]
+mod tortured;
+
+mod compatibility {
+    mod mixed_fleet;
+    mod released;
+}

@@ -1,20 +1,18 @@
 //! `tenure torture`, for as long as `TENURE_TORTURE_FOR` says.
 
-use std::time::Duration;
-
 use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::site::isolate;
-use crate::support::{Launch, tenure};
+use crate::support::tenure;
+use crate::tortured::{duration, sound_report};
 
 /// Runs a workload on dedicated servers, asserts that all guarantees held, and returns the report.
 fn holds_on(store: &str, faults: &str) -> Value {
-    let span = std::env::var("TENURE_TORTURE_FOR").unwrap_or_else(|_| "30s".to_owned());
-    let mut torture = tenure(&["torture", "--local", store, "--faults", faults, "--for", &span, "--json"]);
-    torture.args(["--kind", "all", "--workers", "4", "--seed", "1", "--slack", "2s"]);
+    let mut torture = tenure(&["torture", "--local", store, "--faults", faults, "--for", &duration()]);
+    torture.args(["--kind", "all", "--workers", "4"]);
     let home = TempDir::new().unwrap();
-    let report = isolate(&mut torture, &home).launch().end_within(Duration::from_secs(3600)).exits(0).json();
+    let report = sound_report(isolate(&mut torture, &home));
     for count in ["turns", "jobs"] {
         assert!(report[count].as_u64().unwrap() > 0, "{report}");
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure_testkit::patience::promised;
+use tenure_testkit::patience::check_bound;
 use tenure_testkit::server::Data;
 
 use crate::support::{Bench, Launch, shell, tenure, until_queued};
@@ -103,7 +103,7 @@ fn an_unresponsive_store_gives_status_69_after_the_timeout() {
     bench.server.pause().unwrap();
     let begun = std::time::Instant::now();
     bench.run_on(&bench.bare_url(), &["k", "--", "touch", "never"]).exits(69);
-    assert!(begun.elapsed() < promised(Duration::from_secs(10)), "{:?}", begun.elapsed());
+    check_bound(begun.elapsed(), Duration::from_secs(10));
     assert!(!bench.file("never").exists());
     bench.server.resume().unwrap();
 }

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use tenure_testkit::patience::promised;
+use tenure_testkit::patience::check_bound;
 
 use crate::piped::{Piped, urls};
 use crate::support::{Bench, Launch, retry_until_answered, shell, tenure, until, until_queued};
@@ -186,7 +186,7 @@ fn a_closed_output_releases() {
     let closed = Instant::now();
     hold.close_output();
     bench.until_held("k", false);
-    assert!(closed.elapsed() < promised(Duration::from_secs(2)));
+    check_bound(closed.elapsed(), Duration::from_secs(2));
     assert_eq!(hold.code(), Some(141));
 }
 

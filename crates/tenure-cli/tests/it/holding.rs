@@ -5,7 +5,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use tenure_testkit::patience::promised;
+use tenure_testkit::patience::check_bound;
 
 use crate::support::{Bench, Launch, retry_until_answered, shell, tenure, until};
 
@@ -41,7 +41,7 @@ fn max_hold_stops_the_command() {
     // On a busy machine, SIGTERM may arrive before the shell has set its trap. The grace period is then not used.
     let least = if bench.file("started").exists() { 800 } else { 500 };
     assert!(begun.elapsed() >= Duration::from_millis(least), "{:?}", begun.elapsed());
-    assert!(begun.elapsed() < promised(Duration::from_secs(5)), "{:?}", begun.elapsed());
+    check_bound(begun.elapsed(), Duration::from_secs(5));
     assert_eq!(bench.stored_keys(), [""; 0], "the lock is released immediately");
 
     bench.run(&["--max-hold", "300ms", "--lost-code", "9", "k", "--", "sleep", "600"]).exits(9);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure_testkit::patience::promised;
+use tenure_testkit::patience::check_bound;
 
 use crate::support::{Bench, End, Launch, tenure};
 
@@ -154,5 +154,5 @@ fn a_wrong_password_fails_immediately_and_is_never_shown() {
 
     let begun = std::time::Instant::now();
     with_password("wrong-secret").exits(69).prints("").omits("wrong-secret").says("connect");
-    assert!(begun.elapsed() < promised(Duration::from_secs(5)), "it is not tried again");
+    check_bound(begun.elapsed(), Duration::from_secs(5));
 }

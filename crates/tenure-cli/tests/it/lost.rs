@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use tenure_testkit::patience::{pause, promised};
+use tenure_testkit::patience::{check_bound, pause, promised};
 
 use crate::support::{Bench, runs};
 
@@ -34,10 +34,7 @@ fn a_paused_server_stops_the_command_within_the_ttl() {
         std::thread::sleep(pause(paused));
     }
     run.exits(76);
-    assert!(
-        paused.elapsed() < promised(Duration::from_secs(8)),
-        "saying goodbye to a dead server has a limit"
-    );
+    check_bound(paused.elapsed(), Duration::from_secs(8));
     bench.server.resume().unwrap();
 }
 

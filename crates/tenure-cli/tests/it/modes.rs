@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use serde_json::json;
-use tenure_testkit::patience::promised;
+use tenure_testkit::patience::check_bound;
 
 use crate::piped::{Piped, urls};
 use crate::support::{Bench, Launch, Running, retry_until_answered, runs, tenure, until, until_queued};
@@ -270,7 +270,7 @@ fn the_command_starts_as_soon_as_the_last_key_is_acquired() {
     assert_eq!(run.end().code(), 0, "after {:?}", begun.elapsed());
     let [free, started] = ["free", "started"].map(|name| bench.until_written(name).parse::<u64>().unwrap());
     let took = Duration::from_nanos(started - free);
-    assert!(took < promised(Duration::from_secs(1)), "{took:?}");
+    check_bound(took, Duration::from_secs(1));
     holder.exits(0);
 }
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use tenure_testkit::patience::promised;
+use tenure_testkit::patience::check_bound;
 
 use crate::support::{Bench, Launch, runs, until};
 
@@ -88,7 +88,7 @@ fn an_interrupt_while_connecting_exits_immediately() {
     std::thread::sleep(Duration::from_millis(200));
     let interrupted = Instant::now();
     waiter.end_by(Signal::INT).exits(130);
-    assert!(interrupted.elapsed() < promised(Duration::from_secs(1)), "{:?}", interrupted.elapsed());
+    check_bound(interrupted.elapsed(), Duration::from_secs(1));
     bench.server.resume().unwrap();
 }
 

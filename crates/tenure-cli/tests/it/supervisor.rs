@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rustix::process::Signal;
-use tenure_testkit::patience::{figures_count, promised};
+use tenure_testkit::patience::{check_bound, miss_bound, promised};
 
 use crate::support::{
     Bench, End, Launch, Running, kill, runs, shell, supervisor_of, tenure, until, until_queued,
@@ -55,11 +55,12 @@ fn the_job_of_a_killed_tenure_dies_within_half_a_second() {
     run.signal(Signal::KILL);
     until("the job is gone", || !job.runs());
     let gone = now();
-    assert!(gone - killed < promised(Duration::from_millis(500)), "{:?}", gone - killed);
+    check_bound(gone - killed, Duration::from_millis(500));
     // On a busy machine KILL may come before the job has handled TERM.
-    if figures_count() {
-        let asked = read_timestamp(&bench, "asked");
-        assert!(asked - killed < Duration::from_millis(200), "{:?}", asked - killed);
+    if bench.file("asked").metadata().is_ok_and(|file| file.len() > 0) {
+        check_bound(read_timestamp(&bench, "asked") - killed, Duration::from_millis(200));
+    } else {
+        miss_bound("the job was killed before it had handled SIGTERM");
     }
     until("the supervisor is gone", || !runs(&supervisor));
 }
@@ -77,11 +78,11 @@ fn the_next_holder_starts_after_the_job_of_a_killed_tenure_has_exited() {
     run.signal(Signal::KILL);
     until("the job is gone", || !job.runs());
     let gone = now();
-    assert!(gone - killed < promised(Duration::from_millis(500)), "{:?}", gone - killed);
+    check_bound(gone - killed, Duration::from_millis(500));
     let end = next.end();
     assert_eq!((end.code(), end.out.as_str()), (1, ""), "the job still ran: {end:?}");
     let entered = read_timestamp(&bench, "entered");
-    assert!(entered < gone + promised(Duration::from_secs(1)), "{:?} after the end", entered - gone);
+    check_bound(entered.saturating_sub(gone), Duration::from_secs(1));
     assert!(entered > read_timestamp(&bench, "last"));
 }
 
@@ -117,7 +118,9 @@ fn the_job_of_a_killed_tenure_has_time_to_clean_up() {
         run.signal(Signal::KILL);
         until("the job is gone", || !runs(&leader));
         let tidied = bench.file("tidied").exists();
-        assert!(tidied || !figures_count(), "the job was killed before it had cleaned up");
+        if !tidied {
+            miss_bound("the job was killed before it had cleaned up");
+        }
         tidied
     });
 }
@@ -158,7 +161,7 @@ fn a_stolen_key_stops_all_descendants_and_is_not_released() {
     bench.redis(&["SET", "k", "somebody else", "PX", "3600000"]);
     run.exits(76);
     assert!(!job.runs());
-    assert!(taken.elapsed() < promised(Duration::from_secs(3)), "{:?}", taken.elapsed());
+    check_bound(taken.elapsed(), Duration::from_secs(3));
     assert_eq!(bench.redis(&["GET", "k"]).text().as_deref(), Some("somebody else"));
 }
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use tenure_testkit::patience::promised;
+use tenure_testkit::patience::check_bound;
 use tenure_testkit::proxy::{Direction, Opaque, Proxy};
 
 use crate::support::{Bench, retry_until_answered, until, with_long_timeout};
@@ -19,7 +19,7 @@ fn a_busy_lock_gives_status_75_with_and_without_a_wait() {
         end.says("\"k\"").says(&format!("held by {}@", holder.pid()));
         assert_eq!(end.err.matches("held by").count(), 1, "{end:?}");
     }
-    assert!(begun.elapsed() < promised(Duration::from_secs(5)));
+    check_bound(begun.elapsed(), Duration::from_secs(5));
 
     let begun = Instant::now();
     let end =
@@ -38,8 +38,8 @@ fn a_long_wait_is_logged_with_the_holder() {
     let waiting = bench.run(&["k", "--", "true"]);
     waiting.until_stderr_has("s for \"k\" on redis; next in the queue; held by ");
     // The message is due after 30 s, and shows the time that has really passed.
-    let mut on_time = 30..promised(Duration::from_secs(31)).as_secs();
-    assert!(on_time.any(|seconds| waiting.stderr_has(&format!("waiting {seconds}s for"))));
+    let shown = (30..60).find(|seconds| waiting.stderr_has(&format!("waiting {seconds}s for"))).unwrap();
+    check_bound(Duration::from_secs(shown), Duration::from_secs(31));
     holder.end_by(Signal::TERM).exits(143);
     let end = waiting.end();
     assert_eq!((end.code(), end.err.lines().count()), (0, 1), "{end:?}");
@@ -56,7 +56,7 @@ fn a_lock_that_becomes_free_in_time_is_acquired() {
     bench.write("go", "");
     holder.exits(0);
     waiter.exits(0).prints("ran\n");
-    assert!(begun.elapsed() < promised(Duration::from_secs(5)), "the handoff must not wait for the TTL");
+    check_bound(begun.elapsed(), Duration::from_secs(5));
 }
 
 #[test]

@@ -1,20 +1,33 @@
 //! The slow tests of the command, which `cargo xtask nightly` runs on every store.
 
-mod bench;
 mod dialling;
 mod doctor;
 #[path = "../support/examined.rs"]
 mod examined;
 mod examples;
-mod frameworks;
-mod history;
-mod maintenance;
-mod many;
-mod mixed_fleet;
-mod python;
 mod recipes;
-mod released;
+#[path = "../../../tenure-testkit/tests/support/releases.rs"]
+mod releases;
 #[path = "../support/mod.rs"]
 mod support;
 mod suspend;
 mod torture;
+#[path = "../support/tortured.rs"]
+mod tortured;
+
+mod compatibility {
+    mod frameworks;
+    mod mixed_fleet;
+    mod python;
+    mod released;
+}
+
+mod load {
+    mod bench;
+    pub(crate) mod maintenance;
+    mod many;
+}
+
+mod release {
+    mod maintenance;
+}

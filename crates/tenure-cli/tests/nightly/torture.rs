@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::Value;
-use tenure_testkit::patience::{HANG, figures_count};
+use tenure_testkit::broken::Broken;
 use tenure_testkit::server::{MariadbServer, PostgresServer};
 
 use crate::support::{Bench, Launch, Running, init, tenure, until};
+use crate::tortured::{duration, sound_report};
 
 /// Runs all kinds of locks and faults on dedicated servers. The field names are stable, because programs read them.
 #[test]
@@ -39,40 +40,32 @@ fn a_history_of_a_released_version_is_judged() {
 }
 
 macro_rules! holds {
-    ($($name:ident: $store:literal, $seed:literal;)*) => {
+    ($($name:ident: $store:literal;)*) => {
         /// Runs every kind of lock and fault on each store, for the duration in `TENURE_TORTURE_FOR`.
         mod holds_on {
-            $(#[test] fn $name() { super::assert_guarantees_hold($store, $seed); })*
+            $(#[test] fn $name() { super::assert_guarantees_hold($store); })*
         }
     };
 }
 
 holds! {
-    redlock: "redlock", 11;
-    redis_sentinel: "sentinel", 12;
-    cluster: "cluster", 13;
-    etcd: "etcd", 14;
-    etcd3: "etcd3", 15;
-    zookeeper: "zookeeper", 16;
-    zookeeper3: "zookeeper3", 17;
-    postgres: "postgres", 18;
-    mysql_mariadb: "mariadb", 19;
-    redis_replica: "redis-replica", 20;
-    postgres_replica: "postgres-replica", 21;
-    mysql_mariadb_replica: "mariadb-replica", 22;
+    redlock: "redlock";
+    redis_sentinel: "sentinel";
+    cluster: "cluster";
+    etcd: "etcd";
+    etcd3: "etcd3";
+    zookeeper: "zookeeper";
+    zookeeper3: "zookeeper3";
+    postgres: "postgres";
+    mysql_mariadb: "mariadb";
+    redis_replica: "redis-replica";
+    postgres_replica: "postgres-replica";
+    mysql_mariadb_replica: "mariadb-replica";
 }
 
-fn assert_guarantees_hold(store: &str, seed: u32) {
-    let span = std::env::var("TENURE_TORTURE_FOR").unwrap_or_else(|_| "4s".to_owned());
-    let seed = seed.to_string();
-    let words =
-        ["torture", "--local", store, "--for", &span, "--workers", "6", "--kind", "mixed", "--seed", &seed];
-    let mut torture = tenure(&words);
-    // A busy machine schedules the workers late. The `timed-torture` parts run alone, and allow no delay.
-    if !figures_count() {
-        torture.args(["--slack", &format!("{HANG:?}")]);
-    }
-    torture.launch().end_within(Duration::from_secs(3600)).exits(0);
+fn assert_guarantees_hold(store: &str) {
+    let words = ["torture", "--local", store, "--for", &duration(), "--workers", "6", "--kind", "mixed"];
+    sound_report(&mut tenure(&words));
 }
 
 /// The run removes its rows from the user's database, even if it is interrupted.
@@ -171,6 +164,13 @@ const MISTAKES: [(&str, u32, u32); 21] = [
     ("pushed_grant_without_short_term", 0, 0),
 ];
 
+fn assert_breaks_its_invariant(report: &Value) {
+    let bug = Broken::by_name(report["broken"].as_str().unwrap()).unwrap();
+    let violated = report["violation"]["invariant"].as_str().unwrap();
+    println!("{bug:?} broke {violated}: {}", report["again"]);
+    assert!(bug.invariants().contains(&violated), "{report}");
+}
+
 #[test]
 fn every_mistake_is_found_in_memory() {
     for (name, seed, _) in MISTAKES {
@@ -182,7 +182,7 @@ fn every_mistake_is_found_in_memory() {
             (1, &"torture-simulated".into(), &name.into()),
             "{json}"
         );
-        assert!(json["violation"]["invariant"].is_string(), "{json}");
+        assert_breaks_its_invariant(&json);
     }
     tenure(&["torture", "memory:", "--for", "2s"]).exits(0).shows("All guarantees held");
 }
@@ -200,7 +200,7 @@ fn mistakes_are_found_on_redis() {
         };
         let runs: Vec<Running> = together.iter().map(begin).collect();
         for run in runs {
-            run.end_within(Duration::from_secs(440)).exits(1);
+            assert_breaks_its_invariant(&run.end_within(Duration::from_secs(440)).exits(1).json());
         }
     }
 }

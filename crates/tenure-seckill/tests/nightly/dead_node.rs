@@ -1,11 +1,11 @@
 //! A node loses its network inside a transaction, and its sockets stay open, as after a power loss.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use tenure_seckill::books::Guard;
 use tenure_seckill::service::Service;
-use tenure_testkit::patience::{promised, until};
+use tenure_testkit::patience::{HANG, check_bound, until};
 use tenure_testkit::proxy::Kind;
 
 use crate::support::retries::open_books;
@@ -58,6 +58,8 @@ async fn sell_after_death(database: Database, last_write: LastWrite) {
     proxy.half_open();
 
     let what = format!("the other node sells on {} after a lost {last_write:?}", database.product());
-    until(&what, promised(LONGEST_DELAY), async || buy(&survivor, "bob").await.is_ok()).await;
+    let begun = Instant::now();
+    until(&what, HANG, async || buy(&survivor, "bob").await.is_ok()).await;
+    check_bound(begun.elapsed(), LONGEST_DELAY);
     assert_eq!(books.audit(&name("s")).await.unwrap(), []);
 }

@@ -3,11 +3,22 @@
 #[path = "../support/mod.rs"]
 mod support;
 
-mod bench;
 mod browser;
 mod dashboard;
 mod dead_node;
-mod kills;
-mod programs;
-mod released;
+#[path = "../../../tenure-testkit/tests/support/releases.rs"]
+mod releases;
 mod search;
+
+mod compatibility {
+    pub(crate) mod mixed_fleet;
+}
+
+mod load {
+    mod bench;
+}
+
+mod release {
+    mod kills;
+    mod other_shop;
+}

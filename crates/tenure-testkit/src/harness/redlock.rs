@@ -103,9 +103,10 @@ impl RedlockHarness {
     }
 }
 
-/// Returns whether a Redis key is a lock. A ballot record is not one, and outlives its lock by an hour.
+/// Returns whether a Redis key is a lock. A ballot record and a waiter's reservation of the next turn are not locks,
+/// and outlive the lock.
 fn is_a_lock(name: &str) -> bool {
-    name != VOTER && !name.contains("}:ballot")
+    name != VOTER && !name.contains("}:ballot") && !name.contains("{turn}:reserved:")
 }
 
 fn url(addresses: &[SocketAddr]) -> String {

@@ -141,7 +141,16 @@ const CONTEXT_EVENTS: usize = 24;
 /// Checks a history against all invariants, and reports the earliest violation.
 #[must_use]
 pub fn judge(history: &History, expectations: &Expectations) -> Verdict {
-    let found = INVARIANTS.iter().filter_map(|(invariant, check)| {
+    judge_only(history, expectations, |_| true)
+}
+
+/// Like [`judge`], but checks only the invariants whose names are wanted.
+pub(crate) fn judge_only(
+    history: &History,
+    expectations: &Expectations,
+    is_wanted: impl Fn(&str) -> bool,
+) -> Verdict {
+    let found = INVARIANTS.iter().filter(|(name, _)| is_wanted(name)).filter_map(|(invariant, check)| {
         check(history, expectations).err().map(|violation| Violation { invariant, ..violation })
     });
     let Some(violation) = found.min_by_key(|violation| violation.at) else { return Verdict::Sound };

@@ -41,7 +41,7 @@ use tokio::time::timeout;
 
 use self::case::{Call, Case, Hold, MessageCounts, Target, Write};
 #[doc(hidden)]
-pub use self::pairs::{Extent, PairReport};
+pub use self::pairs::PairReport;
 pub use self::report::Report;
 use self::report::{CaseResult, judge_safety};
 use self::scenario::{Keys, Scenario};
@@ -50,6 +50,7 @@ use self::stage::{Route, Stage};
 use crate::broken::Broken;
 use crate::harness::Harness;
 use crate::proxy::Proxy;
+use crate::seeds::number_from_env;
 use crate::sim::on_a_paused_clock;
 
 /// The subject's request timeout.
@@ -221,11 +222,6 @@ impl Sweep {
         };
         Target::all(counts, stage.holds()).into_iter().flat_map(sample).collect()
     }
-}
-
-fn number_from_env<T: std::str::FromStr>(variable: &str) -> Option<T> {
-    let text = std::env::var(variable).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{variable} must be a number, but is {text:?}")))
 }
 
 /// The required writes and those of every rehearsal, each with its smallest message count: retries only add messages.

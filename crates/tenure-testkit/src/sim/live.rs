@@ -17,7 +17,7 @@ use super::phases::run;
 use super::world::{Store, World};
 use super::{Report, Setup};
 use crate::broken::Broken;
-use crate::judge::{Expectations, judge};
+use crate::judge::{Expectations, judge, judge_only};
 
 /// The durations are shorter than in virtual time, where waiting costs nothing.
 const TTL: Duration = Duration::from_secs(1);
@@ -26,6 +26,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(250);
 /// The rate of the clients' clocks, in thousandths. The server's clock appears fast to them, but within the
 /// drift allowance.
 const CLIENT_CLOCK_RATE: u64 = 985;
+/// A busy machine can delay the handoff of a correct engine by this much, so such a delay shows no mistake.
+const SCHEDULING_DELAY: Duration = Duration::from_millis(500);
 /// How long the census is retried.
 const CENSUS_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -97,7 +99,8 @@ impl Setup {
 }
 
 /// Runs clients against a Redis server, on dedicated keys, while their requests and replies are delayed, lost and
-/// duplicated. `setup` must come from [`Setup::live`].
+/// duplicated. `setup` must come from [`Setup::live`]. With `broken`, only the invariants that the mistake breaks are
+/// checked.
 ///
 /// # Errors
 /// If the server cannot be reached.
@@ -120,6 +123,12 @@ pub async fn on_redis(url: &str, seed: u64, setup: Setup, broken: Option<Broken>
     let expected = setup.expectations(setup.faults.lost_push == 0 && in_time);
     // The timeout appears slightly shorter on the clients' slow clocks.
     let expected = Expectations { request_limit: setup.faults.limit * 9 / 10, ..expected };
-    let verdict = judge(&history, &expected);
+    let verdict = match broken {
+        None => judge(&history, &expected),
+        Some(broken) => {
+            let expected = Expectations { slack: expected.slack + SCHEDULING_DELAY, ..expected };
+            judge_only(&history, &expected, |name| broken.invariants().contains(&name))
+        }
+    };
     Ok(Report { seed, broken, setup, history, verdict })
 }

@@ -117,7 +117,7 @@ async fn partition(world: Arc<World>) {
 async fn kill_first_waiter(world: &Arc<World>, max_wait: Duration) -> Option<u32> {
     let [holder, victim, next, ..] = world.clients.as_slice() else { return None };
     let key = Key::new(format!("{}finale", world.prefix)).ok()?;
-    let held = world.acquire(holder, &key, Mode::Exclusive, How::Within(max_wait)).await?;
+    let held = world.acquire(holder, &key, Mode::Exclusive, world.setup.term, How::Within(max_wait)).await?;
     let pause = refresh_interval(world.setup.term) / 4;
     let dying = wait_in_task(world, victim, &key);
     held.during(sleep(pause)).await;
@@ -139,7 +139,8 @@ fn wait_in_task(world: &Arc<World>, client: &Client, key: &Key) -> tokio::task::
     let number = client.number as usize;
     let key = key.clone();
     tokio::spawn(async move {
-        let held = world.acquire(&world.clients[number], &key, Mode::Exclusive, How::Wait).await;
+        let held =
+            world.acquire(&world.clients[number], &key, Mode::Exclusive, world.setup.term, How::Wait).await;
         if let Some(held) = held {
             held.during(sleep(Duration::from_millis(5))).await;
             held.release().await;

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
+use rand::seq::IndexedRandom as _;
 use rand::{Rng, SeedableRng};
 use tenure::engine::{Mode, Released};
 use tenure::fence::FenceError;
@@ -43,6 +44,8 @@ pub(crate) struct Mix {
     pub(crate) jobs: u32,
     /// Whether the job repeats a run that failed.
     pub(crate) retry_failed: bool,
+    /// The TTLs from which each attempt chooses. If there are none, it has the TTL of the run.
+    pub(crate) ttls: Vec<Duration>,
 }
 
 impl Default for Mix {
@@ -57,6 +60,7 @@ impl Default for Mix {
             sets: 0,
             jobs: 0,
             retry_failed: false,
+            ttls: Vec::new(),
         }
     }
 }
@@ -114,25 +118,37 @@ impl World {
         }
     }
 
-    fn lock(&self, client: &Client, key: &Key, mode: Mode) -> Lock {
+    /// Chooses the TTL of an attempt. It draws a random number only if the run mixes TTLs.
+    fn ttl(&self, random: &mut StdRng) -> Duration {
+        self.mix.ttls.choose(random).copied().unwrap_or(self.setup.term)
+    }
+
+    fn lock(&self, client: &Client, key: &Key, mode: Mode, ttl: Duration) -> Lock {
         let lock = match mode {
             Mode::Exclusive => client.tenure.mutex(key),
             Mode::Shared => client.tenure.rw_lock(key).read_lock(),
             Mode::Permits { take, of } => client.tenure.semaphore(key, of).permits(take),
         };
-        lock.ttl(self.setup.term).renewal(self.setup.renewal)
+        lock.ttl(ttl).renewal(self.setup.renewal)
     }
 
     /// Acquires a key as `how` says, and records the outcome.
-    pub(super) async fn acquire(&self, client: &Client, key: &Key, mode: Mode, how: How) -> Option<Held<'_>> {
+    pub(super) async fn acquire(
+        &self,
+        client: &Client,
+        key: &Key,
+        mode: Mode,
+        ttl: Duration,
+        how: How,
+    ) -> Option<Held<'_>> {
         let entry = self.begin_attempt(client, key, mode);
-        let attempted = Primitive::Lock(self.lock(client, key, mode)).acquire(how).await;
+        let attempted = Primitive::Lock(self.lock(client, key, mode, ttl)).acquire(how).await;
         entry.end_attempt(attempted)
     }
 
-    async fn campaign(&self, client: &Client, key: &Key, how: How) -> Option<Held<'_>> {
+    async fn campaign(&self, client: &Client, key: &Key, ttl: Duration, how: How) -> Option<Held<'_>> {
         let entry = self.begin_attempt(client, key, Mode::Exclusive);
-        let election = client.tenure.election(key).ttl(self.setup.term);
+        let election = client.tenure.election(key).ttl(ttl);
         entry.end_attempt(Primitive::Election(election).acquire(how).await)
     }
 
@@ -167,7 +183,7 @@ impl World {
         let tick = self.recorder.now().as_nanos() / tick_nanos;
         let retry_failed = self.mix.retry_failed;
         self.recorder.annotate(Annotation::Job { attempt, tick, retry_failed });
-        let job = client.tenure.once(&self.job).ttl(self.setup.term).tick(tick.to_string());
+        let job = client.tenure.once(&self.job).ttl(self.ttl(random)).tick(tick.to_string());
         let begun = job.retry_failed(retry_failed).begin_within(self.setup.term).await;
         let attempted = begun.map(|begun| match begun {
             Begun::Now(run) if run.lease().is_held() => Ok(Handle::Job(Box::new(run))),
@@ -189,7 +205,9 @@ impl World {
         let modes: Vec<Mode> = (0..self.keys.len()).map(|number| self.mode(number, random)).collect();
         let wanted = || self.keys.iter().zip(modes.iter().copied());
         let attempts: Vec<_> = wanted().map(|(key, mode)| self.begin_attempt(client, key, mode)).collect();
-        let locks = client.tenure.lock_set(wanted().map(|(key, mode)| self.lock(client, key, mode)));
+        let locks = client
+            .tenure
+            .lock_set(wanted().map(|(key, mode)| self.lock(client, key, mode, self.ttl(random))));
         let set = match locks.acquire_within(part_of(self.setup.term * 3, random)).await {
             Ok(set) => set,
             Err(error) => {
@@ -366,9 +384,9 @@ pub(crate) async fn work(world: Arc<World>, client: u32, task: u32, times: Times
         let mode = world.mode(number, random);
         let how = if happens(mix.tries, random) { How::Try } else { How::draw(random) };
         let held = if mode == Mode::Exclusive && happens(mix.elections, random) {
-            world.campaign(client, key, how).await
+            world.campaign(client, key, world.ttl(random), how).await
         } else {
-            world.acquire(client, key, mode, how).await
+            world.acquire(client, key, mode, world.ttl(random), how).await
         };
         if let Some(held) = held {
             use_lease(&world, held, random, times.storm()).await;

@@ -8,8 +8,9 @@ use super::redis::redis;
 use super::tools::assertions::{assert_no_leftovers, release_and_assert_empty};
 use super::tools::clients::{acquiring, pass_on, within};
 use super::tools::keys::{LONG_TTL, SHORT_TTL, key};
+use super::tools::runner::omit;
 use crate::harness::Harness;
-use crate::patience::{HANG, promised};
+use crate::patience::{HANG, check_bound};
 
 /// The commands that `docs/engines/redis.md` asks for; a test compares the two.
 pub const DOCUMENTED: &str = "+hello +select +info +subscribe +ping +evalsha +eval +time +type +get +set +del +incr \
@@ -21,11 +22,16 @@ const KEY_PATTERNS: &str = "~suite-* ~tenure:* &tenure:*";
 
 const PASSWORD: &str = "Tr0ub4dor";
 
+const TOO_OLD: &str = "the documented ACL rules need Redis 6.2";
+
 cases! { access:
 
 /// A wrong or missing password fails immediately, and is not retried indefinitely.
 #[formerly(a_wrong_password_is_denied_at_once)]
-async fn a_wrong_password_is_denied_immediately(h) needs [Redis] is [Timed] {
+async fn a_wrong_password_is_denied_immediately(h) needs [Redis] {
+    if !has_channel_permissions(h) {
+        return omit(TOO_OLD);
+    }
     set_user(h, "app", &format!("{KEY_PATTERNS} {DOCUMENTED}"));
     // The last raw command: from now on the default user has a password too.
     redis(h).command(&["ACL", "SETUSER", "default", "resetpass", &format!(">{PASSWORD}")]);
@@ -33,14 +39,17 @@ async fn a_wrong_password_is_denied_immediately(h) needs [Redis] is [Timed] {
         let start = Instant::now();
         let error = connect(h, login).await.expect_err("a wrong password");
         assert_eq!(error.kind(), ErrorKind::Denied, "{login}: {error}");
-        assert!(start.elapsed() < promised(Duration::from_secs(2)), "{login}: {:?}", start.elapsed());
+        check_bound(start.elapsed(), Duration::from_secs(2));
         assert_no_secret(&error, "wrong-S3cret");
     }
 }
 
 /// After a client's user is deleted, its new connections are denied, and the error says so.
 #[formerly(a_login_that_is_withdrawn_is_denied)]
-async fn a_deleted_user_is_denied(h) needs [Redis] is [Timed] {
+async fn a_deleted_user_is_denied(h) needs [Redis] {
+    if !has_channel_permissions(h) {
+        return omit(TOO_OLD);
+    }
     set_user(h, "app", &format!("{KEY_PATTERNS} {DOCUMENTED}"));
     let tenure = connect(h, &format!("app:{PASSWORD}@")).await.expect("connected");
     let lock = tenure.mutex(key("withdrawn")).ttl(LONG_TTL);
@@ -49,7 +58,7 @@ async fn a_deleted_user_is_denied(h) needs [Redis] is [Timed] {
     let start = Instant::now();
     let error = within(HANG, "an error", lock.acquire()).await.expect_err("withdrawn");
     assert_eq!(error.kind(), ErrorKind::Denied, "{error}");
-    assert!(start.elapsed() < promised(Duration::from_secs(2)), "{:?}", start.elapsed());
+    check_bound(start.elapsed(), Duration::from_secs(2));
     assert_no_secret(&error, PASSWORD);
 }
 
@@ -57,6 +66,9 @@ async fn a_deleted_user_is_denied(h) needs [Redis] is [Timed] {
 /// weaker mode.
 #[formerly(missing_rights_are_named)]
 async fn missing_permissions_are_named(h) needs [Redis] {
+    if !has_channel_permissions(h) {
+        return omit(TOO_OLD);
+    }
     for (rules, named) in [
         ("~* &* +@all -evalsha", "evalsha"),
         ("~* &* +@all -info", "info"),
@@ -85,6 +97,9 @@ async fn missing_permissions_are_named(h) needs [Redis] {
 /// The documented permissions are sufficient.
 #[formerly(the_documented_rights_are_enough)]
 async fn the_documented_permissions_are_sufficient(h) needs [Redis] {
+    if !has_channel_permissions(h) {
+        return omit(TOO_OLD);
+    }
     set_user(h, "app", &format!("{KEY_PATTERNS} {DOCUMENTED}"));
     let one = connect(h, &format!("app:{PASSWORD}@")).await;
     let two = connect(h, &format!("app:{PASSWORD}@")).await;
@@ -103,6 +118,9 @@ async fn the_documented_permissions_are_sufficient(h) needs [Redis] {
 
 /// No message and no `Debug` shows the password, whatever goes wrong.
 async fn r12_secrets_never_appear(h) needs [Redis] {
+    if !has_channel_permissions(h) {
+        return omit(TOO_OLD);
+    }
     set_user(h, "app", &format!("{KEY_PATTERNS} {DOCUMENTED}"));
     // This client has the default timeout, because the server is killed below.
     let url = plain_url(h, &format!("app:{PASSWORD}@"));
@@ -165,4 +183,8 @@ fn assert_no_secret(error: &Error, secret: &str) {
         source = error.source();
     }
     assert!(!text.contains(secret), "{text}");
+}
+
+fn has_channel_permissions(h: &dyn Harness) -> bool {
+    !redis(h).command(&["CONFIG", "GET", "acl-pubsub-default"]).texts().is_empty()
 }

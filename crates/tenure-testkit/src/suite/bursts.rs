@@ -11,11 +11,13 @@ use super::tools::network::client_for_slow_server;
 use crate::harness::Harness;
 
 const CALLS: usize = 1000;
+/// In SQL, each prune logs in. This many still exceed the connection limit of every engine.
+const PRUNES: usize = 250;
 
 cases! { bursts:
 
 /// Locks are acquired, extended, inspected and released, normally and by force.
-async fn r23_locks(h) needs [Processors] is [Timed] {
+async fn r23_locks(h) needs [Processors] {
     let tenure = client_for_slow_server(h).await;
     let leases = burst(h, keys(), |key| tenure.mutex(key).ttl(LONG_TTL).acquire()).await;
     burst(h, &leases, |lease| lease.extend(LONG_TTL)).await;
@@ -31,7 +33,7 @@ async fn r23_locks(h) needs [Processors] is [Timed] {
 }
 
 /// Candidates are elected, change their values, and resign.
-async fn r23_elections(h) needs [Processors] is [Timed] {
+async fn r23_elections(h) needs [Processors] {
     let tenure = client_for_slow_server(h).await;
     let elections: Vec<_> = keys().iter().map(|key| tenure.election(key).ttl(LONG_TTL)).collect();
     let leaders = burst(h, &elections, |election| election.campaign("first")).await;
@@ -40,7 +42,7 @@ async fn r23_elections(h) needs [Processors] is [Timed] {
 }
 
 /// Jobs begin, end, and are skipped afterwards.
-async fn r23_jobs(h) needs [Processors, Notes] is [Timed] {
+async fn r23_jobs(h) needs [Processors, Notes] {
     let tenure = client_for_slow_server(h).await;
     let jobs: Vec<_> = keys().iter().map(|key| tenure.once(key).tick("1").ttl(LONG_TTL)).collect();
     let begun = burst(h, &jobs, |job| job.begin()).await;
@@ -50,14 +52,14 @@ async fn r23_jobs(h) needs [Processors, Notes] is [Timed] {
 }
 
 /// The store is listed and pruned.
-async fn r23_scans(h) needs [Processors] is [Timed] {
+async fn r23_scans(h) needs [Processors] {
     let tenure = client_for_slow_server(h).await;
     let key = key("listed");
     let _lease = tenure.mutex(&key).ttl(LONG_TTL).acquire().await.expect("acquired");
     let listings = burst(h, 0..CALLS, |_| tenure.list_held(key.as_str(), 10)).await;
     assert!(listings.iter().all(|listing| listing.keys == [key.clone()]));
     if !tenure.prune(LONG_TTL).await.is_err_and(|error| error.kind() == ErrorKind::Unsupported) {
-        burst(h, 0..CALLS, |_| tenure.prune(LONG_TTL)).await;
+        burst(h, 0..PRUNES, |_| tenure.prune(LONG_TTL)).await;
     }
 }
 
@@ -97,7 +99,7 @@ fn burst<'a, S, T: Send + 'a, F: Future<Output = Result<T>> + Send + 'a>(
         };
         let mut errors = results.iter().filter_map(|result| result.as_ref().err());
         if let Some(first) = errors.next() {
-            panic!("{} of {CALLS} calls failed: {first}", errors.count() + 1);
+            panic!("{} of {} calls failed: {first}", errors.count() + 1, results.len());
         }
         let peak = peak.into_inner();
         assert!(peak <= max_connections(h), "{peak} connections were open concurrently");

@@ -13,7 +13,7 @@ use super::tools::requests::{
     wait_for_handoff, waiting_request,
 };
 use crate::harness::Harness;
-use crate::patience::{HANG, promised, rounds};
+use crate::patience::{HANG, check_bound, rounds};
 
 cases! { claims:
 
@@ -139,7 +139,7 @@ async fn repeating_an_acquire_keeps_the_queue_position(h) needs [Queue] {
 }
 
 /// A lock expires soon after its TTL has passed, and never earlier.
-async fn expiry_frees(h) is [Timed] {
+async fn expiry_frees(h) {
     let engine = h.engine().await;
     let key = key("expiry");
     let start = Instant::now();
@@ -152,7 +152,7 @@ async fn expiry_frees(h) is [Timed] {
     };
     let lasted = start.elapsed();
     assert!(lasted >= h.ttl(), "it ended after {lasted:?}");
-    assert!(lasted < h.ttl() + promised(Duration::from_secs(2)), "it ended only after {lasted:?}");
+    check_bound(lasted - h.ttl(), Duration::from_secs(2));
     assert!(second.raw > holder.raw.expect("granted"));
 }
 

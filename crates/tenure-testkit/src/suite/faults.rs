@@ -20,7 +20,7 @@ use super::tools::network::{client_for_slow_server, intercept_reply, proxy};
 use super::tools::polling::{eventually, settle};
 use super::tools::scenarios::{acquire_with_short_ttl, holder_and_waiter};
 use crate::harness::Harness;
-use crate::patience::{HANG, figures_count, promised, rounds};
+use crate::patience::{HANG, check_bound, figures_count, miss_bound, rounds};
 use crate::proxy::{Direction, Verdict};
 use crate::server::Data;
 
@@ -72,7 +72,7 @@ async fn a_cut_connection_is_reopened(h) needs [Faults] {
 /// A client of a distant server keeps its lease after a cut, although reconnecting takes many slow round
 /// trips. If the lock ends with its connection, the loss is reported immediately instead.
 #[formerly(a_cut_line_to_a_distant_server_does_not_cost_the_lease)]
-async fn a_lease_survives_a_slow_reconnect(h) needs [Faults] is [Timed] {
+async fn a_lease_survives_a_slow_reconnect(h) needs [Faults] {
     let tenure = client_for_slow_server(h).await;
     let key = key("distant");
     if tenure.guarantees().ends == Ends::Connection {
@@ -94,7 +94,7 @@ async fn a_lease_survives_a_slow_reconnect(h) needs [Faults] is [Timed] {
 /// When a connection becomes half-open, a long lease is renewed over a new one, and a short lease is either
 /// renewed or reported lost. If locks end with their connection, both are reported lost.
 #[formerly(a_half_open_line_under_a_lease)]
-async fn a_lease_survives_a_half_open_connection(h) needs [Faults] is [Timed] {
+async fn a_lease_survives_a_half_open_connection(h) needs [Faults] {
     let tenure = h.tenure().await;
     let key = key("half-open");
     let ttl = at_least_min_ttl(tenure.guarantees(), Duration::from_secs(6));
@@ -158,7 +158,7 @@ async fn a_lease_survives_a_pause_shorter_than_its_ttl(h) needs [Faults] is [Dis
 /// If the server pauses for longer than the TTL, the loss is reported in time. The lock is not restored when
 /// the server resumes.
 #[formerly(frozen_for_longer_than_the_term)]
-async fn a_pause_longer_than_the_ttl_is_reported_as_a_loss(h) needs [Faults] is [Timed, Disruptive] {
+async fn a_pause_longer_than_the_ttl_is_reported_as_a_loss(h) needs [Faults] is [Disruptive] {
     let faults = h.faults().expect("the case needs faults");
     let tenure = h.tenure().await;
     let key = key("long-freeze");
@@ -178,7 +178,7 @@ async fn a_pause_longer_than_the_ttl_is_reported_as_a_loss(h) needs [Faults] is 
 
 /// An acquire on a paused server fails with an error that says whether it may have taken effect. It leaves
 /// nothing behind.
-async fn r3_acquiring_from_a_frozen_server_leaves_nothing(h) needs [Faults] is [Timed, Disruptive] {
+async fn r3_acquiring_from_a_frozen_server_leaves_nothing(h) needs [Faults] is [Disruptive] {
     let faults = h.faults().expect("the case needs faults");
     let tenure = h.tenure().await;
     let key = key("frozen");
@@ -190,7 +190,7 @@ async fn r3_acquiring_from_a_frozen_server_leaves_nothing(h) needs [Faults] is [
         faults.pause().await;
         let start = Instant::now();
         let error = lock.acquire().await.expect_err("the server is frozen");
-        assert!(start.elapsed() < promised(Duration::from_secs(6)), "{:?}", start.elapsed());
+        check_bound(start.elapsed(), Duration::from_secs(6));
         faults.resume().await;
         assert_stays_empty(h).await;
         // On a busy machine, pausing can take so long that the client probes the connection again.
@@ -242,7 +242,7 @@ async fn concurrent_requests_to_a_paused_server_fail_together(h) needs [Faults] 
 
 /// Every request fails in time, even when the socket buffers of a paused server are full.
 #[formerly(a_line_that_takes_no_more)]
-async fn requests_time_out_when_socket_buffers_are_full(h) needs [Faults, Processors] is [Timed, Disruptive] {
+async fn requests_time_out_when_socket_buffers_are_full(h) needs [Faults, Processors] is [Disruptive] {
     let faults = h.faults().expect("the case needs faults");
     let tenure = h.tenure().await;
     let base = key("buffers");
@@ -404,12 +404,12 @@ async fn r1_a_late_grant_is_not_used_beyond_its_ttl(h) needs [Faults] is [LongTi
 }
 
 /// If the server restarts without its data, the holder is notified and tokens keep increasing.
-async fn r6_tokens_grow_across_restart_empty(h) needs [Faults] is [Timed, Disruptive] {
+async fn r6_tokens_grow_across_restart_empty(h) needs [Faults] is [Disruptive] {
     check_restart(h, "empty", Data::Dropped).await;
 }
 
 /// If the server restarts with its data, tokens keep increasing.
-async fn r6_tokens_grow_across_restart_with_data(h) needs [Faults] is [Timed, Disruptive] {
+async fn r6_tokens_grow_across_restart_with_data(h) needs [Faults] is [Disruptive] {
     check_restart(h, "data", Data::Kept).await;
 }
 
@@ -447,7 +447,7 @@ async fn a_restart_with_data_keeps_holders_and_waiters(h) needs [Faults] is [Dis
 /// Holders and waiters survive when the server kills their connections, even during a release. If the lock
 /// ends with its connection, the loss is reported immediately and the waiter gets the key.
 #[formerly(killed_connections_cost_nothing)]
-async fn holders_and_waiters_survive_killed_connections(h) needs [Faults] is [Timed] {
+async fn holders_and_waiters_survive_killed_connections(h) needs [Faults] {
     let faults = h.faults().expect("the case needs faults");
     let holder = h.tenure().await;
     let waiter = h.tenure().await;
@@ -460,11 +460,7 @@ async fn holders_and_waiters_survive_killed_connections(h) needs [Faults] is [Ti
             let start = Instant::now();
             faults.kill_connections().await;
             assert_eq!(within(HANG, "the loss", lease.lost()).await, LossCause::Taken);
-            assert!(
-                start.elapsed() < promised(Duration::from_millis(250)),
-                "the loss was reported after {:?}",
-                start.elapsed()
-            );
+            check_bound(start.elapsed(), Duration::from_millis(250));
             let next = within(HANG, "the lock", waiting).await.expect("no panic");
             assert!(next.token() > lease.token());
             let _ = next.release().await.expect("released");
@@ -477,7 +473,9 @@ async fn holders_and_waiters_survive_killed_connections(h) needs [Faults] is [Ti
         }
         faults.kill_connections().await;
         assert_eq!(lease.release().await.expect("a reply"), Released::Released, "round {round}");
-        let next = within(promised(Duration::from_secs(5)), "the lock", waiting).await.expect("no panic");
+        let released = Instant::now();
+        let next = within(HANG, "the lock", waiting).await.expect("no panic");
+        check_bound(released.elapsed(), Duration::from_secs(5));
         assert_eq!(h.truth(&key).await, [next.owner().to_string()]);
         let _ = next.release().await.expect("released");
     }
@@ -486,7 +484,7 @@ async fn holders_and_waiters_survive_killed_connections(h) needs [Faults] is [Ti
 
 /// An acquire fails promptly while the server is down, and succeeds when it is back.
 #[formerly(a_server_that_is_down_is_told_soon)]
-async fn an_unavailable_server_is_reported_promptly(h) needs [Faults] is [Timed] {
+async fn an_unavailable_server_is_reported_promptly(h) needs [Faults] {
     let tenure = h.tenure().await;
     let key = key("down");
     proxy(h).refuse(true);
@@ -496,7 +494,7 @@ async fn an_unavailable_server_is_reported_promptly(h) needs [Faults] is [Timed]
         let start = Instant::now();
         let error = lock.acquire().await.expect_err("it is down");
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-        assert!(start.elapsed() < promised(Duration::from_secs(6)), "{:?}", start.elapsed());
+        check_bound(start.elapsed(), Duration::from_secs(6));
     }
     proxy(h).heal();
     eventually(HANG, "the lock", true, || async {
@@ -527,11 +525,7 @@ async fn assert_cut_is_immediate_loss(h: &dyn Harness, tenure: &Tenure, latency:
         let start = Instant::now();
         proxy(h).cut();
         assert_eq!(within(HANG, "the loss", lease.lost()).await, LossCause::Taken);
-        assert!(
-            start.elapsed() < promised(Duration::from_millis(250)),
-            "the loss was reported after {:?}",
-            start.elapsed()
-        );
+        check_bound(start.elapsed(), Duration::from_millis(250));
         assert!(!lease.is_held());
         eventually(HANG, "the lock of a cut connection", Vec::<String>::new(), || h.truth(lease.key())).await;
     }
@@ -559,7 +553,9 @@ async fn check_restart(h: &dyn Harness, name: &str, data: Data) {
         faults.restart(data).await;
         if watch.is_finished() || h.truth(&key).await.is_empty() {
             let loss = within(HANG, "the loss", watch).await.expect("no panic");
-            assert!(!figures_count() || loss <= lease.valid_until(), "the loss was reported too late");
+            if loss > lease.valid_until() {
+                miss_bound("the loss was reported after the validity ended");
+            }
         } else {
             watch.abort();
             let _ = watch.await;

@@ -19,9 +19,10 @@ use super::tools::clients::{pass_on, within};
 use super::tools::keys::{LONG_TTL, SHORT_TTL, at_least_min_ttl, key, short_ttl};
 use super::tools::network::proxy;
 use super::tools::polling::eventually;
+use super::tools::runner::omit;
 use super::tools::scenarios::{acquire_with_short_ttl, holder_and_waiter, wait_until_queued};
 use crate::harness::Harness;
-use crate::patience::{HANG, figures_count, promised, rounds};
+use crate::patience::{HANG, check_bound, miss_bound, rounds};
 use crate::proxy::Direction;
 
 cases! { leases:
@@ -132,7 +133,7 @@ async fn r2_a_renewed_lease_outlives_its_ttl(h) {
 /// Without renewal, a lease lasts for at most its TTL. The loss is reported before the store expires the
 /// lock.
 #[formerly(r1_without_renewal_the_end_is_told_in_time)]
-async fn r1_expiry_without_renewal_is_reported_in_time(h) is [Timed] {
+async fn r1_expiry_without_renewal_is_reported_in_time(h) {
     let tenure = h.tenure().await;
     let key = key("unrenewed");
     let lease = acquire_with_short_ttl(h.lock(&tenure, &key).renewal(false), h.ttl()).await;
@@ -147,7 +148,7 @@ async fn r1_expiry_without_renewal_is_reported_in_time(h) is [Timed] {
 /// The loss of a deleted or replaced lock is reported within one renewal interval. The client neither
 /// recreates its lock nor changes the replacement.
 #[formerly(r2_a_loss_is_told_within_a_renewal)]
-async fn r2_a_loss_is_reported_within_a_renewal_interval(h) is [Timed] {
+async fn r2_a_loss_is_reported_within_a_renewal_interval(h) {
     let tenure = h.tenure().await;
     let ttl = short_ttl(h);
     for usurped in [false, true] {
@@ -161,11 +162,7 @@ async fn r2_a_loss_is_reported_within_a_renewal_interval(h) is [Timed] {
         let truth = h.truth(&key).await;
         let start = Instant::now();
         let cause = within(HANG, "the loss", lease.lost()).await;
-        assert!(
-            start.elapsed() < promised(ttl / 3 + Duration::from_millis(250)),
-            "the loss was reported after {:?}",
-            start.elapsed()
-        );
+        check_bound(start.elapsed(), ttl / 3 + Duration::from_millis(250));
         assert_eq!(cause, LossCause::Taken);
         assert!(!lease.is_held());
         assert_eq!(h.truth(&key).await, truth);
@@ -252,7 +249,7 @@ async fn r7_a_lock_is_kept_for_a_blocked_runtime(h) {
     let other = h.tenure().await;
     let key = key("blocked-runtime");
     if !tenure.guarantees().fifo {
-        return;
+        return omit("the engine has no queue");
     }
     let held = h.lock(&other, &key).ttl(LONG_TTL).acquire().await.expect("acquired");
     let lock = Arc::new(h.lock(&tenure, &key).ttl(LONG_TTL));
@@ -289,7 +286,7 @@ async fn r15_drop_releases(h) {
 }
 
 /// Dropping everything waits for the release, so that a program that ends leaves nothing.
-async fn r15_dropping_the_last_handle_waits_for_the_release(h) is [Timed] {
+async fn r15_dropping_the_last_handle_waits_for_the_release(h) {
     let tenure = h.tenure().await;
     let key = key("last");
     let lock = h.lock(&tenure, &key).ttl(LONG_TTL);
@@ -300,9 +297,11 @@ async fn r15_dropping_the_last_handle_waits_for_the_release(h) is [Timed] {
     let start = Instant::now();
     drop(lease);
     // The drop stops waiting after 500 ms, which a busy machine can exceed.
-    if start.elapsed() < Duration::from_millis(500) || figures_count() {
+    if start.elapsed() < Duration::from_millis(500) {
         assert_free(h, &key).await;
         assert_no_leftovers(h).await;
+    } else {
+        miss_bound("the release did not end while the drop waited");
     }
 }
 

@@ -18,7 +18,7 @@ use super::tools::scenarios::{
     Competitors, acquire_with_short_ttl, expect_timeout, holder_and_waiter, wait_for_waiter_count,
 };
 use crate::harness::Need;
-use crate::patience::{HANG, promised, rounds};
+use crate::patience::{HANG, check_bound, rounds};
 use crate::proxy::{Direction, Verdict};
 
 cases! { locks:
@@ -375,7 +375,7 @@ async fn r16_concurrent_requests_are_batched(h) needs [Faults] is [LongTimeout] 
 
 /// One client holds a thousand keys concurrently.
 #[formerly(a_thousand_keys_at_once)]
-async fn one_client_holds_a_thousand_keys(h) needs [Processors] is [Timed] {
+async fn one_client_holds_a_thousand_keys(h) needs [Processors] {
     let tenure = h.tenure().await;
     let base = key("thousand");
     let locks = (0..1000).map(|number| h.lock(&tenure, format!("{base}/{number}")).ttl(LONG_TTL));
@@ -384,8 +384,9 @@ async fn one_client_holds_a_thousand_keys(h) needs [Processors] is [Timed] {
         assert_eq!(h.truth(lease.key()).await, [lease.owner().to_string()]);
     }
     drop(leases);
-    eventually(promised(Duration::from_secs(2)), "the leftovers", Vec::<String>::new(), || h.leftovers())
-        .await;
+    let dropped = Instant::now();
+    eventually(HANG, "the leftovers", Vec::<String>::new(), || h.leftovers()).await;
+    check_bound(dropped.elapsed(), Duration::from_secs(2));
 }
 
 }

@@ -4,9 +4,10 @@
 //! [`Contender`], as a test named `engine::group::case`. The mutex's cases also run for each lock variant, as
 //! `engine::variant::group::case`.
 //!
+//! - A case that an engine cannot run never counts as passed. It is reported as `ignored (omitted: REASON)`.
 //! - If a contender can never meet a need, the cases with that need are omitted. The test `engine::lacks::need`
 //!   confirms the lack, so the list of exceptions cannot go stale.
-//! - If the engine does not offer a guarantee, its case instead checks that the engine rejects the operation.
+//! - If the engine does not offer a guarantee, its case is omitted, but fails unless the engine rejects the operation.
 //! - If a case cannot run because a server is not installed, it is reported as ignored, with the reason. With
 //!   `TENURE_REQUIRE_ALL=1`, which CI sets, it fails instead.
 //!
@@ -18,15 +19,14 @@ use std::future::Future;
 use std::pin::Pin;
 use std::process::ExitCode;
 
-use libtest_mimic::{Arguments, Failed, Trial};
+use libtest_mimic::{Arguments, Completion, Failed, Trial};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
-use self::tools::runner::{check_need_is_unmet, run_case, run_on_named_thread};
+use self::tools::runner::{check_need_is_unmet, omitted, run_case, run_on_named_thread};
 use crate::guise::{self, Guise};
 use crate::harness::{Harness, Need};
-use crate::patience::figures_count;
 use crate::server::all_are_required;
 
 mod tools;
@@ -163,8 +163,6 @@ pub struct Case {
 enum Mark {
     /// The case reads or delays messages but drops no reply, so its clients use a long request timeout.
     LongTimeout,
-    /// The case checks a timing guarantee, which is enforced only on an idle machine.
-    Timed,
     /// The case pauses or restarts its server.
     Disruptive,
     /// The case waits for too long to be among the quick tests.
@@ -198,6 +196,15 @@ impl Case {
     #[must_use]
     pub fn is_large(&self) -> bool {
         self.needs.contains(&Need::Processors) || self.marks.contains(&Mark::Nightly)
+    }
+
+    /// A case that injects faults concerns the connection, and permits have their own path for a cancellation.
+    fn is_repetition(&self, contender: &Contender, guise: Guise) -> bool {
+        let is_other_transport =
+            ["-tls", "-unix", "-pooled"].iter().any(|suffix| contender.name.ends_with(suffix));
+        let repeats_transport = is_other_transport && !self.needs.contains(&Need::Faults);
+        let repeats_variant = guise != Guise::Mutex && self.group != "cancel";
+        self.is_large() && (repeats_transport || repeats_variant)
     }
 
     /// Runs the case; panics if the engine fails it.
@@ -267,7 +274,21 @@ pub fn trials(contenders: &[Contender], require_all: bool) -> Vec<Trial> {
 /// Like [`trials`], but also says whether each test is quick or nightly.
 #[must_use]
 pub fn schedule(contenders: &[Contender], quick: Quick, require_all: bool) -> Vec<(When, Trial)> {
-    schedule_only(None, Naming::Released, contenders, quick, require_all)
+    let planned = plan(Naming::Released, contenders, quick, require_all).into_iter();
+    planned.filter(|(traits, _)| !traits.is_omitted).map(|(traits, trial)| (traits.when, trial)).collect()
+}
+
+/// What decides which test program runs a test.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Traits {
+    /// Whether the test is quick.
+    pub when: When,
+    /// Whether the test repeats a large case on a transport or with a lock variant that the case does not concern.
+    pub is_repetition: bool,
+    /// Whether the contender lacks a need of the case.
+    is_omitted: bool,
 }
 
 /// Which name the tests of a renamed case have.
@@ -283,6 +304,9 @@ impl Naming<'_> {
         let released = format!("{prefix}{}", case.path());
         let Naming::Current(arguments) = self else { return released };
         let current = format!("{prefix}{}", case.current_path());
+        if current == released {
+            return current;
+        }
         let matches = |name: &str, pattern: &str| {
             if arguments.exact { name == pattern } else { name.contains(pattern) }
         };
@@ -295,42 +319,50 @@ impl Naming<'_> {
     }
 }
 
-fn schedule_only(
-    only: Option<Mark>,
+fn plan(
     naming: Naming<'_>,
     contenders: &[Contender],
     quick: Quick,
     require_all: bool,
-) -> Vec<(When, Trial)> {
-    let is_wanted = |case: &&Case| only.is_none_or(|mark| case.marks.contains(&mark));
+) -> Vec<(Traits, Trial)> {
     let mut trials = Vec::new();
     for contender in contenders {
         let missing = (contender.missing)();
         let quick = quick(contender);
         let contender = *contender;
-        let mut add = |when, name: String, run: Box<dyn FnOnce() -> Result<(), Failed> + Send>| {
+        let mut add = |traits, name: String, run: Box<dyn FnOnce() -> Result<Completion, Failed> + Send>| {
             let trial = match missing.clone() {
-                None => Trial::test(name.clone(), move || run_on_named_thread(name, run)),
+                None => Trial::ignorable_test(name.clone(), move || run_on_named_thread(name, run)),
                 Some(reason) => {
                     let kind = format!("cannot run: {reason}");
                     Trial::test(name, || Err(reason.into())).with_kind(kind).with_ignored_flag(!require_all)
                 }
             };
-            trials.push((when, trial));
+            trials.push((traits, trial));
         };
         for (need, _) in contender.lacks {
             let name = format!("{}::lacks::{need:?}", contender.name);
             let when = if quick.contains(&"") { When::Quick } else { When::Nightly };
-            add(when, name, Box::new(move || check_need_is_unmet(contender, *need)));
+            let traits = Traits { when, is_repetition: false, is_omitted: false };
+            add(traits, name, Box::new(move || check_need_is_unmet(contender, *need)));
         }
-        let is_met = |case: &&Case| !contender.lacks.iter().any(|(need, _)| case.needs.contains(need));
-        for case in contender.cases().filter(is_wanted).filter(is_met) {
+        for case in contender.cases() {
+            let lack = contender.lacks.iter().find(|(need, _)| case.needs.contains(need));
             let guises = if guise::GROUPS.contains(&case.group) { contender.guises } else { &[] };
             for guise in [Guise::Mutex].iter().chain(guises) {
                 let infix =
                     if *guise == Guise::Mutex { String::new() } else { format!("{}::", guise.name()) };
                 let name = naming.test_name(&format!("{}::{infix}", contender.name), case);
-                add(When::of(case, *guise, quick), name, Box::new(move || run_case(contender, case, *guise)));
+                let traits = Traits {
+                    when: When::of(case, *guise, quick),
+                    is_repetition: case.is_repetition(&contender, *guise),
+                    is_omitted: lack.is_some(),
+                };
+                let run = move || match lack {
+                    Some((_, reason)) => Ok(omitted(reason)),
+                    None => run_case(contender, case, *guise),
+                };
+                add(traits, name, Box::new(run));
             }
         }
     }
@@ -347,12 +379,18 @@ pub fn main(contenders: &[Contender]) -> ExitCode {
 /// Like [`main`], but runs only the quick or only the nightly tests.
 #[must_use]
 pub fn main_at(now: When, contenders: &[Contender], quick: Quick) -> ExitCode {
-    let only = figures_count().then_some(Mark::Timed);
+    main_where(contenders, quick, |traits| traits.when == now)
+}
+
+/// Like [`main`], but runs only the wanted tests.
+#[doc(hidden)]
+#[must_use]
+pub fn main_where(contenders: &[Contender], quick: Quick, is_wanted: impl Fn(Traits) -> bool) -> ExitCode {
     let mut arguments = Arguments::from_args();
     arguments.test_threads.get_or_insert(CONCURRENT_CASES);
-    let trials =
-        schedule_only(only, Naming::Current(&arguments), contenders, quick, all_are_required()).into_iter();
-    let mut trials: Vec<Trial> = trials.filter(|(when, _)| *when == now).map(|(_, trial)| trial).collect();
+    let trials = plan(Naming::Current(&arguments), contenders, quick, all_are_required()).into_iter();
+    let mut trials: Vec<Trial> =
+        trials.filter(|(traits, _)| is_wanted(*traits)).map(|(_, trial)| trial).collect();
     // The shuffle makes processor-bound cases run alongside cases that mostly wait. Its seed is fixed.
     trials.shuffle(&mut StdRng::seed_from_u64(1));
     libtest_mimic::run(&arguments, trials).exit_code()

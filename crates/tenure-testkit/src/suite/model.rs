@@ -8,10 +8,8 @@
 //! the machine stalls past an expiry, a mismatch proves nothing, and the run starts again.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use tenure::engine::Engine;
-use tokio::time::Instant;
 
 use self::run::Run;
 use super::tools::assertions::assert_no_leftovers;
@@ -27,22 +25,17 @@ cases! { model:
 /// The store's replies, grants and wakeups match the model after every operation.
 async fn random_operations_follow_the_model(h) needs [Queue, Processors] {
     let clients = [h.engine().await, h.engine().await, h.engine().await];
-    let start = Instant::now();
-    for seed in 0..SEEDS {
+    for seed in crate::seeds::range(SEEDS) {
         play(&clients, seed, STEPS).await;
         assert_no_leftovers(h).await;
-        if start.elapsed() > TIME_BUDGET {
-            break;
-        }
     }
 }
 
 }
 
-/// The maximum number of runs on a real store. `tests/it/model.rs` makes far more on the memory engine.
-const SEEDS: u64 = 8;
+/// The number of runs on a real store. `tests/it/model.rs` makes far more on the memory engine.
+const SEEDS: u64 = 2;
 const STEPS: u32 = 80;
-const TIME_BUDGET: Duration = Duration::from_secs(4);
 
 /// Runs the operations of a seed with clients of one store, and then releases everything. The same seed makes
 /// the same requests.

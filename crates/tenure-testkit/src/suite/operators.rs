@@ -10,14 +10,14 @@ use super::tools::clients::{acquiring, assert_refused, grant_of, release_all, wi
 use super::tools::keys::{LONG_TTL, SHORT_TTL, key};
 use super::tools::requests::single_attempt;
 use super::tools::scenarios::wait_for_waiter_count;
-use crate::patience::{HANG, promised};
+use crate::patience::{HANG, check_bound};
 use crate::raw::Value;
 
 cases! { operators:
 
 /// After a forced release, the waiter gets the key with a greater token. The former holder is notified within
 /// one renewal interval, and cannot affect its successor.
-async fn a_forced_release_passes_the_key_on(h) needs [Queue] is [Timed] {
+async fn a_forced_release_passes_the_key_on(h) needs [Queue] {
     let holder = h.tenure().await;
     let next = h.tenure().await;
     let operator = h.tenure().await;
@@ -32,11 +32,7 @@ async fn a_forced_release_passes_the_key_on(h) needs [Queue] is [Timed] {
     assert_eq!(removed.iter().map(|holder| holder.owner).collect::<Vec<_>>(), [Some(lease.owner())]);
 
     let cause = within(HANG, "the loss", lease.lost()).await;
-    assert!(
-        forced.elapsed() < promised(ttl / 3 + Duration::from_millis(250)),
-        "the loss was reported after {:?}",
-        forced.elapsed()
-    );
+    check_bound(forced.elapsed(), ttl / 3 + Duration::from_millis(250));
     assert_eq!(cause, LossCause::Taken);
     let successor = within(HANG, "the lock", waiting).await.expect("no panic");
     assert!(successor.token() > lease.token());

@@ -8,7 +8,7 @@ use super::tools::assertions::assert_stays_empty;
 use super::tools::clients::{acquiring, within};
 use super::tools::keys::{LONG_TTL, key};
 use super::tools::polling::eventually;
-use crate::patience::{HANG, promised};
+use crate::patience::{HANG, check_bound};
 
 cases! { outages:
 
@@ -16,7 +16,7 @@ cases! { outages:
 /// immediately, because the circuit breaker is open. After the server resumes, acquires get real locks again,
 /// and the degraded leases leave nothing behind.
 #[formerly(r13_a_frozen_server_is_met_as_the_policy_says)]
-async fn r13_the_outage_policy_applies_to_a_paused_server(h) needs [Faults] is [Timed, Disruptive] {
+async fn r13_the_outage_policy_applies_to_a_paused_server(h) needs [Faults] is [Disruptive] {
     let faults = h.faults().expect("the case needs faults");
     let tenure = h.tenure().await;
     let base = key("outage");
@@ -34,11 +34,8 @@ async fn r13_the_outage_policy_applies_to_a_paused_server(h) needs [Faults] is [
     let start = Instant::now();
     let next =
         lock("next", without).try_acquire().await.expect("without a lock").expect("no holder blocks it");
-    assert!(
-        next.is_degraded() && start.elapsed() < promised(Duration::from_millis(400)),
-        "{:?}",
-        start.elapsed()
-    );
+    assert!(next.is_degraded());
+    check_bound(start.elapsed(), Duration::from_millis(400));
     assert!(!waiting.is_finished());
     faults.resume().await;
 

@@ -9,6 +9,7 @@ use super::tools::keys::{LONG_TTL, key, stored_name};
 use super::tools::network::{intercept_reply, proxy};
 use super::tools::polling::eventually;
 use super::tools::requests::{acquire_free, release, waiting_request};
+use super::tools::runner::omit;
 use crate::patience::HANG;
 use crate::proxy::Verdict;
 
@@ -105,8 +106,7 @@ async fn a_release_without_a_reply_reports_no_loss(h) needs [Faults, Words] {
     let tenure = h.tenure().await;
     let key = key("unconfirmed");
     if tenure.guarantees().ends == Ends::Connection {
-        // A broken connection is a real loss there.
-        return;
+        return omit("a broken connection is a real loss on this engine");
     }
     let lock = tenure.mutex(&key).ttl(LONG_TTL);
     // The first release may have to load a script.

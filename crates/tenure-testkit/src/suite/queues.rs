@@ -18,7 +18,7 @@ use super::tools::requests::{
     acquire_free, assert_lost, join_queue, release, renew, renew_held, single_attempt, wait_for_handoff,
     waiting_request,
 };
-use crate::patience::{HANG, promised, rounds};
+use crate::patience::{HANG, check_bound, rounds};
 
 /// Refreshes queue entries as the core does. Otherwise they expire within seconds, whatever their TTL is.
 async fn refresh(waiting: &mut [(Arc<dyn Engine>, Stake, Busy)]) {
@@ -225,7 +225,7 @@ async fn r7_a_refresh_recovers_an_unread_notification(h) needs [Queue] {
 
 /// A grant for a waiter that has gone is released.
 #[formerly(r7_a_push_that_nobody_takes_is_given_back)]
-async fn r7_an_abandoned_handoff_is_released(h) needs [Queue] is [Timed] {
+async fn r7_an_abandoned_handoff_is_released(h) needs [Queue] {
     let engine = h.engine().await;
     let key = key("gone");
     let holder = acquire_free(&*engine, &key, LONG_TTL).await;
@@ -234,8 +234,10 @@ async fn r7_an_abandoned_handoff_is_released(h) needs [Queue] is [Timed] {
     release(&*engine, &holder).await;
     // If waiters poll, the grant expires after its provisional TTL.
     let polls = engine.promises().wakes == Wakes::Poll;
-    let limit = promised(Duration::from_secs(2)) + if polls { pushed_term(LONG_TTL) } else { Duration::ZERO };
-    eventually(limit, "the grant that no waiter took", Vec::<String>::new(), || h.truth(&key)).await;
+    let bound = Duration::from_secs(2) + if polls { pushed_term(LONG_TTL) } else { Duration::ZERO };
+    let released = Instant::now();
+    eventually(HANG, "the grant that no waiter took", Vec::<String>::new(), || h.truth(&key)).await;
+    check_bound(released.elapsed(), bound);
     assert_no_leftovers(h).await;
 }
 
@@ -258,7 +260,7 @@ async fn a_waiter_can_leave(h) needs [Queue] {
 
 /// A waiter behind one that left is notified as promptly as any other.
 #[formerly(r7_one_behind_a_leaver_is_told)]
-async fn r7_a_waiter_is_notified_after_its_predecessor_leaves(h) needs [Queue] is [Timed] {
+async fn r7_a_waiter_is_notified_after_its_predecessor_leaves(h) needs [Queue] {
     let one = h.engine().await;
     let engine = h.engine().await;
     let key = key("behind");
@@ -273,11 +275,9 @@ async fn r7_a_waiter_is_notified_after_its_predecessor_leaves(h) needs [Queue] i
         let left = Instant::now();
         release(&*one, &holder).await;
         wait_for_handoff(&*engine, &staying, busy).await;
-        let took = left.elapsed();
-        assert!(
-            engine.promises().wakes == Wakes::Poll || took < promised(Duration::from_millis(200)),
-            "it took {took:?}"
-        );
+        if engine.promises().wakes != Wakes::Poll {
+            check_bound(left.elapsed(), Duration::from_millis(200));
+        }
         release(&*engine, &staying).await;
     }
 }
@@ -344,7 +344,7 @@ async fn leaving_during_a_handoff_admits_the_next_waiter(h) needs [Queue] {
 
 /// An undetected dead waiter at the head of the queue keeps the key for at most three queue refresh
 /// intervals.
-async fn r7_a_dead_waiter_at_the_head(h) needs [Queue] is [Timed] {
+async fn r7_a_dead_waiter_at_the_head(h) needs [Queue] {
     let engine = h.engine().await;
     let key = key("dead-head");
     let ttl = SHORT_TTL;
@@ -365,11 +365,7 @@ async fn r7_a_dead_waiter_at_the_head(h) needs [Queue] is [Timed] {
             break;
         }
     }
-    assert!(
-        start.elapsed() < promised(refresh * 5 + Duration::from_millis(200)),
-        "it took {:?}",
-        start.elapsed()
-    );
+    check_bound(start.elapsed(), refresh * 5 + Duration::from_millis(200));
     assert_held_by(h, &alive).await;
 }
 

@@ -14,7 +14,7 @@ use super::tools::polling::{eventually, settle};
 use super::tools::requests::waiting_request;
 use super::tools::scenarios::{acquire_with_short_ttl, expect_timeout, holder_and_waiter, wait_until_queued};
 use crate::harness::{Harness, RedisHarness};
-use crate::patience::{HANG, promised};
+use crate::patience::{HANG, check_bound};
 use crate::raw::Value;
 
 cases! { redis:
@@ -38,7 +38,7 @@ async fn r10_the_lock_is_a_plain_string(h) needs [Redis] {
 
 /// Another program's lock blocks the key. A waiter acquires the key soon after that lock is released or
 /// expires.
-async fn r10_foreign_holder(h) needs [Redis] is [Timed] {
+async fn r10_foreign_holder(h) needs [Redis] {
     let redis = redis(h);
     let tenure = h.tenure().await;
     let key = key("foreign");
@@ -60,8 +60,7 @@ async fn r10_foreign_holder(h) needs [Redis] is [Timed] {
         }
         let start = Instant::now();
         let lease = within(HANG, "the lock", waiting).await.expect("no panic");
-        let limit = promised(Duration::from_millis(if expires { 3400 } else { 450 }));
-        assert!(start.elapsed() < limit, "polled too rarely: {:?}", start.elapsed());
+        check_bound(start.elapsed(), Duration::from_millis(if expires { 3400 } else { 450 }));
         release_and_assert_empty(h, lease).await;
     }
 }
@@ -187,7 +186,7 @@ async fn scripts_that_are_gone_are_sent_again(h) needs [Redis] {
 
 /// A lease survives a `CLIENT PAUSE` that is shorter than its TTL. During a longer one, the loss is reported
 /// in time.
-async fn a_paused_server(h) needs [Redis] is [Timed] {
+async fn a_paused_server(h) needs [Redis] {
     let redis = redis(h);
     let tenure = h.tenure().await;
     let key = key("pause");
@@ -375,7 +374,7 @@ async fn r7_nothing_is_published_without_waiters(h) needs [Redis] {
 
 /// If the server is at its connection limit, new clients get an error, and connected clients keep working.
 #[formerly(a_server_without_connections)]
-async fn connected_clients_work_at_the_connection_limit(h) needs [Redis] is [Timed] {
+async fn connected_clients_work_at_the_connection_limit(h) needs [Redis] {
     let redis = redis(h);
     let holder = h.tenure().await;
     let waiter = h.tenure().await;
@@ -386,7 +385,7 @@ async fn connected_clients_work_at_the_connection_limit(h) needs [Redis] is [Tim
     let start = Instant::now();
     let error = tenure::connect(redis.url()).await.expect_err("no connection is free");
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    assert!(start.elapsed() < promised(Duration::from_secs(4)), "{:?}", start.elapsed());
+    check_bound(start.elapsed(), Duration::from_secs(4));
     let waiting = acquiring(waiter.mutex(&key).ttl(LONG_TTL));
     tokio::time::sleep(SHORT_TTL * 3 / 2).await;
     assert!(lease.is_held());

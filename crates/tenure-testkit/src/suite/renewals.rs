@@ -51,7 +51,7 @@ async fn r2_renewals_keep_a_lock_beyond_its_ttl(h) {
 
 /// A lease survives on a slow server, because late replies to renewals still extend it.
 #[formerly(r2_late_answers_count)]
-async fn r2_late_replies_extend_the_lease(h) needs [Faults] is [Timed] {
+async fn r2_late_replies_extend_the_lease(h) needs [Faults] {
     let tenure = client_for_slow_server(h).await;
     let key = key("late");
     let ttl = if figures_count() { short_ttl(h) } else { at_least_min_ttl(tenure.guarantees(), SHORT_TTL * 5) };

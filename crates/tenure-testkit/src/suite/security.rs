@@ -9,6 +9,7 @@ use tenure::engine::Url;
 use super::tools::clients::{acquiring, pass_on};
 use super::tools::keys::{LONG_TTL, key};
 use super::tools::network::proxy;
+use super::tools::runner::omit;
 use super::tools::scenarios::wait_until_queued;
 use crate::harness::percent;
 use crate::proxy::{Direction, Verdict};
@@ -17,7 +18,7 @@ cases! { security:
 
 /// A URL is rejected if it takes back its own request, or asks for something that no engine can do.
 async fn r26_a_request_that_cannot_be_honored_is_rejected(h) {
-    let Some(url) = h.client_url() else { return };
+    let Some(url) = h.client_url() else { return omit("the deployment has no URL") };
     for request in [
         "sslMode=VERIFY_IDENTITY&sslmode=disable",
         "sslmode=verify-full&ssl-mode=disabled",
@@ -38,7 +39,7 @@ async fn r26_a_request_that_cannot_be_honored_is_rejected(h) {
 
 /// No client connects to a server that has no TLS, or whose authority is not the one in the URL.
 async fn r26_a_server_that_cannot_be_verified_is_not_used(h) {
-    let Some(url) = h.client_url() else { return };
+    let Some(url) = h.client_url() else { return omit("the deployment has no URL") };
     let file = tempfile::NamedTempFile::new().expect("a test can create a file");
     let stranger = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a certificate");
     std::fs::write(&file, stranger.cert.pem()).expect("a test can write a file");
@@ -57,7 +58,7 @@ async fn r26_a_server_that_cannot_be_verified_is_not_used(h) {
 async fn r26_every_connection_is_encrypted(h) needs [Faults] is [LongTimeout] {
     let asks_for_tls = |url: String| Url::read(&url).and_then(|url| url.is_secure()).unwrap_or(false);
     if !h.client_url().is_some_and(asks_for_tls) {
-        return;
+        return omit("the URL does not ask for TLS");
     }
     let plain = Arc::new(AtomicUsize::new(0));
     let counted = plain.clone();

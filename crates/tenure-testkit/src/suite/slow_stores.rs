@@ -13,6 +13,7 @@ use super::tools::clients::{assert_error, within};
 use super::tools::keys::{LONG_TTL, SHORT_TTL, at_least_min_ttl, key};
 use super::tools::network::proxy;
 use super::tools::polling::{eventually, settle};
+use super::tools::runner::omit;
 use super::tools::scenarios::acquire_with_short_ttl;
 use crate::harness::Harness;
 use crate::patience::HANG;
@@ -93,11 +94,15 @@ async fn r25_a_loss_names_the_last_renewal_error(h) needs [Faults] is [LongTimeo
 
 }
 
-/// Returns a client, unless the engine is another crate's. Such an engine applies its own timeout to renewals.
+/// Returns a client, or omits the case if the engine is another crate's.
 async fn client(h: &dyn Harness) -> Option<Tenure> {
     let engines =
         ["redis", "cluster", "redlock", "postgres", "postgres-session", "mysql", "etcd", "zookeeper"];
-    if h.is_cas() || engines.contains(&h.promises().engine) { Some(h.tenure().await) } else { None }
+    if h.is_cas() || engines.contains(&h.promises().engine) {
+        return Some(h.tenure().await);
+    }
+    omit("only the built-in engines wait for a renewal beyond the request timeout");
+    None
 }
 
 /// Acquires leases at even intervals, so that their renewals are due at different times.

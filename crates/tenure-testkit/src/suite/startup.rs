@@ -9,6 +9,7 @@ use super::tools::assertions::assert_free;
 use super::tools::clients::within;
 use super::tools::keys::{LONG_TTL, key};
 use super::tools::network::proxy;
+use super::tools::runner::omit;
 use crate::harness::{Access, Harness, Permission, with_case_timeout};
 use crate::patience::HANG;
 use crate::proxy::Verdict;
@@ -17,7 +18,11 @@ cases! { startup:
 
 /// An account that may not renew gets no lease. It can still inspect, and can acquire once it has the permission.
 async fn r25_an_account_that_may_not_renew_gets_no_lease(h) {
-    for permission in h.renewal_permissions() {
+    let permissions = h.renewal_permissions();
+    if permissions.is_empty() {
+        return omit("the deployment has no separate permission to renew");
+    }
+    for permission in permissions {
         let complete =
             h.connect_to(&with_case_timeout(&permission.url)).await.expect("the account can connect");
         let lease =
@@ -44,7 +49,7 @@ async fn r25_a_connection_may_drop_at_any_message(h) needs [Faults, Processors] 
 /// A store that drops every connection is reported as unavailable, and is not flooded with attempts.
 async fn r25_a_lasting_failure_is_reported(h) needs [Faults] {
     const MAX_CONNECTIONS: u64 = 100;
-    let Some(url) = h.client_url() else { return };
+    let Some(url) = h.client_url() else { return omit("the deployment has no URL") };
     proxy(h).rule(|_| Verdict::Cut);
     // An engine may open its first connection only for its first request.
     let starting = async { h.connect_to(&url).await?.inspect(key("dropped")).await };
@@ -83,7 +88,10 @@ async fn is_denied_without(h: &dyn Harness, permission: &Permission<'_>) {
 /// Connects while the proxy cuts the connection that carries the message at `position`. Returns whether there was such
 /// a message.
 async fn connects_despite_a_cut(h: &dyn Harness, position: usize) -> bool {
-    let Some(url) = h.client_url() else { return false };
+    let Some(url) = h.client_url() else {
+        omit("the deployment has no URL");
+        return false;
+    };
     let first_connection = proxy(h).connections();
     let messages = Arc::new(AtomicUsize::new(0));
     let counted = messages.clone();

@@ -15,10 +15,30 @@ use super::tools::network::{intercept_reply, proxy};
 use super::tools::polling::{eventually, settle};
 use super::tools::requests::{acquire_free, release, renew_held, waiting_request};
 use super::tools::scenarios::{holder_and_waiter, wait_for_waiter_count, wait_until_queued};
-use crate::patience::{HANG, promised};
-use crate::proxy::Verdict;
+use crate::patience::{HANG, check_bound};
+use crate::proxy::{Direction, Verdict};
 
 cases! { waiters:
+
+/// An acquire request can take several round trips. A wait that ends between them does not blame the store.
+async fn a_short_wait_on_a_distant_store_times_out(h) needs [Faults] is [LongTimeout] {
+    const ROUND_TRIP: Duration = Duration::from_millis(500);
+    let holder = h.tenure().await;
+    let key = key("distant");
+    let _lease = holder.mutex(&key).ttl(LONG_TTL).acquire().await.expect("acquired");
+    // A busy machine can delay even the first reply beyond the wait.
+    for attempts_left in (0..5).rev() {
+        let waiter = h.tenure().await;
+        proxy(h).delay(Direction::Reply, ROUND_TRIP);
+        let waited = waiter.mutex(&key).ttl(LONG_TTL).acquire_within(ROUND_TRIP * 9 / 5).await;
+        proxy(h).heal();
+        let error = waited.expect_err("the lock is held");
+        if error.is_timed_out() {
+            break;
+        }
+        assert!(attempts_left > 0, "{error}");
+    }
+}
 
 /// A waiter whose connection is half-open gets the lock over a new one.
 #[formerly(a_half_open_line_under_a_waiter)]
@@ -54,7 +74,7 @@ async fn r3_a_queue_entry_is_removed_after_a_lost_reply(h) needs [Faults, Words]
 
 /// A refresh of the queue entry makes up for a notification that the network lost.
 #[formerly(r7_lost_push_is_found)]
-async fn r7_a_refresh_recovers_a_lost_notification(h) needs [Faults, Words] is [Timed, LongTimeout] {
+async fn r7_a_refresh_recovers_a_lost_notification(h) needs [Faults, Words] is [LongTimeout] {
     let holder = h.tenure().await;
     let waiter = h.tenure().await;
     let key = key("lost-push");
@@ -79,11 +99,7 @@ async fn r7_a_refresh_recovers_a_lost_notification(h) needs [Faults, Words] is [
         let start = Instant::now();
         let next = pass_on(lease, waiting).await;
         let refresh = tenure::refresh_interval(ttl);
-        assert!(
-            start.elapsed() < promised(refresh * 2 + Duration::from_millis(500)),
-            "{:?}",
-            start.elapsed()
-        );
+        check_bound(start.elapsed(), refresh * 2 + Duration::from_millis(500));
         assert_validity_ends_before_expiry(h, &next).await;
         proxy(h).clear_rule();
         let _ = next.release().await.expect("released");
@@ -142,7 +158,7 @@ async fn r7_waiter_skipped_while_its_subscriber_reconnects(h) needs [Faults] {
 
 /// A dead client at the head of the queue is skipped immediately if the store detects that it is gone.
 /// Otherwise it keeps the key for at most three queue refresh intervals.
-async fn r7_dead_waiter_at_the_head(h) needs [Faults] is [Timed] {
+async fn r7_dead_waiter_at_the_head(h) needs [Faults] {
     let holder = h.tenure().await;
     let alive = h.tenure().await;
     let faults = h.faults().expect("the case needs faults");
@@ -166,8 +182,7 @@ async fn r7_dead_waiter_at_the_head(h) needs [Faults] is [Timed] {
         let start = Instant::now();
         let next = pass_on(lease, waiting).await;
         let allowed_delay = if noticed { Duration::ZERO } else { tenure::refresh_interval(ttl) * 4 };
-        let limit = promised(allowed_delay + Duration::from_millis(400));
-        assert!(start.elapsed() < limit, "half-open: {half_open}: {:?}", start.elapsed());
+        check_bound(start.elapsed(), allowed_delay + Duration::from_millis(400));
         dead_waiter.abort();
         let _ = next.release().await.expect("released");
         dead.line.heal();
@@ -177,7 +192,7 @@ async fn r7_dead_waiter_at_the_head(h) needs [Faults] is [Timed] {
 }
 
 /// A waiter gets the key of a dead holder as soon as the TTL has passed.
-async fn r7_dead_holder(h) needs [Faults] is [Timed] {
+async fn r7_dead_holder(h) needs [Faults] {
     let faults = h.faults().expect("the case needs faults");
     let waiter = h.tenure().await;
     let key = key("dead-holder");
@@ -197,7 +212,7 @@ async fn r7_dead_holder(h) needs [Faults] is [Timed] {
     // Where waiters watch, the store checks for expiry only twice a second.
     let sweep =
         if waiter.guarantees().wakes == Wakes::Watch { Duration::from_millis(600) } else { Duration::ZERO };
-    assert!(start.elapsed() < promised(ttl + sweep + Duration::from_millis(300)), "{:?}", start.elapsed());
+    check_bound(start.elapsed(), ttl + sweep + Duration::from_millis(300));
     assert!(next.token() > lease.token());
 }
 

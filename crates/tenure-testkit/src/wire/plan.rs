@@ -108,7 +108,11 @@ pub(super) fn pick<T: Copy>(random: &mut StdRng, choices: &[T]) -> T {
 impl Plan {
     pub(super) fn of(deployment: Deployment, seed: u64) -> Plan {
         let random = &mut StdRng::seed_from_u64(seed ^ 0x3172_e000);
-        let setup = draw_setup(deployment, random);
+        let mut setup = draw_setup(deployment, random);
+        if has_long_queues(seed) {
+            // The tasks of a client share one queue entry for a mutex, so a long queue needs many clients.
+            setup = Setup { clients: setup.clients * 8, tasks: 2, keys: 1, ..setup };
+        }
         let pace = pace(setup.term);
         let has_jobs = deployment != Deployment::Redlock;
         let mix = Mix {
@@ -121,6 +125,7 @@ impl Plan {
             sets: pick(random, &[0, 0, 0, 0, 20]),
             jobs: if has_jobs { pick(random, &[0, 0, 0, 0, 40]) } else { 0 },
             retry_failed: random.random_bool(0.5),
+            ttls: if mixes_ttls(seed) { mixed_ttls(setup.term) } else { Vec::new() },
         };
         let faults = draw_faults(deployment, random);
         let fault_rate = random.random_range(0.005_f64.ln()..0.15_f64.ln()).exp();
@@ -187,6 +192,20 @@ impl Plan {
             ..common
         }
     }
+}
+
+/// This and [`mixes_ttls`] draw no random number, so every hundred consecutive seeds have each combination.
+fn has_long_queues(seed: u64) -> bool {
+    seed.is_multiple_of(25)
+}
+
+fn mixes_ttls(seed: u64) -> bool {
+    seed % 4 == 2
+}
+
+/// The run's own TTL is the longest, because the checks derive their bounds from it.
+fn mixed_ttls(longest: Duration) -> Vec<Duration> {
+    [1, 2, 20].map(|divisor| (longest / divisor).max(Duration::from_millis(300))).into()
 }
 
 /// Returns the unit of time for the workload. A long TTL must not make a run long.

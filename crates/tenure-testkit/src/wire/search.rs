@@ -1,21 +1,20 @@
 //! Searches many seeds for violations.
 
 use std::collections::BTreeMap;
-use std::env;
 use std::fmt;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use super::{Deployment, Report, Simulator};
+use crate::seeds;
 
 /// How many findings of each kind a search prints.
 const PRINTED_PER_KIND: u64 = 5;
 
 /// Which seeds to run.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Search {
-    first_seed: u64,
-    duration: Duration,
-    continues_after_finding: bool,
+    seeds: Range<u64>,
     /// The only seed to run. Its trace is printed.
     replayed: Option<u64>,
 }
@@ -42,19 +41,13 @@ pub struct Summary {
 }
 
 impl Search {
-    /// Reads the variables `TENURE_WIRE_FOR`, `TENURE_WIRE_FIRST_SEED`, `TENURE_WIRE_KEEP_GOING` and
-    /// `TENURE_WIRE_SEED`.
+    /// Selects `count` new [seeds], unless `TENURE_WIRE_SEED` names one to replay.
     ///
     /// # Panics
     /// If a variable has an invalid value.
     #[must_use]
-    pub fn from_env(default_duration: Duration) -> Search {
-        Search {
-            first_seed: variable("TENURE_WIRE_FIRST_SEED", str::parse).unwrap_or(1),
-            duration: variable("TENURE_WIRE_FOR", tenure::duration::parse).unwrap_or(default_duration),
-            continues_after_finding: env::var_os("TENURE_WIRE_KEEP_GOING").is_some_and(|value| value != "0"),
-            replayed: variable("TENURE_WIRE_SEED", str::parse),
-        }
+    pub fn from_env(count: u64) -> Search {
+        Search { seeds: seeds::range(count), replayed: seeds::number_from_env("TENURE_WIRE_SEED") }
     }
 
     /// Runs one seed after another, and prints the findings.
@@ -69,17 +62,12 @@ impl Search {
             println!("{}", report.trace.join("\n"));
             summary.add(&report);
         } else {
-            while started.elapsed() < self.duration && (summary.is_clean() || self.continues_after_finding) {
-                summary.add(&simulator.run(self.first_seed.wrapping_add(summary.runs)));
+            for seed in self.seeds.clone() {
+                summary.add(&simulator.run(seed));
             }
         }
         Summary { elapsed: started.elapsed(), ..summary }
     }
-}
-
-fn variable<T, E: fmt::Display>(name: &str, parse: impl FnOnce(&str) -> Result<T, E>) -> Option<T> {
-    let text = env::var(name).ok()?;
-    Some(parse(&text).unwrap_or_else(|error| panic!("{name} has the invalid value {text:?}: {error}")))
 }
 
 impl Summary {

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 use tenure::engine::{Claim, Mode};
 use tenure::{ErrorKind, Key, LossCause, Owner, Released, Tenure};
-use tenure_testkit::patience::{HANG, promised, until};
+use tenure_testkit::patience::{HANG, check_bound, until};
 use tenure_testkit::proxy::{Direction, Opaque, Proxy, Verdict};
 use tenure_testkit::server::etcd::{bytes, number, text};
 use tenure_testkit::server::{EtcdOptions, EtcdServer, free_port};
@@ -123,7 +123,7 @@ async fn revoking_a_lease_notifies_all_its_holders() {
     for lease in &held {
         assert_eq!(lost_in_time(lease, HANG).await, LossCause::Taken);
     }
-    assert!(begun.elapsed() < promised(ttl / 3 + Duration::from_millis(500)), "{:?}", begun.elapsed());
+    check_bound(begun.elapsed(), ttl / 3 + Duration::from_millis(500));
     assert!(other.is_held());
     // The next acquisition gets a new lease.
     assert!(acquire(&tenure, "a", ttl).await.token() > held[0].token());
@@ -141,7 +141,7 @@ async fn waiters_keep_their_position_across_a_compaction() {
         server.ask("/v3/kv/compaction", &json!({"revision": revision.to_string(), "physical": true}));
         let begun = Instant::now();
         release_all([pass_on(lease, next).await]).await;
-        assert!(begun.elapsed() < promised(Duration::from_millis(500)), "{:?}", begun.elapsed());
+        check_bound(begun.elapsed(), Duration::from_millis(500));
     }
 }
 
@@ -240,10 +240,11 @@ async fn r3_an_acquire_that_arrives_after_its_undo_expires() {
     let begun = Instant::now();
     let error = tenure.mutex("late").ttl(ttl).acquire().await.expect_err("it is not answered");
     assert!(error.may_have_taken_effect(), "{error}");
-    let left = |span| promised(Duration::from_secs(span)).saturating_sub(begun.elapsed());
-    until("it arrives", left(8), async || !leases(&server, "late").is_empty()).await;
+    until("it arrives", HANG, async || !leases(&server, "late").is_empty()).await;
+    check_bound(begun.elapsed(), Duration::from_secs(8));
     assert!(begun.elapsed() > Duration::from_secs(4), "it was not late");
-    until("it goes", left(16), async || leases(&server, "late").is_empty()).await;
+    until("it goes", HANG, async || leases(&server, "late").is_empty()).await;
+    check_bound(begun.elapsed(), Duration::from_secs(16));
     assert!(held.is_held());
     let _ = held.release().await.unwrap();
 }

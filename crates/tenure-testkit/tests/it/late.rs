@@ -2,13 +2,13 @@
 //! both.
 
 use tenure_testkit::broken::Broken;
-use tenure_testkit::late::{Extent, Sweep};
+use tenure_testkit::late::Sweep;
 use tenure_testkit::server::{EtcdServer, MariadbServer, ZookeeperServer, can_run};
 
 use crate::pairs;
 
 /// The cases run concurrently, and mostly wait.
-const FEW_PAIRS: Extent = Extent::Cases(4);
+const FEW_PAIRS: usize = 4;
 const LATE_RELEASE: &str = "GiveUp/Release/0/Request/AcquireAgain";
 
 #[test]

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use tenure::{ErrorKind, Outage, Policy, Tenure};
 use tenure_testkit::harness::{Faults, Harness, RedisHarness, RedlockHarness};
-use tenure_testkit::patience::{HANG, promised, until};
+use tenure_testkit::patience::{HANG, check_bound, until};
 use tenure_testkit::proxy::Direction;
 use tenure_testkit::server::{Data, RedisOptions, RedisServer};
 
@@ -35,7 +35,9 @@ async fn attempts(tenure: &Tenure, policy: Policy, tasks: usize) -> (usize, usiz
 }
 
 async fn nothing_is_left(h: &RedisHarness) {
-    until("nothing is left", promised(Duration::from_secs(8)), async || h.leftovers().await.is_empty()).await;
+    let begun = Instant::now();
+    until("nothing is left", HANG, async || h.leftovers().await.is_empty()).await;
+    check_bound(begun.elapsed(), Duration::from_secs(8));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -128,7 +130,8 @@ async fn r13_waiting_ends_with_the_outage_or_at_its_timeout() {
     let error = hasty.acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     let took = begun.elapsed();
-    assert!(took > Duration::from_millis(500) && took < promised(Duration::from_millis(3500)), "{took:?}");
+    assert!(took > Duration::from_millis(500), "{took:?}");
+    check_bound(took, Duration::from_millis(3500));
     tokio::time::sleep(Duration::from_secs(3).saturating_sub(begun.elapsed())).await;
     assert!(!patient.is_finished());
     h.line().heal();

@@ -12,7 +12,7 @@ use sqlx::Connection as _;
 use sqlx::postgres::{PgConnectOptions, PgConnection, PgSslMode};
 use tenure::engine::{Answer, Claim, Mode, Renewed};
 use tenure::{Key, Owner, Tenure};
-use tenure_testkit::patience::{HANG, promised, until};
+use tenure_testkit::patience::{HANG, check_bound, until};
 use tenure_testkit::server::{Data, PgBouncer, PostgresOptions, PostgresServer};
 
 use crate::support::{connect, take_a_turn, wait_for};
@@ -141,7 +141,7 @@ async fn a_pooler_shares_connections_and_closes_old_ones() {
     }
     let mut backends = std::collections::BTreeSet::new();
     let begun = Instant::now();
-    while begun.elapsed() < promised(Duration::from_secs(10)) && backends.len() < 2 {
+    while begun.elapsed() < HANG && backends.len() < 2 {
         for connection in &mut connections {
             // The statement is not prepared, because the next one may reach another backend.
             let row = sqlx::raw_sql("select pg_backend_pid()").fetch_one(&mut *connection).await.unwrap();
@@ -149,6 +149,7 @@ async fn a_pooler_shares_connections_and_closes_old_ones() {
         }
     }
     assert!(backends.len() >= 2, "connections do not age: {backends:?}");
+    check_bound(begun.elapsed(), Duration::from_secs(10));
     assert!(backends.len() < 30, "they are not shared");
 }
 
@@ -187,8 +188,9 @@ fn nothing_outlives_a_run_that_is_killed() {
         words.filter(|words| String::from_utf8_lossy(words).contains(folder)).count()
     };
     let is_gone = |folder: &String| !std::path::Path::new(folder).exists() && users(folder) == 0;
-    let limit = promised(Duration::from_secs(10));
-    wait_for(&format!("{folders:?} are gone"), limit, || folders.iter().all(is_gone).then_some(()));
+    let begun = Instant::now();
+    wait_for(&format!("{folders:?} are gone"), HANG, || folders.iter().all(is_gone).then_some(()));
+    check_bound(begun.elapsed(), Duration::from_secs(10));
 }
 
 /// Of several hosts the writable one is found, behind one that accepts connections but never replies, and behind a

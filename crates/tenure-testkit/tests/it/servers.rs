@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use tenure_testkit::patience::{HANG, promised};
+use tenure_testkit::patience::{HANG, check_bound};
 use tenure_testkit::raw::{Raw, Value};
 use tenure_testkit::server::{Data, RedisOptions, RedisServer};
 
@@ -67,8 +67,8 @@ fn passwords_and_users_are_set_up() {
 #[test]
 fn a_failed_start_shows_the_log() {
     let extra = vec!["--no-such-option".to_owned(), "1".to_owned()];
-    let deadline = Instant::now() + promised(Duration::from_secs(5));
+    let begun = Instant::now();
     let error = RedisServer::start(RedisOptions { extra, ..RedisOptions::default() }).unwrap_err();
     assert!(error.to_string().contains("no-such-option"), "{error}");
-    assert!(Instant::now() < deadline, "it did not notice that the process had ended");
+    check_bound(begun.elapsed(), Duration::from_secs(5));
 }

@@ -17,10 +17,8 @@ pub(crate) struct Simulator<Mistake> {
     pub(crate) run: fn(u64, Option<Mistake>) -> Run,
     /// The mistake that `TENURE_SIM_BROKEN` names.
     pub(crate) by_name: fn(&str) -> Option<Mistake>,
-    /// How many seeds each test of soundness runs, unless `TENURE_SIM_SEEDS` is set.
+    /// How many seeds each test of soundness runs.
     pub(crate) seeds_each: u64,
-    /// The divisor for `TENURE_SIM_SEEDS`.
-    pub(crate) cost: u64,
     /// How many seeds are searched if the fixed one no longer detects a mistake, because the order of requests has
     /// changed.
     pub(crate) search: Range<u64>,
@@ -35,9 +33,7 @@ impl Run {
 impl<Mistake: Copy + Debug> Simulator<Mistake> {
     /// The seeds are divided into parts, which run concurrently.
     pub(crate) fn part_is_sound(&self, part: u64) {
-        let each = std::env::var("TENURE_SIM_SEEDS").map_or(self.seeds_each, |number| {
-            number.parse::<u64>().expect("TENURE_SIM_SEEDS is a number").div_ceil(self.cost)
-        });
+        let each = self.seeds_each;
         (part * each..(part + 1) * each).for_each(|seed| (self.run)(seed, None).assert_sound());
     }
 
@@ -54,8 +50,8 @@ impl<Mistake: Copy + Debug> Simulator<Mistake> {
         if seed != fixed {
             println!("seed {fixed} does not catch {mistake:?} any more, {seed} does: write that here");
         }
-        // This runs only in the nightly tests, which set the number of seeds.
-        if std::env::var_os("TENURE_SIM_SEEDS").is_some() {
+        // The quick tests save the time of this run.
+        if std::env::var_os("TENURE_NIGHT").is_some() {
             (self.run)(seed, None).assert_sound();
         }
     }
@@ -88,14 +84,16 @@ impl<Mistake: Copy + Debug> Simulator<Mistake> {
 /// detect it.
 macro_rules! simulator_tests {
     ($($part:ident = $number:literal),*; mod $module:ident: $all:ident {
-        $($name:ident = $mistake:ident, $seed:literal, $invariants:expr;)*
+        $($name:ident = $mistake:ident, $seed:literal $(, $invariants:expr)?;)*
     }) => {
         $(#[test] fn $part() { SIMULATOR.part_is_sound($number); })*
 
         mod $module {
             use super::{SIMULATOR, $all};
 
-            $(#[test] fn $name() { SIMULATOR.catches($all::$mistake, $seed, &$invariants); })*
+            $(#[test] fn $name() {
+                SIMULATOR.catches($all::$mistake, $seed, crate::simulator::invariants!($all::$mistake $(, $invariants)?));
+            })*
 
             #[test]
             fn every_variant_has_a_test() {
@@ -106,4 +104,14 @@ macro_rules! simulator_tests {
         }
     };
 }
-pub(crate) use simulator_tests;
+
+/// Selects the listed invariants, or else those that the mistake itself names.
+macro_rules! invariants {
+    ($mistake:expr) => {
+        $mistake.invariants()
+    };
+    ($mistake:expr, $listed:expr) => {
+        &$listed
+    };
+}
+pub(crate) use {invariants, simulator_tests};

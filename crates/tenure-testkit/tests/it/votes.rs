@@ -13,8 +13,6 @@ const SIMULATOR: Simulator<Wrong> = Simulator {
     run,
     by_name: |name| Wrong::ALL.into_iter().find(|wrong| format!("{wrong:?}") == name),
     seeds_each: 2,
-    // A run takes longer than one with a single store.
-    cost: 10,
     search: 0..500,
 };
 

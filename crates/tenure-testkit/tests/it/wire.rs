@@ -1,6 +1,7 @@
 //! The wire simulator on a few fixed seeds. Only virtual time decides their outcome.
 
 use tenure_testkit::broken::Broken;
+use tenure_testkit::patience::rounds;
 use tenure_testkit::wire::{Deployment, Simulator};
 
 const DEPLOYMENTS: [Deployment; 4] =
@@ -17,7 +18,8 @@ fn is_sound(deployment: Deployment, seeds: impl Iterator<Item = u64>) {
 
 #[test]
 fn redis_is_sound() {
-    is_sound(Deployment::Redis, 1..=30);
+    // In the last seed, a short wait ends after a distant store has answered the first step of its request.
+    is_sound(Deployment::Redis, (1..=30).chain([770_000_836]));
 }
 
 #[test]
@@ -54,7 +56,7 @@ fn the_checks_find_deliberate_mistakes() {
 /// The second pass has new servers and the opposite order, so nothing may carry over from one run to the next.
 #[test]
 fn a_seed_replays_exactly() {
-    let last_seed = if std::env::var_os("TENURE_NIGHT").is_some() { 40 } else { 3 };
+    let last_seed = rounds(10);
     for deployment in DEPLOYMENTS {
         let mut simulator = Simulator::start(deployment).unwrap();
         let reports: Vec<_> = (1..=last_seed).map(|seed| simulator.trace(seed)).collect();

@@ -8,11 +8,11 @@ mod full_or_shared;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tenure::engine::{Answer, Claim, Engine, Mode, Renewed, Stake, zookeeper};
 use tenure::{Background, ErrorKind, Key, Tenure};
-use tenure_testkit::patience::{HANG, promised, until};
+use tenure_testkit::patience::{HANG, check_bound, miss_bound, until};
 use tenure_testkit::proxy::{Direction, Jute, Proxy, Verdict};
 use tenure_testkit::raw::zookeeper::{Lives, Zk};
 use tenure_testkit::server::{ZookeeperOptions, ZookeeperServer};

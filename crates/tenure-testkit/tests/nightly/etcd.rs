@@ -1,7 +1,5 @@
 //! An etcd cluster of three members, in which the leader, the client's member, or the majority fails.
 
-mod separate_http;
-
 use std::time::Duration;
 
 use serde_json::json;

@@ -11,7 +11,6 @@ use tenure::engine::{etcd, zookeeper};
 use tenure::{Background, Tenure, refresh_interval};
 use tenure_testkit::harness::{Harness as _, RedlockHarness};
 use tenure_testkit::judge::{Event, Expectations, MachineClock, Recorder, Watched, What, judge};
-use tenure_testkit::patience::promised;
 use tenure_testkit::proxy::{Direction, Jute, Opaque, Proxy, Resp};
 use tenure_testkit::register::Register;
 use tenure_testkit::server::etcd::{bytes, number};
@@ -22,6 +21,7 @@ use tenure_testkit::work::{Protected, Worker, longest_term};
 use tokio::task::JoinSet;
 
 use crate::support::command;
+use crate::verdicts::assert_sound;
 
 /// The clients of a workload.
 struct Clients {
@@ -114,9 +114,9 @@ impl Clients {
             term: longest_term(self.ttl),
             refresh: refresh_interval(longest_term(self.ttl)),
             request_limit: Duration::from_secs(2),
-            slack: promised(Duration::from_millis(500)),
+            slack: Duration::from_millis(500),
             // The longest wait when nothing is broken: all clients are queued, and each holds for some milliseconds.
-            patience: promised(Duration::from_secs(3)),
+            patience: Duration::from_secs(3),
             woken_in_vain: 0,
         }
     }
@@ -125,8 +125,7 @@ impl Clients {
     fn is_sound(&self, holders: usize, expectations: &Expectations) {
         self.recorder.record_plain(self.count(), What::End { holders, waiters: 0, listeners: 0 });
         let history = self.recorder.history();
-        let verdict = judge(&history, expectations);
-        assert!(verdict.is_sound(), "{verdict}");
+        assert_sound(&judge(&history, expectations), history, expectations);
     }
 }
 
@@ -349,11 +348,8 @@ async fn redlock_is_sound_under_faults() {
     at_work.end(Duration::from_secs(6), Duration::from_secs(2), 100).await;
     tokio::time::sleep(TTL).await;
     let expectations =
-        Expectations { fifo: false, patience: promised(Duration::from_secs(5)), ..at_work.expectations() };
-    // A waiter with slow round trips reserves the next turn. That is no lock, and it lasts for 10 s.
-    let mut locks = harness.leftovers().await;
-    locks.retain(|name| !name.contains("{turn}:reserved:"));
-    at_work.is_sound(locks.len(), &expectations);
+        Expectations { fifo: false, patience: Duration::from_secs(5), ..at_work.expectations() };
+    at_work.is_sound(harness.leftovers().await.len(), &expectations);
 }
 
 /// A grant counts only when both replicas have it, so the promoted one knows of it, and no two leases overlap. The old

@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 use std::sync::{Arc, MutexGuard};
-use std::time::Duration;
 
 use tenure::engine;
 use tenure::unpoisoned::Mutex;
@@ -12,10 +11,12 @@ use tenure_testkit::harness::{
     CasHarness, EtcdHarness, Harness, MemoryHarness, MysqlHarness, PostgresHarness, PostgresSessionHarness,
     RedisHarness, RedlockHarness, SqliteHarness, ZookeeperHarness,
 };
-use tenure_testkit::late::{Extent, Open, PairReport, Report, Sweep};
+use tenure_testkit::late::{Open, PairReport, Report, Sweep};
 use tenure_testkit::proxy::{Http2, Jute, Opaque, Pg, Protocol, Proxy, Resp};
 
 use crate::pairs;
+
+const PAIR_CASES: usize = 200;
 
 /// Runs one sweep at a time: each has dozens of clients, and sweeps that starve each other mostly test timeouts.
 fn one_at_a_time() -> MutexGuard<'static, ()> {
@@ -23,9 +24,9 @@ fn one_at_a_time() -> MutexGuard<'static, ()> {
     RUNNING.lock()
 }
 
-fn check_pairs(sweep: impl FnOnce(Extent) -> PairReport) {
+fn check_pairs(sweep: impl FnOnce(usize) -> PairReport) {
     let _running = one_at_a_time();
-    assert!(sweep(Extent::Time(Duration::from_secs(120))).passed(), "the report is above");
+    assert!(sweep(PAIR_CASES).passed(), "the report is above");
 }
 
 fn check(sweep: impl Future<Output = Report>) {
@@ -168,7 +169,7 @@ fn mysql_pairs() {
 #[test]
 fn postgres_pairs() {
     let open: Open = |url, background| Box::pin(engine::postgres::open(url, background));
-    check_pairs(|extent| sweep_postgres_pairs(Sweep::from_env(), extent, open));
+    check_pairs(|count| sweep_postgres_pairs(Sweep::from_env(), count, open));
 }
 
 /// The lock expires while its grant is held, and the rival acquires it. A busy machine can miss that order.
@@ -182,13 +183,14 @@ fn postgres_pairs_catch_a_client_that_believes_a_stale_grant() {
     };
     let is_caught = |_| {
         let sweep = Sweep::from_env().only("Acquire/Mutex/Reply0/Request0/Long/InOrder");
-        !sweep_postgres_pairs(sweep, Extent::Cases(1), open).violated().is_empty()
+        let violated = sweep_postgres_pairs(sweep, 1, open).violated();
+        violated.iter().any(|name| Broken::ValidityAfterReply.invariants().contains(name))
     };
     assert!((0..10).any(is_caught), "the reports are above");
 }
 
-fn sweep_postgres_pairs(sweep: Sweep, extent: Extent, open: Open) -> PairReport {
+fn sweep_postgres_pairs(sweep: Sweep, count: usize, open: Open) -> PairReport {
     let harness = Arc::new(PostgresHarness::plain());
     let server = (harness.server().address(), Pg);
-    pairs::sweep(sweep, extent, harness.clone(), server, move |proxy| harness.server().url_at(proxy), open)
+    pairs::sweep(sweep, count, harness.clone(), server, move |proxy| harness.server().url_at(proxy), open)
 }

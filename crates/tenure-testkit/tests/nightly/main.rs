@@ -8,18 +8,37 @@ mod etcd;
 mod guards;
 mod judged;
 mod late;
-mod many;
-mod outside;
+mod package;
 #[path = "../support/pairs.rs"]
 mod pairs;
 mod postgres_faults;
 mod redlock;
+mod release;
+#[path = "../support/releases.rs"]
+mod releases;
 mod sentinel;
-mod sim;
 mod sqlite;
 #[path = "../support/mod.rs"]
 mod support;
 mod torn;
-mod wire;
+mod verdicts;
 mod wrong_clock;
 mod zookeeper;
+
+mod compatibility {
+    mod programs;
+}
+
+mod load {
+    mod many;
+    mod sim;
+}
+
+mod other_servers {
+    mod etcd_separate_http;
+}
+
+mod search {
+    mod simulators;
+    mod wire;
+}

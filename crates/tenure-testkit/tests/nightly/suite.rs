@@ -6,8 +6,10 @@ mod contenders;
 
 use std::process::ExitCode;
 
-use tenure_testkit::suite::{When, main_at};
+use tenure_testkit::suite::{When, main_where};
 
 fn main() -> ExitCode {
-    main_at(When::Nightly, contenders::CONTENDERS, contenders::quick)
+    main_where(contenders::CONTENDERS, contenders::quick, |test| {
+        test.when == When::Nightly && !test.is_repetition
+    })
 }

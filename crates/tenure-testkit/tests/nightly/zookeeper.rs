@@ -121,9 +121,8 @@ fn path_bytes_per_session(server: &ZookeeperServer) -> Vec<usize> {
 #[tokio::test(flavor = "multi_thread")]
 async fn r14_a_session_carries_half_a_megabyte() {
     let server = ZookeeperServer::start(ZookeeperOptions::default()).unwrap();
-    let tenure = connect(format!("zk://{}?timeout=60s", server.address())).await;
-    let ttl = Duration::from_secs(3600);
-    let locks = (0..1200).map(|number| tenure.mutex(format!("{number}/{}", "x".repeat(1000))).ttl(ttl));
+    let tenure = connect(format!("zk://{}", server.address())).await;
+    let locks = (0..1200).map(|number| tenure.mutex(format!("{number}/{}", "x".repeat(1000))));
     let leases = futures_util::future::try_join_all(locks.map(acquiring)).await.unwrap();
     let carried = path_bytes_per_session(&server);
     assert!(carried.len() >= 3 && carried.iter().all(|bytes| *bytes < 800 << 10), "{carried:?}");

@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use tenure::engine;
 use tenure_testkit::harness::{EtcdHarness, Harness, MysqlHarness, ZookeeperHarness};
-use tenure_testkit::late::{Extent, Open, PairReport, Sweep};
+use tenure_testkit::late::{Open, PairReport, Sweep};
 use tenure_testkit::proxy::{Http2, Jute, Opaque, Protocol, Proxy};
 
 /// Sweeps a single server. `url_at` returns the URL for the address of a proxy.
 pub(crate) fn sweep(
     sweep: Sweep,
-    extent: Extent,
+    count: usize,
     harness: Arc<dyn Harness>,
     (server, protocol): (SocketAddr, impl Protocol + Copy),
     url_at: impl Fn(SocketAddr) -> String + Send + Sync + 'static,
@@ -24,32 +24,32 @@ pub(crate) fn sweep(
     };
     // Harnesses block a thread while they ask the store.
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(6).enable_all().build().unwrap();
-    let report = runtime.block_on(sweep.pairs(extent, harness, route, open));
+    let report = runtime.block_on(sweep.pairs(count, harness, route, open));
     println!("{report}");
     report
 }
 
-pub(crate) fn etcd(extent: Extent) -> PairReport {
+pub(crate) fn etcd(count: usize) -> PairReport {
     let harness = Arc::new(EtcdHarness::plain());
     let server = (harness.server().address(), Http2::new());
     let open: Open = |url, background| Box::pin(engine::etcd::open(url, background));
-    sweep(Sweep::from_env(), extent, harness, server, |proxy| format!("etcd://{proxy}"), open)
+    sweep(Sweep::from_env(), count, harness, server, |proxy| format!("etcd://{proxy}"), open)
 }
 
-pub(crate) fn zookeeper(extent: Extent) -> PairReport {
+pub(crate) fn zookeeper(count: usize) -> PairReport {
     let harness = Arc::new(ZookeeperHarness::plain());
     let server = (harness.server().address(), Jute);
     let open: Open = |url, background| Box::pin(engine::zookeeper::open(url, background));
-    sweep(Sweep::from_env(), extent, harness, server, |proxy| format!("zk://{proxy}/locks"), open)
+    sweep(Sweep::from_env(), count, harness, server, |proxy| format!("zk://{proxy}/locks"), open)
 }
 
-pub(crate) fn mysql(extent: Extent) -> PairReport {
+pub(crate) fn mysql(count: usize) -> PairReport {
     let harness = Arc::new(MysqlHarness::plain());
     let server = (harness.server().address(), Opaque);
     let open: Open = |url, background| Box::pin(engine::mysql::open(url, background));
     sweep(
         Sweep::from_env(),
-        extent,
+        count,
         harness.clone(),
         server,
         move |proxy| harness.server().url_at(proxy),

@@ -476,7 +476,8 @@ mod tests {
         let (_, versions) = page.split_once("## Tested versions").unwrap();
         for (product, version) in TESTED {
             let row = versions.lines().find(|line| line.starts_with(&format!("| {product} |"))).unwrap();
-            assert!(row.contains(&format!(" {version}.")), "{product} {version}: {row}");
+            let mut listed = row.split('|').nth(2).unwrap().trim().split(", ");
+            assert!(listed.any(|listed| listed == version), "{product} {version}: {row}");
         }
     }
 

@@ -47,11 +47,17 @@ pub(super) async fn run(args: &Torture, url: &str) -> Result<Exit> {
             run_concurrently(url, next, args.broken).await?
         };
         next += reports.len() as u64;
-        found = reports.into_iter().find(|report| !report.verdict.is_sound());
+        found = reports.into_iter().find(is_finding);
     }
     let text = summary(args, url, next - first, found.as_ref());
     std::io::stdout().lock().write_all(text.as_bytes())?;
     Ok(Exit::Status(u8::from(found.is_some())))
+}
+
+/// A deliberate bug counts as found only if it has broken one of its own invariants.
+fn is_finding(report: &Report) -> bool {
+    let Some(violated) = report.verdict.violated() else { return false };
+    report.broken.is_none_or(|bug| bug.invariants().contains(&violated))
 }
 
 async fn in_virtual_time(seed: u64, broken: Option<Broken>) -> Result<Report> {
@@ -67,7 +73,7 @@ async fn run_concurrently(url: &str, first: u64, broken: Option<Broken>) -> Resu
     Ok(futures_util::future::try_join_all(runs).await?)
 }
 
-/// The summary of all runs. `found` is the first one that was not sound.
+/// The summary of all runs. `found` is the first one with a finding.
 fn summary(args: &Torture, url: &str, runs: u64, found: Option<&Report>) -> String {
     let (engine, url) = if url == "memory:" { ("memory", "memory:") } else { ("redis", "URL") };
     let bug = args.broken.map(Broken::name);
@@ -83,6 +89,7 @@ fn summary(args: &Torture, url: &str, runs: u64, found: Option<&Report>) -> Stri
     let with = bug.map_or(String::new(), |bug| format!(" with the bug {bug}"));
     let end = match found.zip(again) {
         Some((Report { verdict, .. }, again)) => format!("VIOLATION: {verdict}\nReproduce with: {again}"),
+        None if bug.is_some() => format!("The bug was not found within {:?}.", args.span),
         None => format!("All guarantees held for {:?}.", args.span),
     };
     format!("{engine}: {runs} runs{with}\n\n{end}\n")

@@ -1,22 +1,15 @@
 //! The guarantees hold through the routine operations of every deployment.
 
-use std::time::Duration;
-
 use rustix::process::Signal;
 use serde_json::Value;
 use tenure_testkit::server::{OperationError, ReplicatedMariadb};
 
 use crate::support::{Launch, tenure, until};
-
-/// Detects a hang. The operations of a deployment take a minute or two.
-const TIMEOUT: Duration = Duration::from_secs(1800);
+use crate::tortured::sound_report;
 
 /// Runs `tenure torture --local` with these arguments, and returns the report of a sound run.
 fn sound_run(arguments: &str) -> Value {
-    // Other tests run concurrently, so a worker may not be scheduled in time to record a loss.
-    let common = ["torture", "--workers", "4", "--slack", "2s", "--json", "--local"];
-    let words: Vec<&str> = common.into_iter().chain(arguments.split(' ')).collect();
-    tenure(&words).launch().end_within(TIMEOUT).exits(0).json()
+    sound_report(tenure(&["torture", "--workers", "4", "--local"]).args(arguments.split(' ')))
 }
 
 fn count(value: &Value) -> u64 {

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use tenure::Key;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use self::case::{Case, Hold, has_pushes};
 use self::play::Play;
@@ -35,17 +35,9 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// How many cases are added for a kind of message that no case has held together with another.
 const MAX_EXTRA_CASES: usize = 30;
 
-/// How many of the cases a sweep over pairs runs.
-#[derive(Clone, Copy, Debug)]
-pub enum Extent {
-    /// A fixed number of cases.
-    Cases(usize),
-    /// As many as start within this time.
-    Time(Duration),
-}
-
 impl Sweep {
-    /// Runs cases that hold two messages. The other arguments are those of [`through_proxy`](Sweep::through_proxy).
+    /// Runs `count` cases that hold two messages. The other arguments are those of
+    /// [`through_proxy`](Sweep::through_proxy).
     ///
     /// # Panics
     /// If the server rejects a client, if a case hangs, or if no case has the requested name.
@@ -55,7 +47,7 @@ impl Sweep {
     #[doc(hidden)]
     pub async fn pairs(
         self,
-        extent: Extent,
+        count: usize,
         harness: Arc<dyn Harness>,
         route: impl Fn() -> (Proxy, String) + Send + Sync + 'static,
         open: Open,
@@ -71,11 +63,7 @@ impl Sweep {
             let results = vec![run_case(stage, number, case).await];
             return PairReport { test_arguments, required: Vec::new(), results };
         }
-        let begun = Instant::now();
-        let sample = cases.by_ref().take_while(|(number, _)| match extent {
-            Extent::Cases(count) => *number < count,
-            Extent::Time(time) => begun.elapsed() < time,
-        });
+        let sample = cases.by_ref().take(count);
         let tasks = sample.map(|(number, case)| tokio::spawn(run_case(stage.clone(), number, case)));
         let results = stream::iter(tasks)
             .buffer_unordered(CONCURRENT_CASES)

@@ -8,7 +8,7 @@ use tenure::{Error, ErrorKind, Key, Lease, Moment};
 use super::clients::{assert_refused, within};
 use super::polling::eventually;
 use crate::harness::Harness;
-use crate::patience::{HANG, figures_count};
+use crate::patience::{HANG, miss_bound};
 
 /// Asserts that an error leaves the outcome of its request unknown.
 #[track_caller]
@@ -81,10 +81,9 @@ pub(crate) async fn assert_only_run_records(h: &dyn Harness) {
 /// so this applies only if timing guarantees are enforced. The simulator always checks it, in virtual time.
 #[track_caller]
 pub(crate) fn assert_still_valid(valid_until: Moment) {
-    assert!(
-        !figures_count() || Moment::now() <= valid_until,
-        "the loss was reported after the validity ended"
-    );
+    if Moment::now() > valid_until {
+        miss_bound("the loss was reported after the validity ended");
+    }
 }
 
 /// Asserts that the loss is reported while the lease is still valid.

@@ -16,9 +16,6 @@ use crate::patience::HANG;
 /// The limit on concurrent requests in a case that needs many locks.
 const MAX_CONCURRENT_ACQUIRES: usize = 32;
 
-/// The error message of a renewal that overlaps the move of its ZooKeeper entry.
-const ENTRY_IS_MOVING: &str = "another request for this lock entry is still in progress";
-
 /// Returns an acquire request of a new owner, which joins the queue if the key is busy.
 pub(crate) fn waiting_request(key: &Key, ttl: Duration) -> Claim {
     let owner = Owner::from_id(rand::rng().random());
@@ -71,14 +68,13 @@ pub(crate) async fn join_queue(engine: &dyn Engine, key: &Key, ttl: Duration) ->
 /// On ZooKeeper, a refresh moves a waiter to a shorter session in the background, and a renewal that overlaps the move
 /// has no answer. Such a renewal is repeated, as the core does.
 pub(crate) async fn renew(engine: &dyn Engine, stake: &Stake) -> Renewed {
+    let moves_entries = engine.promises().engine == "zookeeper";
     let start = Instant::now();
     loop {
         let mut replies = engine.renew(std::slice::from_ref(stake)).await;
         assert_eq!(replies.len(), 1, "{replies:?}");
         match replies.remove(0) {
-            Renewed::Unknown(error)
-                if error.to_string().contains(ENTRY_IS_MOVING) && start.elapsed() < HANG =>
-            {
+            Renewed::Unknown(error) if moves_entries && error.is_contended() && start.elapsed() < HANG => {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
             reply => return reply,

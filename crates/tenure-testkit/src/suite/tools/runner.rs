@@ -1,11 +1,12 @@
 //! Runs one test of the suite, with a dedicated thread, runtime and deployment.
 
 use std::any::Any;
+use std::cell::Cell;
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use libtest_mimic::Failed;
+use libtest_mimic::{Completion, Failed};
 use tenure::unpoisoned::Mutex;
 
 use super::unsupported::assert_unsupported;
@@ -17,11 +18,25 @@ use crate::suite::{Case, Contender, DISRUPTS_SERVER, Mark};
 /// The timeout of a case. Each wait inside a case has a shorter one.
 const CASE_TIMEOUT: Duration = Duration::from_secs(180);
 
+thread_local! {
+    /// Why the case that runs on this thread was omitted.
+    static OMISSION: Cell<Option<Completion>> = const { Cell::new(None) };
+}
+
+/// Reports the current case as omitted instead of passed. The case must then return.
+pub(crate) fn omit(reason: &str) {
+    OMISSION.set(Some(omitted(reason)));
+}
+
+pub(crate) fn omitted(reason: &str) -> Completion {
+    Completion::ignored_with(format!("omitted: {reason}"))
+}
+
 /// Runs a test on a thread named after it, so that a panic message names the test.
 pub(crate) fn run_on_named_thread(
     name: String,
-    run: impl FnOnce() -> Result<(), Failed> + Send + 'static,
-) -> Result<(), Failed> {
+    run: impl FnOnce() -> Result<Completion, Failed> + Send + 'static,
+) -> Result<Completion, Failed> {
     let thread = std::thread::Builder::new().name(name).spawn(run)?;
     thread.join().unwrap_or_else(|panic| Err(panic_message(&*panic).into()))
 }
@@ -35,7 +50,11 @@ fn runtime() -> Result<tokio::runtime::Runtime, Failed> {
     Ok(tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?)
 }
 
-pub(crate) fn run_case(contender: Contender, case: &'static Case, guise: Guise) -> Result<(), Failed> {
+pub(crate) fn run_case(
+    contender: Contender,
+    case: &'static Case,
+    guise: Guise,
+) -> Result<Completion, Failed> {
     // Processor-bound cases take the longest, so soon only they would run, and starve each other.
     static PROCESSORS: Mutex<()> = Mutex::new(());
     let _one_at_a_time = case.needs.contains(&Need::Processors).then(|| PROCESSORS.lock());
@@ -49,7 +68,10 @@ pub(crate) fn run_case(contender: Contender, case: &'static Case, guise: Guise) 
         let unmet = needs.find(|need| !need.met_by(&harness));
         let run = async {
             match unmet {
-                Some(need) => assert_unsupported(&harness, need).await,
+                Some(need) => {
+                    assert_unsupported(&harness, need).await;
+                    omit(&format!("the engine does not offer {need:?}"));
+                }
                 None => case.run(&harness).await,
             }
         };
@@ -58,7 +80,7 @@ pub(crate) fn run_case(contender: Contender, case: &'static Case, guise: Guise) 
         let failure = match tokio::time::timeout(CASE_TIMEOUT, AssertUnwindSafe(run).catch_unwind()).await {
             Ok(Ok(())) => {
                 harness.passed();
-                return Ok(());
+                return Ok(OMISSION.take().unwrap_or(Completion::Completed));
             }
             Ok(Err(panic)) => panic_message(&*panic),
             Err(_) => format!("the case did not end within {CASE_TIMEOUT:?}"),
@@ -75,12 +97,12 @@ fn diagnostics(harness: &dyn Harness) -> String {
     format!("--- the last messages:\n{messages}--- the log of the server ends:\n{}", tail(&harness.log()))
 }
 
-pub(crate) fn check_need_is_unmet(contender: Contender, need: Need) -> Result<(), Failed> {
+pub(crate) fn check_need_is_unmet(contender: Contender, need: Need) -> Result<Completion, Failed> {
     let runtime = runtime()?;
     let _entered = runtime.enter();
     if need.met_by(&*(contender.start)()) {
         let name = contender.name;
         return Err(format!("{name} now meets {need:?}: remove it from `Contender::lacks`").into());
     }
-    Ok(())
+    Ok(Completion::Completed)
 }

@@ -5,7 +5,7 @@ use tenure_testkit::cas::sim::{Mistake, Simulation};
 use crate::simulator::{Run, Simulator, simulator_tests};
 
 const SIMULATOR: Simulator<Mistake> =
-    Simulator { run, by_name: Mistake::by_name, seeds_each: 1, cost: 1, search: 0..200 };
+    Simulator { run, by_name: Mistake::by_name, seeds_each: 1, search: 0..200 };
 
 /// A second holder can also repeat a job.
 const TWO_HOLDERS: [&str; 2] = ["exclusion", "run_once"];

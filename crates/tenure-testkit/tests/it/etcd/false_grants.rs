@@ -18,8 +18,9 @@ async fn a_waiter_whose_lease_is_revoked_is_granted_only_with_a_new_entry() {
     let holds = leases(&server, "k");
     let next = acquiring(two.mutex("k").ttl(LONG));
     revoke_the_waiter(&server, &holds).await;
-    let soon = promised(Duration::from_millis(1500));
-    until("the waiter is queued again", soon, async || leases(&server, "k").len() == 2).await;
+    let begun = Instant::now();
+    until("the waiter is queued again", HANG, async || leases(&server, "k").len() == 2).await;
+    check_bound(begun.elapsed(), Duration::from_millis(1500));
     assert!(!next.is_finished() && held.is_held());
     let next = pass_on(held, next).await;
     let there = entries(&server, "k");

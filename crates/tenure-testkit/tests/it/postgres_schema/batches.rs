@@ -87,11 +87,13 @@ async fn the_queues_of_overlapping_batches_are_served() {
     for owner in 1..=5u8 {
         let mut to = connect(&server).await;
         clients.spawn(async move {
+            let mut longest = Duration::ZERO;
             for _ in 0..40 {
                 let mut wanted: Vec<Request> = ["a", "b", "c"].map(|key| join(key, owner)).to_vec();
-                let deadline = Instant::now() + promised(Duration::from_secs(20));
+                let begun = Instant::now();
                 while !wanted.is_empty() {
-                    assert!(Instant::now() < deadline, "{owner} is not served: {wanted:?}");
+                    longest = longest.max(begun.elapsed());
+                    assert!(longest < HANG, "{owner} is not served: {wanted:?}");
                     let Some(replies) = send_among_others(&mut to, &wanted).await else { continue };
                     for (request, reply) in std::mem::take(&mut wanted).into_iter().zip(replies) {
                         match reply.verdict {
@@ -105,10 +107,11 @@ async fn the_queues_of_overlapping_batches_are_served() {
                     }
                 }
             }
+            longest
         });
     }
     while let Some(ended) = in_time(clients.join_next()).await {
-        ended.unwrap();
+        check_bound(ended.unwrap(), Duration::from_secs(20));
     }
     nothing_is_left(&server);
 }
@@ -132,7 +135,8 @@ async fn a_locked_row_delays_only_its_own_key() {
     let error = try_send(&mut to, true, &[release("b", 1)]).await.unwrap_err();
     assert_eq!(code(&error), "55P03");
     let took = begun.elapsed();
-    assert!(took >= Duration::from_secs(1) && took < promised(Duration::from_secs(3)), "{took:?}");
+    assert!(took >= Duration::from_secs(1), "{took:?}");
+    check_bound(took, Duration::from_secs(3));
     let reply = loop {
         let waiting = try_send(&mut to, true, &batch[1..2]);
         let freeing = async {
@@ -160,7 +164,7 @@ async fn a_batch_waits_only_briefly_for_a_key_that_is_being_inserted() {
     let begun = Instant::now();
     let error = try_send(&mut to, false, &[claim("a", 1), claim("b", 1)]).await.unwrap_err();
     assert_eq!(code(&error), "55P03");
-    assert!(begun.elapsed() < promised(Duration::from_millis(700)), "{:?}", begun.elapsed());
+    check_bound(begun.elapsed(), Duration::from_millis(700));
     assert_eq!(look(&mut to, "a").await, (vec![], vec![]), "a batch that is refused changed something");
     // An acquire request whose transaction is rolled back has no effect.
     execute(&mut foreign, "rollback").await;

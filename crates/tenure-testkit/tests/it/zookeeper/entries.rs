@@ -95,6 +95,9 @@ async fn r3_an_entry_of_an_expired_session_is_not_mistaken_for_a_lock() {
     proxy.refuse(true);
     proxy.cut();
     tokio::time::sleep(ttl * 2).await;
+    if raw.node(&entry).unwrap().is_some() {
+        miss_bound("the session has outlived two TTLs");
+    }
     until("its session ends", HANG, async || raw.node(&entry).unwrap().is_none()).await;
     proxy.clear_rule();
     proxy.refuse(false);
@@ -253,8 +256,9 @@ async fn r6_tokens_outlive_the_directory() {
         let entries = raw.children("/one/locks/a/b").unwrap();
         assert!(entries.len() == 1 && entries[0].ends_with("-0000000000"), "{entries:?}");
         let _ = lease.release().await.unwrap();
-        let soon = promised(Duration::from_secs(10));
-        until("the directories go", soon, async || raw.node("/one/locks/a").unwrap().is_none()).await;
+        let begun = Instant::now();
+        until("the directories go", HANG, async || raw.node("/one/locks/a").unwrap().is_none()).await;
+        check_bound(begun.elapsed(), Duration::from_secs(10));
     }
 }
 

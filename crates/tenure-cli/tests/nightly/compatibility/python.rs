@@ -1,0 +1,74 @@
+//! The slow tests of the Python package, and those of its releases.
+
+use tenure_testkit::patience::HANG;
+use tenure_testkit::server::launcher;
+
+use crate::support::{Bench, Launch, shell};
+
+const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
+
+/// Runs a script in an empty folder. `$0` is the command, `$1` the repository, and `arguments` follow.
+pub(super) fn passes(bench: &Bench, script: &str, arguments: &[String]) {
+    let mut shell = shell(&format!("set -e; root=$1; shift; export TENURE_COMMAND=$0\n{script}"));
+    shell.arg(ROOT).args(arguments).env("PYTHONDONTWRITEBYTECODE", "1").current_dir(bench.file(""));
+    shell.env("TENURE_LAUNCHER", launcher::program());
+    shell.launch().end_within(HANG * 10).exits(0).omits("Ran 0 tests");
+}
+
+#[test]
+fn the_tests_of_every_release_pass_with_this_package() {
+    let script = r#"
+export TENURE=$0
+for commit in $("$root/scripts/released.sh" list); do
+    TENURE_URL=$1 "$root/released/python.sh" "$commit"
+    # The other modules need Redis.
+    for module in $(tar -tf "$root/released/$commit/python-tests.tar.gz" | grep -oE 'test_(locks|primitives).py'); do
+        TENURE_URL=$2 "$root/released/python.sh" "$commit" "$module"
+    done
+done"#;
+    let bench = Bench::new();
+    passes(&bench, script, &[bench.url(), bench.with_test_prefix(&bench.stores().postgres.url())]);
+}
+
+#[test]
+fn its_primitives_work_on_the_other_stores() {
+    let script = r#"
+for url in "$@"; do
+    PYTHONPATH=$root/python/src TENURE_URL=$url \
+        /usr/bin/python3 -W error -m unittest discover -s "$root/python/tests" -p test_primitives.py
+done"#;
+    let bench = Bench::new();
+    let stores = bench.stores();
+    let urls = [
+        bench.sqlite(),
+        bench.with_test_prefix(&stores.cluster.url()),
+        bench.with_test_prefix(&stores.mariadb.url()),
+        bench.with_test_prefix(&format!("etcd://{}", stores.etcd.address())),
+        format!("zk://{}/python?timeout=60s", stores.zookeeper.address()),
+    ];
+    passes(&bench, script, &urls);
+}
+
+#[test]
+fn it_works_with_gevent_uvloop_and_pytest_and_under_load() {
+    let script = r#"
+/usr/bin/python3 -m venv venv
+venv/bin/pip install --quiet fastapi gevent uvloop pytest
+PYTHONPATH=$root/python/src:$root/python/tests TENURE_URL=$1 \
+    venv/bin/python -W error -m unittest discover -s "$root/python/tests/slow""#;
+    let bench = Bench::new();
+    passes(&bench, script, &[bench.url()]);
+}
+
+/// Importing an extension module can enable the GIL, unless `PYTHON_GIL` is 0. The tests' own programs inherit that
+/// variable.
+#[test]
+fn its_tests_pass_on_free_threaded_python() {
+    let script = r#"
+python=$("$root/scripts/download.sh" python printenv TENURE_FREE_THREADED_PYTHON)
+export PYTHON_GIL=0 PYTHONPATH=$root/python/src TENURE_URL=$1
+"$python" -c 'import sys, tenure; assert not sys._is_gil_enabled(), "the GIL is enabled"'
+"$python" -W error -m unittest discover -s "$root/python/tests""#;
+    let bench = Bench::new();
+    passes(&bench, script, &[bench.url()]);
+}

@@ -1,0 +1,47 @@
+//! Runs `tenure torture` on a correct engine, with a new seed and without any allowance for delays.
+
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use serde_json::Value;
+use tempfile::NamedTempFile;
+use tenure_testkit::judge::{Annotation, saved};
+use tenure_testkit::patience::{MAX_DELAY, miss_bound};
+use tenure_testkit::seeds;
+
+use crate::support::{Launch, tenure};
+
+/// Detects a hang.
+const TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// Returns for how long a run injects random faults.
+pub(crate) fn duration() -> String {
+    std::env::var("TENURE_TORTURE_FOR").unwrap_or_else(|_| "30s".to_owned())
+}
+
+/// Asserts that all guarantees hold, and returns the report.
+pub(crate) fn sound_report(torture: &mut Command) -> Value {
+    let history = NamedTempFile::new().unwrap();
+    torture.args(["--json", "--seed", &seeds::first().to_string(), "--save"]).arg(history.path());
+    let end = torture.launch().end_within(TIMEOUT);
+    if end.code() != 1 {
+        return end.exits(0).json();
+    }
+    // The report has only the earliest violation. A delay must not hide a later violation of safety.
+    allow_delays(history.path());
+    tenure(&["judge"]).arg(history.path()).exits(0);
+    let report = end.json();
+    miss_bound(&report["violation"]["what"]);
+    report
+}
+
+/// Changes a saved history as `--slack` would have.
+fn allow_delays(history: &Path) {
+    let text = std::fs::read_to_string(history).unwrap();
+    let (header, events) = text.split_once('\n').unwrap();
+    let mut header: Value = serde_json::from_str(header).unwrap();
+    header["patience_ms"] = (header["patience_ms"].as_u64().unwrap() + MAX_DELAY.as_secs() * 1000).into();
+    let slack = saved::annotation_line(&Annotation::Slack { allowed: MAX_DELAY });
+    std::fs::write(history, format!("{header}\n{events}{slack}\n")).unwrap();
+}

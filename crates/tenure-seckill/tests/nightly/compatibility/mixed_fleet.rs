@@ -1,0 +1,101 @@
+//! A node of a released version next to a node of this version.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use tenure_testkit::server::RedisServer;
+
+use crate::releases;
+use crate::support::served::{Served, report, seckill, serve_with, wait_until};
+use crate::support::{Database, redis, redis_url};
+
+/// How many sales a node may take to reach its crash point.
+const MAX_SALES: u32 = 20;
+
+pub(crate) fn node(program: &Path, database: &Database, redis: &RedisServer) -> Command {
+    let url = redis_url(redis);
+    let mut node = serve_with(program, &database.url(), &url);
+    node.args(["--dev", "--lock", &url]);
+    node
+}
+
+pub(crate) fn current() -> &'static Path {
+    Path::new(env!("CARGO_BIN_EXE_seckill"))
+}
+
+/// Returns the release and this version, in both orders.
+fn mixed_pairs() -> [[PathBuf; 2]; 2] {
+    let released = releases::program(&releases::selected(), "seckill");
+    [[released.clone(), current().into()], [current().into(), released]]
+}
+
+pub(crate) fn until_a_reconciler_leads(redis: &RedisServer) {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let tenure = runtime.block_on(tenure::connect(redis_url(redis))).unwrap();
+    wait_until("a node leads", || {
+        !runtime.block_on(tenure.inspect("seckill/reconciler")).unwrap().holders.is_empty()
+    });
+}
+
+fn repairs(node: &Served) -> u64 {
+    node.metric("seckill_repairs_total{kind=\"RECONCILE\"}")
+}
+
+#[test]
+fn released_and_current_nodes_share_their_keys_and_one_reconciler() {
+    for database in [Database::postgres, Database::mariadb] {
+        for [first, second] in &mixed_pairs() {
+            let database = database();
+            let redis = redis();
+            let leader = Served::ready(&mut node(first, &database, &redis));
+            until_a_reconciler_leads(&redis);
+            let follower = Served::ready(&mut node(second, &database, &redis));
+            leader.open(3);
+            let order = follower.buy_until_decided("ann").1;
+            assert_eq!(leader.buy_until_decided("ann").1["number"], order["number"]);
+            park_a_reservation(&database, &redis, &leader);
+            assert_eq!([&leader, &follower].map(|node| node.get("/sales/s/stock").1["tea"].clone()), [0, 0]);
+            wait_until("the reservation is released", || repairs(&leader) == 1);
+            assert_eq!(follower.get("/sales/s/stock").1, serde_json::json!({ "tea": 1 }));
+            assert_eq!(repairs(&follower), 0);
+            let counts = redis.raw(0).unwrap().demand(&["KEYS", "*:counts"]).unwrap().texts();
+            assert_eq!(counts, ["seckill:{s}:counts"]);
+            wait_until("the cache agrees", || follower.get("/sales/s/audit").1["cache_agrees"] == true);
+        }
+    }
+}
+
+/// Lets a current node sell one unit to bob and shed eve, who never returns.
+fn park_a_reservation(database: &Database, redis: &RedisServer, observer: &Served) {
+    let small = Served::ready(node(current(), database, redis).args(["--writers", "1", "--queue", "0"]));
+    let stall = database.stall();
+    std::thread::scope(|scope| {
+        let bob = scope.spawn(|| small.buy_until_decided("bob"));
+        wait_until("bob has a unit", || observer.get("/sales/s/stock").1["tea"] == 1);
+        wait_until("bob waits", || small.metric("seckill_batch_orders_count") > 0);
+        assert_eq!(small.buy("eve").unwrap().0, 429);
+        drop(stall);
+        assert_eq!(bob.join().unwrap().0, 201);
+    });
+}
+
+#[test]
+fn released_and_current_nodes_sell_each_unit_once_while_one_of_them_dies() {
+    for database in Database::all() {
+        for [survivor, victim] in &mixed_pairs() {
+            let redis = redis();
+            let survivor = Served::ready(&mut node(survivor, &database, &redis));
+            let mut victim =
+                Served::ready(node(victim, &database, &redis).env("SECKILL_DIES_AT", "after-commit:5"));
+            let arguments = ["--stock", "150", "--buyers", "400", "--rate", "200", "--twice", "30"];
+            // A busy machine forms larger batches, so one sale may end before the node reaches its crash point.
+            let has_died = (0..MAX_SALES).any(|_| {
+                let end = seckill(&["load", &survivor.url, &victim.url]).args(arguments).output().unwrap();
+                let printed = report(&end);
+                assert!(end.status.success() && printed["audit"]["units_sold"] == 150, "{printed}");
+                victim.child.try_wait().unwrap().is_some()
+            });
+            assert!(has_died, "the node has survived {MAX_SALES} sales");
+        }
+    }
+}

@@ -1,0 +1,30 @@
+//! The wire simulator's search on each deployment. `TENURE_WIRE_SEED` replays a seed.
+
+use tenure_testkit::wire::{Deployment, Search, Simulator};
+
+fn search(deployment: Deployment, seeds: u64) {
+    let mut simulator = Simulator::start(deployment).unwrap();
+    let summary = Search::from_env(seeds).run(&mut simulator);
+    println!("{summary}");
+    assert!(summary.is_clean(), "the search has findings");
+}
+
+#[test]
+fn redis() {
+    search(Deployment::Redis, 300);
+}
+
+#[test]
+fn cluster() {
+    search(Deployment::Cluster, 300);
+}
+
+#[test]
+fn redlock() {
+    search(Deployment::Redlock, 300);
+}
+
+#[test]
+fn postgres() {
+    search(Deployment::Postgres, 300);
+}

@@ -1,0 +1,115 @@
+//! Builds the test programs, lists their tests, and says of what kind each test is.
+
+use std::path::{Path, PathBuf};
+
+use serde_json::Value;
+
+use crate::check::ALL_FEATURES;
+use crate::process::{clean_command, output};
+
+/// The executable of a test target.
+pub(super) struct Program {
+    pub(super) package: String,
+    /// The name of an integration test's target, or the kind and the name of a target with unit tests.
+    pub(super) target: String,
+    /// Whether `cargo test` runs the target by default.
+    pub(super) is_quick: bool,
+    pub(super) path: PathBuf,
+    /// The package's folder, in which the tests expect to run.
+    pub(super) folder: PathBuf,
+    pub(super) tests: Vec<String>,
+}
+
+/// The kind of a test, which decides its stage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    Quick,
+    Suite,
+    Faults,
+    Load,
+    Search,
+    Compatibility,
+    /// Tests that need a downloaded server version.
+    OtherServers,
+    /// The suite's cases that only the release check runs.
+    Variants,
+    /// The other tests that only the release check runs.
+    Release,
+}
+
+impl Program {
+    /// The target and the top module of a test decide its kind, so a new test runs without being registered.
+    pub(super) fn kind_of(&self, test: &str) -> Kind {
+        match (self.target.as_str(), top_module(test)) {
+            ("suite_release", _) => Kind::Variants,
+            (target, _) if target.starts_with("suite") => Kind::Suite,
+            ("peers" | "languages", _) => Kind::Compatibility,
+            _ if self.is_quick => Kind::Quick,
+            (_, "load") => Kind::Load,
+            (_, "search") => Kind::Search,
+            (_, "compatibility") => Kind::Compatibility,
+            (_, "other_servers") => Kind::OtherServers,
+            (_, "release") => Kind::Release,
+            _ => Kind::Faults,
+        }
+    }
+
+    /// Returns whether the tests start the servers of Kubernetes or S3.
+    pub(super) fn needs_cloud(&self) -> bool {
+        matches!(self.target.trim_start_matches("suite_"), "cloud" | "kubernetes" | "s3")
+    }
+
+    /// Reads a message of Cargo, if it announces a test program.
+    fn from_message(message: &Value) -> Option<Program> {
+        if message["profile"]["test"] != true {
+            return None;
+        }
+        let folder = Path::new(message["manifest_path"].as_str()?).parent()?;
+        let kind = message["target"]["kind"][0].as_str()?;
+        let name = message["target"]["name"].as_str()?;
+        Some(Program {
+            package: folder.file_name()?.to_str()?.to_owned(),
+            target: if kind == "test" { name.to_owned() } else { format!("{kind}-{name}") },
+            is_quick: message["target"]["test"] == true,
+            path: message["executable"].as_str()?.into(),
+            folder: folder.to_owned(),
+            tests: Vec::new(),
+        })
+    }
+
+    fn list_tests(&mut self) -> Result<(), String> {
+        let listing = output(clean_command(&self.path).arg("--list").current_dir(&self.folder))?;
+        // The name of a test whose server is missing follows the reason.
+        let names = listing.lines().filter_map(|line| line.strip_suffix(": test")?.rsplit(' ').next());
+        self.tests = names.map(str::to_owned).collect();
+        self.tests.sort();
+        Ok(())
+    }
+}
+
+/// In the conformance suite, the top module is the deployment.
+pub(super) fn top_module(test: &str) -> &str {
+    test.split_once("::").map_or(test, |(module, _)| module)
+}
+
+/// Builds all programs, examples and tests, with all engines.
+pub(super) fn build(root: &Path) -> Result<Vec<Program>, String> {
+    let cargo = |arguments: &[&str]| {
+        let mut cargo = clean_command("cargo");
+        cargo.args(arguments).args(["--locked", "--profile=test", "--workspace"]).args(ALL_FEATURES);
+        output(cargo.arg("--message-format=json-render-diagnostics").current_dir(root))
+    };
+    // `--tests` would select only the quick targets, and `cargo test` would build the examples as tests.
+    let messages = cargo(&["test", "--no-run", "--lib", "--bins", "--test=*"])?;
+    cargo(&["build", "--examples"])?;
+    let mut programs = Vec::new();
+    for line in messages.lines() {
+        let message = serde_json::from_str(line).map_err(|error| format!("cargo test: {error}"))?;
+        if let Some(mut program) = Program::from_message(&message) {
+            program.list_tests()?;
+            programs.push(program);
+        }
+    }
+    programs.sort_by_key(|program| (program.package.clone(), program.target.clone()));
+    Ok(programs)
+}

@@ -1,0 +1,80 @@
+//! The stages of the release check: what needs optimized builds, and what the nightly run omits.
+
+use super::job::{Job, Tests};
+use super::nightly::suite_group;
+use super::programs::Kind;
+use super::servers::{self, Age};
+use super::{Check, Group, Stage, Workspace};
+use crate::process::Step;
+
+pub(crate) const CHECK: Check = Check {
+    name: "release",
+    stages: &[
+        Stage {
+            name: "variants",
+            summary: "The suite's large cases on other transports and lock variants",
+            plan: variants,
+        },
+        Stage {
+            name: "versions",
+            summary: "The middle server versions, and mixed fleets with every release",
+            plan: versions,
+        },
+        Stage {
+            name: "programs",
+            summary: "Dependent programs, packaged crates, and the largest workloads",
+            plan: programs,
+        },
+        Stage {
+            name: "packages",
+            summary: "Packages, installations, other targets and the README's time",
+            plan: packages,
+        },
+        Stage {
+            name: "benchmarks",
+            summary: "Instruction counts, and the benchmarks' lints",
+            plan: benchmarks,
+        },
+    ],
+};
+
+fn variants(workspace: &Workspace) -> Vec<Group<'_>> {
+    vec![suite_group(workspace.tests(Kind::Variants))]
+}
+
+fn versions(workspace: &Workspace) -> Vec<Group<'_>> {
+    let mut jobs = servers::jobs(workspace, Age::Middle);
+    for commit in &workspace.releases {
+        // A release has a fixture for each of its engines.
+        let has_cloud = crate::root().join(format!("released/{commit}/data/kubernetes.recorded")).exists();
+        let supported =
+            workspace.tests(Kind::Compatibility).filter(|tests| has_cloud || !tests.program.needs_cloud());
+        for mut fleets in supported.filter_map(|tests| tests.only(|name| name.contains("::mixed_fleet::"))) {
+            fleets.release = Some(commit);
+            jobs.push(fleets.together(4));
+        }
+    }
+    vec![Group::new(2, jobs)]
+}
+
+fn programs(workspace: &Workspace) -> Vec<Group<'_>> {
+    vec![Group::new(1, workspace.tests(Kind::Release).flat_map(Tests::separately))]
+}
+
+fn packages(_: &Workspace) -> Vec<Group<'_>> {
+    let python = |source| Job::script(Step::new("scripts/check-python-install.sh", &[source]));
+    let jobs = [
+        Job::script(Step::new("scripts/check-first-command.sh", &[])),
+        Job::xtask(&["check", "targets"]),
+        Job::xtask(&["package", "tools"]),
+        // This builds all packages, and takes a lock with each.
+        python("wheel"),
+        python("sdist"),
+        python("git"),
+    ];
+    vec![Group::new(1, jobs)]
+}
+
+fn benchmarks(_: &Workspace) -> Vec<Group<'_>> {
+    vec![Group::new(1, [Job::xtask(&["bench", "instructions"]), Job::xtask(&["bench", "check", "lints"])])]
+}

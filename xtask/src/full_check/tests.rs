@@ -1,0 +1,191 @@
+//! The plans of both checks, and the runner with shell scripts as its test programs.
+
+use std::process::Command;
+use std::time::Duration;
+
+use tempfile::TempDir;
+
+use super::job::Tests;
+use super::*;
+
+const PASS: &str = "echo 'test result: ok. 1 passed; 0 failed; 0 ignored'";
+/// Does what the test kit does when the test `a` misses a time bound.
+const MISS: &str = r#"printf 'a\ttoo slow\n' >>"${TENURE_MISSED_BOUNDS:?}""#;
+
+fn program(target: &str, tests: &[&str]) -> Program {
+    Program {
+        package: "crate".to_owned(),
+        target: target.to_owned(),
+        is_quick: target == "it",
+        path: Default::default(),
+        folder: Default::default(),
+        tests: tests.iter().map(|test| (*test).to_owned()).collect(),
+    }
+}
+
+fn workspace() -> Workspace {
+    let slow = [
+        "compatibility::mixed_fleet::sqlite",
+        "compatibility::programs::work",
+        "load::many",
+        "new_module::mariadb",
+        "release::kills",
+        "search::wire::cluster",
+    ];
+    let programs = vec![
+        program("it", &["release::forces"]),
+        program("nightly", &slow),
+        program("new_target", &["anything"]),
+        program("suite", &["etcd::small"]),
+        program("suite_nightly", &["mysql::large", "sqlite::large"]),
+        program("suite_release", &["mysql-tls::large"]),
+    ];
+    Workspace { programs, releases: vec!["aaaaaaa".to_owned(), "bbbbbbb".to_owned()] }
+}
+
+/// Returns the stage, the job and the name of each selected test.
+fn planned(check: &Check, arguments: &[&str]) -> Result<Vec<[String; 3]>, String> {
+    let workspace = workspace();
+    let mut tests = Vec::new();
+    for (stage, groups) in Selection::parse(check, arguments)?.plan(check, &workspace)? {
+        for job in groups.iter().flat_map(|group| &group.jobs) {
+            tests.extend(job.tests().iter().map(|test| [stage, &job.name, test].map(str::to_owned)));
+        }
+    }
+    Ok(tests)
+}
+
+fn job_names(check: &Check, arguments: &[&str]) -> Vec<String> {
+    planned(check, arguments).unwrap().into_iter().map(|[_, job, _]| job).collect()
+}
+
+#[test]
+fn a_test_runs_once_in_the_stage_that_its_target_or_module_names() {
+    let all = [planned(&nightly::CHECK, &[]).unwrap(), planned(&release::CHECK, &[]).unwrap()].concat();
+    for (test, expected) in [
+        ("release::forces", "quick"),
+        ("compatibility::programs::work", "compatibility"),
+        ("load::many", "load"),
+        ("new_module::mariadb", "faults"),
+        ("anything", "faults"),
+        ("release::kills", "programs"),
+        ("search::wire::cluster", "search"),
+        ("sqlite::large", "suite"),
+        ("mysql-tls::large", "variants"),
+    ] {
+        let stages: Vec<_> = all.iter().filter(|[.., name]| name == test).map(|[stage, ..]| stage).collect();
+        assert_eq!(stages, [expected], "{test}");
+    }
+}
+
+#[test]
+fn the_release_check_has_the_versions_that_the_nightly_run_omits() {
+    assert_eq!(job_names(&nightly::CHECK, &["etcd"]), ["crate suite etcd", "crate suite etcd-3.7.4"]);
+    assert_eq!(job_names(&release::CHECK, &["etcd"]), ["crate suite etcd-3.6.17"]);
+    assert_eq!(job_names(&nightly::CHECK, &["mixed_fleet"]), ["crate nightly bbbbbbb"]);
+    assert_eq!(
+        job_names(&release::CHECK, &["mixed_fleet"]),
+        ["crate nightly aaaaaaa", "crate nightly bbbbbbb"]
+    );
+}
+
+#[test]
+fn a_stage_and_an_engine_can_be_selected() {
+    let both = ["crate suite_nightly mysql", "crate nightly new_module::mariadb"];
+    assert_eq!(job_names(&nightly::CHECK, &["mysql"]), both);
+    assert_eq!(job_names(&nightly::CHECK, &["mysql", "faults"]), both[1..]);
+}
+
+#[test]
+fn an_argument_that_selects_nothing_is_rejected() {
+    for argument in ["mysqll", "--status", ""] {
+        let error = planned(&nightly::CHECK, &["etcd", argument]).unwrap_err();
+        assert!(error.contains(&format!("{argument:?}")), "{error}");
+    }
+}
+
+/// A program with the single test `a`, which records each of its runs.
+struct Scripted {
+    program: Program,
+    root: std::path::PathBuf,
+    folder: TempDir,
+}
+
+impl Scripted {
+    fn new(script: &str) -> Scripted {
+        let folder = TempDir::new().unwrap();
+        let path = folder.path().join("program");
+        let source = folder.path().join("source");
+        std::fs::write(&source, format!("#!/bin/sh\necho $TENURE_FIGURES >>runs\n{script}\n")).unwrap();
+        // A file that this process wrote could still be open in another test's child, and would then be busy.
+        assert!(Command::new("install").arg(source).arg(&path).status().unwrap().success());
+        let program = Program { path, folder: folder.path().to_owned(), ..program("it", &["a"]) };
+        Scripted { program, root: crate::root(), folder }
+    }
+
+    /// Runs a stage. Dropping the result interrupts the check.
+    fn run(&self, inputs: u64) -> Runner<'_> {
+        let journal = Journal::open(&self.folder.path().join("journal"), inputs).unwrap();
+        let mut runner = Runner::new(&self.root, journal, Duration::ZERO);
+        runner.run_stage("quick", &[Group::new(2, [Tests::all_of(&self.program).together(2)])]).unwrap();
+        runner
+    }
+
+    fn strict_runs(&self) -> usize {
+        std::fs::read_to_string(self.folder.path().join("runs")).unwrap().matches("1\n").count()
+    }
+}
+
+#[test]
+fn a_test_that_misses_only_a_time_bound_is_repeated_and_reported() {
+    let test = Scripted::new(&format!("if mkdir first; then {MISS}; fi; {PASS}"));
+    let runner = test.run(1);
+    assert_eq!(runner.repetitions, ["crate it a: too slow"]);
+    assert_eq!((runner.finish(), test.strict_runs()), (Ok(()), 2));
+}
+
+#[test]
+fn a_second_miss_fails_the_check() {
+    let test = Scripted::new(&format!("{MISS}; {PASS}"));
+    assert!(test.run(1).finish().is_err());
+    assert_eq!(test.strict_runs(), 2);
+}
+
+#[test]
+fn a_failed_test_is_not_repeated_after_a_miss_or_an_interruption() {
+    let test = Scripted::new(&format!("if mkdir first; then {MISS}; exit 101; fi; {PASS}"));
+    drop(test.run(1));
+    assert!(test.run(1).finish().unwrap_err().contains("exit status: 101"));
+    assert_eq!(test.strict_runs(), 1);
+}
+
+#[test]
+fn a_failure_in_an_interrupted_job_is_kept() {
+    let test = Scripted::new(PASS);
+    let journal = Journal::open(&test.folder.path().join("journal"), 1).unwrap();
+    std::fs::write(journal.path("quick crate it", "log"), "test a ... FAILED\n").unwrap();
+    assert!(test.run(1).finish().unwrap_err().contains("failed before the interruption"));
+}
+
+#[test]
+fn a_miss_on_another_thread_fails_the_check() {
+    let test = Scripted::new(&format!("{}; {PASS}", MISS.replace("'a", "'worker")));
+    assert!(test.run(1).finish().unwrap_err().contains("too slow"));
+}
+
+#[test]
+fn a_program_that_does_not_run_its_tests_fails_the_check() {
+    assert!(Scripted::new("true").run(1).finish().unwrap_err().contains("only 0 of 1 tests ran"));
+}
+
+#[test]
+fn only_an_unfinished_check_with_the_same_inputs_is_continued() {
+    let test = Scripted::new(PASS);
+    drop(test.run(1));
+    test.run(1).finish().unwrap();
+    assert_eq!(test.strict_runs(), 1);
+    drop(test.run(1));
+    assert_eq!(test.strict_runs(), 2);
+    drop(test.run(2));
+    assert_eq!(test.strict_runs(), 3);
+}

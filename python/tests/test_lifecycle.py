@@ -10,6 +10,7 @@ import signal
 import sys
 import threading
 from typing import TYPE_CHECKING, Any, Callable
+from unittest import mock
 
 from support import HANG, HOUR, Case, helper_pid, on_a_thread, redis_server, until
 
@@ -281,6 +282,17 @@ class Losses(Case):
             self.assertEqual(raised.exception.cause, "helper_exited")
             with client.lock(self.key, wait=0):
                 pass
+
+    def test_a_block_that_ends_while_its_loss_is_being_reported_raises(self) -> None:
+        has_ended = threading.Event()
+        with tenure.Client("memory:") as client, contextlib.ExitStack() as stack:
+            stack.callback(has_ended.set)
+            lock = client.lock(self.key, reentrant=True)
+            with self.assertRaises(tenure.Lost), lock, self.assertRaises(tenure.Lost), lock as lease:
+                # The listener pauses where it hands the warning to another thread.
+                stack.enter_context(mock.patch("tenure._connection.start_thread", lambda _: has_ended.wait(HANG)))
+                os.kill(helper_pid(client), signal.SIGKILL)
+                until(lambda: not lease.is_held)
 
     def test_a_stopped_helper_is_a_loss_that_is_never_reversed(self) -> None:
         told = threading.Event()

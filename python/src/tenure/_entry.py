@@ -168,6 +168,7 @@ class Entry:
             return None
         entries = hold.entries
         if len(entries) > 1 and not all(entry.has_left for entry in entries[:]):
+            self._adopt_loss(hold)
             with contextlib.suppress(ValueError):
                 entries.remove(self)
             return None
@@ -177,8 +178,14 @@ class Entry:
         # At interpreter exit, the helper finishes the release, and the exit waits for that.
         if hold.loss is None and not sys.is_finalizing():
             return hold
+        self._adopt_loss(hold)
         hold.connection.flush()
         return None
+
+    def _adopt_loss(self, hold: Hold) -> None:
+        """Another thread may have recorded the hold's loss, and not yet have passed it on to this entry."""
+        if hold.loss is not None and self.loss is None and self in hold.entries:
+            self.loss = hold.loss
 
     def close(self) -> None:
         """Ends the life of an entry that has left."""

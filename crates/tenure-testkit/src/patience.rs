@@ -76,8 +76,9 @@ pub fn rounds<T: From<u8> + std::ops::Div<Output = T> + Ord>(nightly_rounds: T) 
 /// CPU time from other tests.
 #[must_use]
 pub fn pause(begun: Instant) -> Duration {
-    let longest = Duration::from_millis(if figures_count() { 2 } else { 100 });
-    (begun.elapsed() / 3).clamp(Duration::from_millis(2), longest)
+    // The delay adds to a measured time, so it is a smaller share of that time if bounds are enforced.
+    let divisor = if figures_count() { 10 } else { 3 };
+    (begun.elapsed() / divisor).clamp(Duration::from_millis(2), Duration::from_millis(100))
 }
 
 /// Waits until a condition holds.

@@ -142,8 +142,8 @@ fn assert_shown(page: &Path, verdict: &str, text: &str) {
 /// Each deliberate bug, with a seed that finds it quickly in the simulation and one that finds it on Redis.
 const MISTAKES: [(&str, u32, u32); 21] = [
     ("release_without_owner_check", 0, 0),
-    ("renewal_recreates", 1, 1),
-    ("no_undo_after_timeout", 30, 30),
+    ("renewal_recreates", 1, 10),
+    ("no_undo_after_timeout", 30, 34),
     ("token_minted_before_the_grant", 5, 0),
     ("permits_without_weight", 1, 1),
     ("everyone_woken", 0, 0),
@@ -152,15 +152,15 @@ const MISTAKES: [(&str, u32, u32); 21] = [
     ("owner_reused_after_undo", 1, 1),
     ("claim_resent_after_release", 0, 0),
     ("waiter_not_woken", 0, 0),
-    ("head_is_skipped", 3, 3),
+    ("head_is_skipped", 3, 8),
     ("push_counted_twice", 0, 0),
     ("readers_pass_writer", 16, 2),
     ("one_reader_frees_all", 0, 0),
     ("downgrade_with_gap", 0, 0),
     ("permits_without_term", 17, 17),
     ("permit_wakes_everyone", 1, 1),
-    ("no_allowance", 41, 0),
-    ("renewal_always_kept", 4, 4),
+    ("no_allowance", 43, 0),
+    ("renewal_always_kept", 11, 4),
     ("pushed_grant_without_short_term", 0, 0),
 ];
 
@@ -190,7 +190,7 @@ fn every_mistake_is_found_in_memory() {
 #[test]
 fn mistakes_are_found_on_redis() {
     let bench = Bench::new();
-    for together in MISTAKES.chunks(3) {
+    for together in MISTAKES.chunks(7) {
         let begin = |(name, _, seed): &(&str, u32, u32)| {
             let url = bench.bare_url();
             let seed = seed.to_string();

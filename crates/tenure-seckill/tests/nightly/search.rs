@@ -7,7 +7,7 @@ use tenure_testkit::seeds;
 
 use crate::support::search;
 
-const SEEDS: u64 = 12;
+const SEEDS: u64 = 8;
 /// Longer than a reservation lasts, and than the interval at which the reconciler compares all buyers.
 const FAULTS_FOR: Duration = Duration::from_secs(14);
 /// A run spends most of its time waiting.

@@ -17,6 +17,7 @@ use super::phases::run;
 use super::world::{Store, World};
 use super::{Report, Setup};
 use crate::broken::Broken;
+use crate::chaos::Faults;
 use crate::judge::{Expectations, judge, judge_only};
 
 /// The durations are shorter than in virtual time, where waiting costs nothing.
@@ -75,17 +76,22 @@ impl Setup {
                 permits: None,
                 ..setup
             },
-            // These mistakes show only if a reply is delayed by much of the TTL, or by more than the TTL.
-            Some(Broken::ValidityAfterReply | Broken::RenewalAlwaysKept) => {
+            // This mistake shows only if a reply is delayed by much of the TTL.
+            Some(Broken::ValidityAfterReply) => {
                 setup.faults.limit = Duration::from_secs(2);
-                setup.storm = FAULT_DURATION * 3;
-                if broken == Some(Broken::ValidityAfterReply) {
-                    setup.renewal = false;
-                } else {
-                    setup.term = TTL * 3 / 10;
-                }
-                setup
+                Setup { storm: FAULT_DURATION * 3, renewal: false, ..setup }
             }
+            // This one shows only if a waiter learns of its handoff after another has received the lock.
+            Some(Broken::RenewalAlwaysKept) => Setup {
+                clients: 4,
+                keys: 1,
+                term: TTL * 3 / 10,
+                storm: FAULT_DURATION * 3,
+                faults: Faults { slow: 200, late_push: 200, ..Faults::none() },
+                readers: 0,
+                permits: None,
+                ..setup
+            },
             // FIFO order is checked only if no notification is lost.
             Some(Broken::ReadersPassWriter) => {
                 setup.faults.lost_push = 0;

@@ -8,22 +8,23 @@ use tenure::{ErrorKind, Key, Result};
 
 use super::tools::keys::{LONG_TTL, key};
 use super::tools::network::client_for_slow_server;
+use super::tools::runner::end_after_timeout;
 use crate::harness::Harness;
 
 const CALLS: usize = 1000;
-/// In SQL, each prune logs in. This many still exceed the connection limit of every engine.
-const PRUNES: usize = 250;
+/// For prunes and for compare-and-swap stores, whose calls are not batched. This exceeds every connection limit.
+const COSTLY_CALLS: usize = 250;
 
 cases! { bursts:
 
 /// Locks are acquired, extended, inspected and released, normally and by force.
 async fn r23_locks(h) needs [Processors] {
     let tenure = client_for_slow_server(h).await;
-    let leases = burst(h, keys(), |key| tenure.mutex(key).ttl(LONG_TTL).acquire()).await;
+    let leases = burst(h, keys(h), |key| tenure.mutex(key).ttl(LONG_TTL).acquire()).await;
     burst(h, &leases, |lease| lease.extend(LONG_TTL)).await;
     burst(h, leases, |lease| async { lease.release().await?.or_lost() }).await;
 
-    let keys = keys();
+    let keys = keys(h);
     let leases = burst(h, &keys, |key| tenure.mutex(key).ttl(LONG_TTL).try_acquire()).await;
     assert!(leases.iter().all(Option::is_some));
     let views = burst(h, &keys, |key| tenure.inspect(key)).await;
@@ -35,7 +36,7 @@ async fn r23_locks(h) needs [Processors] {
 /// Candidates are elected, change their values, and resign.
 async fn r23_elections(h) needs [Processors] {
     let tenure = client_for_slow_server(h).await;
-    let elections: Vec<_> = keys().iter().map(|key| tenure.election(key).ttl(LONG_TTL)).collect();
+    let elections: Vec<_> = keys(h).iter().map(|key| tenure.election(key).ttl(LONG_TTL)).collect();
     let leaders = burst(h, &elections, |election| election.campaign("first")).await;
     burst(h, &leaders, |leader| leader.proclaim("second")).await;
     burst(h, leaders, |leader| async { leader.resign().await?.or_lost() }).await;
@@ -44,7 +45,7 @@ async fn r23_elections(h) needs [Processors] {
 /// Jobs begin, end, and are skipped afterwards.
 async fn r23_jobs(h) needs [Processors, Notes] {
     let tenure = client_for_slow_server(h).await;
-    let jobs: Vec<_> = keys().iter().map(|key| tenure.once(key).tick("1").ttl(LONG_TTL)).collect();
+    let jobs: Vec<_> = keys(h).iter().map(|key| tenure.once(key).tick("1").ttl(LONG_TTL)).collect();
     let begun = burst(h, &jobs, |job| job.begin()).await;
     burst(h, begun, |begun| begun.into_run().expect("it has not run yet").succeed()).await;
     let repeated = burst(h, &jobs, |job| job.begin()).await;
@@ -56,18 +57,22 @@ async fn r23_scans(h) needs [Processors] {
     let tenure = client_for_slow_server(h).await;
     let key = key("listed");
     let _lease = tenure.mutex(&key).ttl(LONG_TTL).acquire().await.expect("acquired");
-    let listings = burst(h, 0..CALLS, |_| tenure.list_held(key.as_str(), 10)).await;
+    let listings = burst(h, 0..calls(h), |_| tenure.list_held(key.as_str(), 10)).await;
     assert!(listings.iter().all(|listing| listing.keys == [key.clone()]));
     if !tenure.prune(LONG_TTL).await.is_err_and(|error| error.kind() == ErrorKind::Unsupported) {
-        burst(h, 0..PRUNES, |_| tenure.prune(LONG_TTL)).await;
+        burst(h, 0..COSTLY_CALLS, |_| tenure.prune(LONG_TTL)).await;
     }
 }
 
 }
 
-fn keys() -> Vec<Key> {
+fn calls(h: &dyn Harness) -> usize {
+    if h.is_cas() { COSTLY_CALLS } else { CALLS }
+}
+
+fn keys(h: &dyn Harness) -> Vec<Key> {
     let base = key("burst");
-    (0..CALLS).map(|number| Key::new(format!("{base}/{number}")).expect("a valid key")).collect()
+    (0..calls(h)).map(|number| Key::new(format!("{base}/{number}")).expect("a valid key")).collect()
 }
 
 /// Returns how many connections one client may have open, according to the limits in the manual.
@@ -97,12 +102,13 @@ fn burst<'a, S, T: Send + 'a, F: Future<Output = Result<T>> + Send + 'a>(
             results = calls => results,
             never = record_peak(h, &peak) => match never {},
         };
-        let mut errors = results.iter().filter_map(|result| result.as_ref().err());
-        if let Some(first) = errors.next() {
-            panic!("{} of {} calls failed: {first}", errors.count() + 1, results.len());
-        }
         let peak = peak.into_inner();
         assert!(peak <= max_connections(h), "{peak} connections were open concurrently");
+        let errors = results.iter().filter_map(|result| result.as_ref().err());
+        // A timeout must not hide another error.
+        if let Some(error) = errors.min_by_key(|error| error.is_unavailable()) {
+            end_after_timeout(error);
+        }
         results.into_iter().flatten().collect()
     })
 }

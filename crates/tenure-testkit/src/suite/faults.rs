@@ -18,6 +18,7 @@ use super::tools::clients::{acquiring, grows, within};
 use super::tools::keys::{LONG_TTL, SHORT_TTL, at_least_min_ttl, key, short_ttl};
 use super::tools::network::{client_for_slow_server, intercept_reply, proxy};
 use super::tools::polling::{eventually, settle};
+use super::tools::runner::end_after_timeout;
 use super::tools::scenarios::{acquire_with_short_ttl, holder_and_waiter};
 use crate::harness::Harness;
 use crate::patience::{HANG, check_bound, figures_count, miss_bound, rounds};
@@ -269,8 +270,9 @@ async fn requests_time_out_when_socket_buffers_are_full(h) needs [Faults, Proces
     }
     let lock = tenure.mutex(&base).ttl(LONG_TTL);
     let retry = Retry::new(attempts, Duration::from_millis(50));
-    let lease = within(HANG * 2, "the lock", lock.acquire_retrying(&retry)).await.expect("acquired");
-    let _ = lease.release().await.expect("released");
+    let lease = within(HANG * 2, "the lock", lock.acquire_retrying(&retry)).await;
+    let lease = lease.unwrap_or_else(|error| end_after_timeout(&error));
+    let _ = lease.release().await.unwrap_or_else(|error| end_after_timeout(&error));
     assert_stays_empty(h).await;
 }
 

@@ -379,14 +379,17 @@ async fn one_client_holds_a_thousand_keys(h) needs [Processors] {
     let tenure = h.tenure().await;
     let base = key("thousand");
     let locks = (0..1000).map(|number| h.lock(&tenure, format!("{base}/{number}")).ttl(LONG_TTL));
+    let start = Instant::now();
     let leases = futures_util::future::try_join_all(locks.map(acquiring)).await.expect("no panic");
+    // A compare-and-swap store has no batches, so its releases need as many writes as its acquires did.
+    let unbatched = if h.is_cas() { start.elapsed() } else { Duration::ZERO };
     for lease in &leases {
         assert_eq!(h.truth(lease.key()).await, [lease.owner().to_string()]);
     }
     drop(leases);
     let dropped = Instant::now();
     eventually(HANG, "the leftovers", Vec::<String>::new(), || h.leftovers()).await;
-    check_bound(dropped.elapsed(), Duration::from_secs(2));
+    check_bound(dropped.elapsed(), Duration::from_secs(2) + unbatched);
 }
 
 }

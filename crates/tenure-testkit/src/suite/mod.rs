@@ -203,7 +203,7 @@ impl Case {
         let is_other_transport =
             ["-tls", "-unix", "-pooled"].iter().any(|suffix| contender.name.ends_with(suffix));
         let repeats_transport = is_other_transport && !self.needs.contains(&Need::Faults);
-        let repeats_variant = guise != Guise::Mutex && self.group != "cancel";
+        let repeats_variant = guise != Guise::Mutex && (guise, self.group) != (Guise::OnePermit, "cancel");
         self.is_large() && (repeats_transport || repeats_variant)
     }
 

@@ -4,11 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tenure::ErrorKind;
-use tenure::engine::Url;
 
 use super::tools::clients::{acquiring, pass_on};
 use super::tools::keys::{LONG_TTL, key};
-use super::tools::network::proxy;
+use super::tools::network::{proxy, uses_tls};
 use super::tools::runner::omit;
 use super::tools::scenarios::wait_until_queued;
 use crate::harness::percent;
@@ -56,8 +55,7 @@ async fn r26_a_server_that_cannot_be_verified_is_not_used(h) {
 
 /// With TLS in the URL, the connections for renewals, notifications, the clock and maintenance use it too.
 async fn r26_every_connection_is_encrypted(h) needs [Faults] is [LongTimeout] {
-    let asks_for_tls = |url: String| Url::read(&url).and_then(|url| url.is_secure()).unwrap_or(false);
-    if !h.client_url().is_some_and(asks_for_tls) {
+    if !uses_tls(h) {
         return omit("the URL does not ask for TLS");
     }
     let plain = Arc::new(AtomicUsize::new(0));

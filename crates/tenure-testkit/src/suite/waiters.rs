@@ -11,7 +11,7 @@ use super::tools::assertions::{
 };
 use super::tools::clients::{acquiring, busy_of, grant_of, pass_on, within};
 use super::tools::keys::{LONG_TTL, key, short_ttl};
-use super::tools::network::{intercept_reply, proxy};
+use super::tools::network::{intercept_reply, proxy, uses_tls};
 use super::tools::polling::{eventually, settle};
 use super::tools::requests::{acquire_free, release, renew_held, waiting_request};
 use super::tools::scenarios::{holder_and_waiter, wait_for_waiter_count, wait_until_queued};
@@ -29,6 +29,11 @@ async fn a_short_wait_on_a_distant_store_times_out(h) needs [Faults] is [LongTim
     // A busy machine can delay even the first reply beyond the wait.
     for attempts_left in (0..5).rev() {
         let waiter = h.tenure().await;
+        if uses_tls(h) {
+            // A handshake is not a reply of the store, so the connections must be open.
+            let other = waiter.mutex(format!("{key}-other")).ttl(LONG_TTL).acquire().await.expect("acquired");
+            let _ = other.release().await.expect("released");
+        }
         proxy(h).delay(Direction::Reply, ROUND_TRIP);
         let waited = waiter.mutex(&key).ttl(LONG_TTL).acquire_within(ROUND_TRIP * 9 / 5).await;
         proxy(h).heal();

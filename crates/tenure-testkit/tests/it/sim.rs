@@ -20,7 +20,7 @@ simulator_tests! {
         validity_after_reply = ValidityAfterReply, 33;
         counter_restarts = CounterRestarts, 0;
         renewal_recreates = RenewalRecreates, 1;
-        renewal_always_kept = RenewalAlwaysKept, 16;
+        renewal_always_kept = RenewalAlwaysKept, 11;
         no_undo_after_timeout = NoUndoAfterTimeout, 30;
         owner_reused_after_undo = OwnerReusedAfterUndo, 1;
         claim_resent_after_release = ClaimResentAfterRelease, 0;

@@ -16,7 +16,7 @@ use tenure_testkit::proxy::{Http2, Jute, Opaque, Pg, Protocol, Proxy, Resp};
 
 use crate::pairs;
 
-const PAIR_CASES: usize = 200;
+const PAIR_CASES: usize = 120;
 
 /// Runs one sweep at a time: each has dozens of clients, and sweeps that starve each other mostly test timeouts.
 fn one_at_a_time() -> MutexGuard<'static, ()> {

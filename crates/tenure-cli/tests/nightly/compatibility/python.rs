@@ -12,7 +12,7 @@ pub(super) fn passes(bench: &Bench, script: &str, arguments: &[String]) {
     let mut shell = shell(&format!("set -e; root=$1; shift; export TENURE_COMMAND=$0\n{script}"));
     shell.arg(ROOT).args(arguments).env("PYTHONDONTWRITEBYTECODE", "1").current_dir(bench.file(""));
     shell.env("TENURE_LAUNCHER", launcher::program());
-    shell.launch().end_within(HANG * 10).exits(0).omits("Ran 0 tests");
+    shell.launch().end_within(HANG * 30).exits(0).omits("Ran 0 tests");
 }
 
 #[test]

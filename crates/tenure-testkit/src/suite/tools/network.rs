@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tenure::Tenure;
+use tenure::engine::Url;
 
 use super::keys::stored_name;
 use crate::harness::{Harness, IS_ANSWERED};
@@ -11,6 +12,10 @@ use crate::proxy::{Proxy, Verdict};
 
 pub(crate) fn proxy(h: &dyn Harness) -> &Proxy {
     h.faults().expect("the case needs faults").line()
+}
+
+pub(crate) fn uses_tls(h: &dyn Harness) -> bool {
+    h.client_url().is_some_and(|url| Url::read(&url).and_then(|url| url.is_secure()).unwrap_or(false))
 }
 
 /// Creates a client for a slow server. It has the default timeout if timing guarantees are enforced, and a

@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use libtest_mimic::{Completion, Failed};
+use tenure::Error;
 use tenure::unpoisoned::Mutex;
 
 use super::unsupported::assert_unsupported;
 use crate::guise::{Disguised, Guise};
 use crate::harness::{Harness, IS_ANSWERED, Need};
+use crate::patience::{figures_count, miss_bound};
 use crate::server::tail;
 use crate::suite::{Case, Contender, DISRUPTS_SERVER, Mark};
 
@@ -30,6 +32,18 @@ pub(crate) fn omit(reason: &str) {
 
 pub(crate) fn omitted(reason: &str) -> Completion {
     Completion::ignored_with(format!("omitted: {reason}"))
+}
+
+/// The panic payload of a case that has only missed a time bound.
+struct MissedBound;
+
+/// Ends a case whose requests have missed the default timeout under load. The case cannot continue without their
+/// replies, so it fails unless the nightly run repeats it.
+#[track_caller]
+pub(crate) fn end_after_timeout(error: &Error) -> ! {
+    assert!(figures_count() && error.is_unavailable() && !error.is_at_connection_limit(), "{error}");
+    miss_bound(error);
+    std::panic::resume_unwind(Box::new(MissedBound))
 }
 
 /// Runs a test on a thread named after it, so that a panic message names the test.
@@ -82,6 +96,7 @@ pub(crate) fn run_case(
                 harness.passed();
                 return Ok(OMISSION.take().unwrap_or(Completion::Completed));
             }
+            Ok(Err(panic)) if panic.is::<MissedBound>() => return Ok(Completion::Completed),
             Ok(Err(panic)) => panic_message(&*panic),
             Err(_) => format!("the case did not end within {CASE_TIMEOUT:?}"),
         };

@@ -38,6 +38,7 @@ fn run_programs_of(commit: &str) {
         tempfile = "3"
         tenure = { path = "PATH", features = ["full", "tls-ring"], default-features = false }
         tokio = { version = "1", features = ["full", "test-util"] }
+        tracing = { version = "0.1", features = ["std"], default-features = false }
 
         [features]
         default = ["daily", "rate-limit", "serde", "sqlite"]

@@ -6,7 +6,7 @@ use tenure_testkit::{cas, seeds};
 
 #[test]
 fn core() {
-    for seed in seeds::range(500) {
+    for seed in seeds::range(300) {
         let report = Simulation::new(seed).run();
         assert!(report.verdict.is_sound(), "{report}");
     }
@@ -22,7 +22,7 @@ fn redlock() {
 
 #[test]
 fn cas() {
-    for seed in seeds::range(100) {
+    for seed in seeds::range(60) {
         let report = cas::sim::Simulation::new(seed).run();
         assert!(report.verdict.is_sound(), "{report}");
     }

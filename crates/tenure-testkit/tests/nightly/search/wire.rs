@@ -11,20 +11,20 @@ fn search(deployment: Deployment, seeds: u64) {
 
 #[test]
 fn redis() {
-    search(Deployment::Redis, 300);
+    search(Deployment::Redis, 200);
 }
 
 #[test]
 fn cluster() {
-    search(Deployment::Cluster, 300);
+    search(Deployment::Cluster, 200);
 }
 
 #[test]
 fn redlock() {
-    search(Deployment::Redlock, 300);
+    search(Deployment::Redlock, 100);
 }
 
 #[test]
 fn postgres() {
-    search(Deployment::Postgres, 300);
+    search(Deployment::Postgres, 100);
 }

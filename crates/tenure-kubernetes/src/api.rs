@@ -11,9 +11,10 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 use tenure::{Error, ErrorKind, Result};
 
-use crate::client::{Attempt, RenewingClient};
+use crate::client::RenewingClient;
 use crate::config::check_namespace;
 use crate::failure::{invalid, of_request, without_effect};
+use crate::pool::Connection;
 
 const JSON: &str = "application/json";
 /// A page of 100 Leases has up to 256 KiB of annotations for each.
@@ -85,18 +86,19 @@ impl Api {
         path: &str,
         body: Option<&Value>,
     ) -> Result<Reply> {
-        let mut attempt = self.client.attempt();
-        let reply = self.exchange(&mut attempt, request(method, path, body)?).await?;
+        let (connection, login) = self.client.connection();
+        let reply = self.exchange(connection, request(method, path, body)?).await?;
         if reply.status != StatusCode::UNAUTHORIZED {
             return Ok(reply);
         }
-        attempt.refresh().await?;
-        self.exchange(&mut self.client.attempt(), request(method, path, body)?).await
+        self.client.refresh(login).await?;
+        let (connection, _) = self.client.connection();
+        self.exchange(connection, request(method, path, body)?).await
     }
 
-    async fn exchange(&self, attempt: &mut Attempt<'_>, request: http::Request<Body>) -> Result<Reply> {
+    async fn exchange(&self, connection: Connection, request: http::Request<Body>) -> Result<Reply> {
         let reply = async {
-            let response = attempt.client.send(request).await;
+            let response = connection.client.send(request).await;
             let (head, body) = response.map_err(|error| of_request(&error, &self.server))?.into_parts();
             let body = Limited::new(body, MAX_REPLY_BYTES).collect().await;
             let body = body.map_err(|error| of_request(&*error, &self.server))?.to_bytes();
@@ -104,7 +106,7 @@ impl Api {
             Ok(Reply { status: head.status, headers: head.headers, body })
         };
         let reply = reply.await;
-        attempt.finish();
+        connection.finish();
         reply
     }
 

@@ -1,13 +1,8 @@
-//! Keeps a `kube` client with valid credentials and working connections.
+//! Keeps a pool of connections with valid credentials.
 //!
-//! Two tasks replace the client in the background, while requests continue on the previous one:
-//!
-//! - One fetches new credentials before the current ones expire, and when the server has rejected them.
-//! - One discards the connection pool after a request was abandoned. If a server has vanished without closing its
-//!   connections, each idle one would otherwise cost a renewal a whole timeout.
-//!
-//! Both do their blocking work on a separate thread. A request that times out therefore never cancels a refresh, and a
-//! slow plugin never stalls a renewal. The tasks end when the client is dropped.
+//! A task fetches new credentials before the current ones expire, and when the server has rejected them. Requests
+//! continue on the previous pool meanwhile. The task does its blocking work on a separate thread. A request that times
+//! out therefore never cancels a refresh, and a slow plugin never stalls a renewal. The task ends with the client.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,16 +16,14 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::credentials::{Resolved, resolve};
-use crate::transport::create_client;
+use crate::pool::{Connection, Pool};
+use crate::transport::create_pool;
 
-/// The minimum time between two replacements by the same task.
-const MIN_REPLACEMENT_INTERVAL: Duration = Duration::from_secs(1);
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const REFRESH_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 struct State {
-    /// The configuration with fixed credentials from which the client was created.
-    config: Config,
-    client: kube::Client,
+    pool: Arc<Pool>,
     /// The number of attempts to refresh the credentials that have ended.
     refreshes: u64,
     /// Why the last of those attempts failed.
@@ -40,73 +33,51 @@ struct State {
 struct Shared {
     state: watch::Sender<State>,
     needs_credentials: Notify,
-    needs_connections: Notify,
 }
 
 pub(crate) struct RenewingClient {
     shared: Arc<Shared>,
-    tasks: [JoinHandle<()>; 2],
+    task: JoinHandle<()>,
 }
 
-/// The client for one request. If it is dropped before [`finish`](Attempt::finish), the request was abandoned.
-pub(crate) struct Attempt<'a> {
-    pub(crate) client: kube::Client,
+/// Identifies the credentials that a request has used.
+#[derive(Clone, Copy)]
+pub(crate) struct Login {
     refreshes: u64,
-    shared: &'a Shared,
-    is_finished: bool,
 }
 
 impl RenewingClient {
     /// Fetches the first credentials. The client's tasks and connections run on the current runtime.
     pub(crate) async fn start(mut source: Config) -> Result<RenewingClient> {
         install_crypto_provider()?;
-        let (Resolved { config, refresh_in, .. }, client) = log_in(&mut source).await?;
+        let (Resolved { refresh_in, .. }, pool) = log_in(&mut source).await?;
         let shared = Arc::new(Shared {
-            state: watch::Sender::new(State { config, client, refreshes: 0, failure: None }),
+            state: watch::Sender::new(State { pool, refreshes: 0, failure: None }),
             needs_credentials: Notify::new(),
-            needs_connections: Notify::new(),
         });
-        let tasks = [
-            tokio::spawn(refresh_credentials(shared.clone(), source, refresh_in)),
-            tokio::spawn(replace_connections(shared.clone())),
-        ];
-        Ok(RenewingClient { shared, tasks })
+        let task = tokio::spawn(refresh_credentials(shared.clone(), source, refresh_in));
+        Ok(RenewingClient { shared, task })
     }
 
-    pub(crate) fn attempt(&self) -> Attempt<'_> {
+    pub(crate) fn connection(&self) -> (Connection, Login) {
         let state = self.shared.state.borrow();
-        let client = state.client.clone();
-        Attempt { client, refreshes: state.refreshes, shared: &self.shared, is_finished: false }
+        (state.pool.take(), Login { refreshes: state.refreshes })
+    }
+
+    /// Waits for newer credentials than those that the server has rejected.
+    pub(crate) async fn refresh(&self, rejected: Login) -> Result<()> {
+        let mut states = self.shared.state.subscribe();
+        if states.borrow().refreshes == rejected.refreshes {
+            self.shared.needs_credentials.notify_one();
+        }
+        let state = states.wait_for(|state| state.refreshes != rejected.refreshes).await;
+        state.ok().and_then(|state| state.failure.clone()).map_or(Ok(()), Err)
     }
 }
 
 impl Drop for RenewingClient {
     fn drop(&mut self) {
-        self.tasks.iter().for_each(JoinHandle::abort);
-    }
-}
-
-impl Attempt<'_> {
-    pub(crate) fn finish(&mut self) {
-        self.is_finished = true;
-    }
-
-    /// Waits for newer credentials than those of this attempt, which the server has rejected.
-    pub(crate) async fn refresh(&self) -> Result<()> {
-        let mut states = self.shared.state.subscribe();
-        if states.borrow().refreshes == self.refreshes {
-            self.shared.needs_credentials.notify_one();
-        }
-        let state = states.wait_for(|state| state.refreshes != self.refreshes).await;
-        state.ok().and_then(|state| state.failure.clone()).map_or(Ok(()), Err)
-    }
-}
-
-impl Drop for Attempt<'_> {
-    fn drop(&mut self) {
-        if !self.is_finished {
-            self.shared.needs_connections.notify_one();
-        }
+        self.task.abort();
     }
 }
 
@@ -124,52 +95,32 @@ async fn refresh_credentials(shared: Arc<Shared>, mut source: Config, mut refres
         shared.state.send_modify(|state| {
             state.refreshes += 1;
             match logged_in {
-                Ok((resolved, client)) => {
-                    state.config = resolved.config;
-                    state.client = client;
+                Ok((_, pool)) => {
+                    state.pool = pool;
                     state.failure = None;
                 }
                 // The previous credentials may still be valid.
                 Err(error) => state.failure = Some(error),
             }
         });
-        sleep(MIN_REPLACEMENT_INTERVAL).await;
-        refresh_in = refresh_in.map(|delay| delay.saturating_sub(MIN_REPLACEMENT_INTERVAL));
+        sleep(MIN_REFRESH_INTERVAL).await;
+        refresh_in = refresh_in.map(|delay| delay.saturating_sub(MIN_REFRESH_INTERVAL));
     }
 }
 
-async fn replace_connections(shared: Arc<Shared>) {
-    loop {
-        shared.needs_connections.notified().await;
-        let (config, refreshes) = {
-            let state = shared.state.borrow();
-            (state.config.clone(), state.refreshes)
-        };
-        if let Ok(client) = on_own_thread(move || create_client(&config)).await {
-            shared.state.send_modify(|state| {
-                // A refresh in the meantime has installed a client with newer credentials.
-                if state.refreshes == refreshes {
-                    state.client = client;
-                }
-            });
-        }
-        sleep(MIN_REPLACEMENT_INTERVAL).await;
-    }
-}
-
-async fn log_in(source: &mut Config) -> Result<(Resolved, kube::Client)> {
+async fn log_in(source: &mut Config) -> Result<(Resolved, Arc<Pool>)> {
     let current = source.clone();
-    let (resolved, client) = on_own_thread(move || {
+    let (resolved, pool) = on_own_thread(move || {
         let resolved = resolve(&current)?;
-        let client = create_client(&resolved.config)?;
-        Ok((resolved, client))
+        let pool = create_pool(&resolved.config)?;
+        Ok((resolved, pool))
     })
     .await?;
     if resolved.has_read_token_file {
         // If the file becomes unreadable, its last token is more recent than the one in the configuration.
         source.auth_info.token.clone_from(&resolved.config.auth_info.token);
     }
-    Ok((resolved, client))
+    Ok((resolved, pool))
 }
 
 /// Runs blocking work that may spawn tasks on the current runtime. Unlike a task of the blocking pool, it does not

@@ -36,6 +36,7 @@ mod kubeconfig;
 mod lease;
 mod permission;
 mod plugin;
+mod pool;
 mod preflight;
 mod store;
 mod tls;

@@ -4,6 +4,8 @@
 //! replies. Both belong to the engine: a hidden retry could conflict with its own first attempt, and a renewal's reply
 //! counts for as long as the lease is valid.
 
+use std::sync::Arc;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::{HeaderValue, Uri};
@@ -15,13 +17,15 @@ use kube::Config;
 use kube::client::{Body, ConfigExt};
 use percent_encoding::percent_decode_str;
 use tenure::{Error, ErrorKind, Result};
+use tokio::runtime::Handle;
 use tower::{BoxError, ServiceBuilder};
 
 use crate::failure::of_setup;
+use crate::pool::Pool;
 use crate::tls;
 
-/// Creates a client with an empty connection pool. It reads certificates from files, so it blocks.
-pub(crate) fn create_client(config: &Config) -> Result<kube::Client> {
+/// Creates an empty pool, whose tasks run on the current runtime. It reads certificates from files, so it blocks.
+pub(crate) fn create_pool(config: &Config) -> Result<Arc<Pool>> {
     let mut tcp = HttpConnector::new();
     tcp.enforce_http(false);
     tcp.set_connect_timeout(config.connect_timeout);
@@ -41,14 +45,19 @@ pub(crate) fn create_client(config: &Config) -> Result<kube::Client> {
 fn with_connector(
     config: &Config,
     connector: impl Connect + Clone + Send + Sync + 'static,
-) -> Result<kube::Client> {
-    let service = ServiceBuilder::new()
+) -> Result<Arc<Pool>> {
+    let layers = ServiceBuilder::new()
         .layer(config.base_uri_layer())
         .option_layer(config.auth_layer().map_err(|error| of_setup(&error))?)
         .layer(config.extra_headers_layer().map_err(|error| of_setup(&error))?)
-        .map_err(BoxError::from)
-        .service(Client::builder(TokioExecutor::new()).build::<_, Body>(connector));
-    Ok(kube::Client::new(service, config.default_namespace.clone()))
+        .map_err(BoxError::from);
+    let namespace = config.default_namespace.clone();
+    let runtime = Handle::current();
+    Ok(Pool::new(move || {
+        let _context = runtime.enter();
+        let http = Client::builder(TokioExecutor::new()).build::<_, Body>(connector.clone());
+        kube::Client::new(layers.service(http), namespace.clone())
+    }))
 }
 
 fn login_of(proxy: &Uri) -> Option<HeaderValue> {

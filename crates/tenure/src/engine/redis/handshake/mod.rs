@@ -48,15 +48,18 @@ pub(super) struct Established {
     pub(super) early_pushes: Vec<Value>,
 }
 
-/// Opens a socket and runs the handshake, all `within` the given time. With a `channel`, it also subscribes to that
-/// channel and checks the user's permissions.
+/// Opens a socket and runs the handshake. With a `channel`, it also subscribes to that channel and checks the user's
+/// permissions.
+///
+/// The login must succeed `within` the given time. The server is then known to be alive, so the remaining round trips
+/// get as much time again, up to the connect timeout.
 pub(super) async fn establish(
     options: &Options,
     channel: Option<&[u8]>,
     within: Duration,
 ) -> Result<Established> {
-    let timed_out = || {
-        let what = format!("{} did not reply within {within:?}", options.address());
+    let timed_out = |timeout: Duration| {
+        let what = format!("{} did not reply within {timeout:?}", options.address());
         let advice = match (&options.socket, &options.tls) {
             (Some(_), _) => "check the path, and that the server is running",
             (None, _) if options.dial.is_some() => {
@@ -67,17 +70,26 @@ pub(super) async fn establish(
         };
         Error::new(ErrorKind::Unavailable, what).advice(advice)
     };
-    let result = tokio::time::timeout(within, async {
+    let mut primary_options = None;
+    let primary_options = &mut primary_options;
+    let log_in = async move {
         let credentials = options.credentials.get(within).await?;
         let named = match &options.sentinels {
             Some(sentinels) => Some(sentinels.primary(options, within / 2).await?),
             None => None,
         };
-        let primary_options = named.map(|primary| options.at(primary));
-        let dialog = Dialog::open_as(primary_options.as_ref().unwrap_or(options), credentials).await?;
+        let options = match named {
+            Some(primary) => primary_options.insert(options.at(primary)),
+            None => options,
+        };
+        Dialog::open_as(options, credentials).await
+    };
+    let total = within.saturating_mul(2).min(options.connect_timeout).max(within);
+    let result = tokio::time::timeout(total, async {
+        let dialog = tokio::time::timeout(within, log_in).await.map_err(|_| timed_out(within))??;
         handshake(dialog, channel).await
     });
-    let result = result.await.unwrap_or_else(|_| Err(timed_out()));
+    let result = result.await.unwrap_or_else(|_| Err(timed_out(total)));
     result.map_err(|error| error.engine(ENGINE).operation("connect"))
 }
 

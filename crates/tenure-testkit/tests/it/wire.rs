@@ -31,7 +31,8 @@ fn cluster_is_sound() {
 
 #[test]
 fn redlock_is_sound() {
-    is_sound(Deployment::Redlock, 1..=10);
+    // In the last seed, a leader proclaims after a pause, during which the reply to its renewal has arrived.
+    is_sound(Deployment::Redlock, (1..=10).chain([490_142_238]));
 }
 
 #[test]

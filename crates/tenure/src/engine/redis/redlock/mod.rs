@@ -57,7 +57,6 @@ use crate::base::time::{DEFAULT_TIMEOUT, Moment};
 use crate::base::unpoisoned::Mutex;
 use crate::contract::events::{EventSender, StoreEvent};
 use crate::contract::interest::Interest;
-use crate::contract::update::not_held;
 use crate::contract::{
     Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, Record, Released, Renewed, Stake, View,
     Wake, update,
@@ -531,9 +530,9 @@ impl driver::Driver for Redlock {
         self.acquire(claim, kind).await
     }
 
-    /// A voter accepts a repeated bid only if it has the owner's lock.
+    /// A voter accepts a repeated bid only if it has the owner's lock. The recorded bid cannot tell, because it may
+    /// have expired while the reply to a renewal was late.
     async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
-        self.held_ballot(stake.owner).ok_or_else(not_held)?;
         update::grant_of(self.acquire(&update::as_claim(stake, value), BidKind::Repeated).await?)
     }
 
@@ -547,8 +546,8 @@ impl driver::Driver for Redlock {
         for (stake, renewed) in stakes.iter().zip(&renewed) {
             match renewed {
                 Renewed::Kept(ttl) => {
-                    if let Some(ballot) = self.held_ballot(stake.owner) {
-                        self.record_bid(stake.owner, LastBid { ballot, until: sent_at + *ttl, held: true });
+                    if let Some(bid) = self.lock().get_mut(&stake.owner) {
+                        bid.until = bid.until.max(sent_at + *ttl);
                     }
                 }
                 Renewed::Lost => self.forget(stake.owner),

@@ -70,15 +70,16 @@ async fn keeps_large_values(harness: &dyn Harness) {
     let other = harness.engine().await;
     let value: Vec<u8> =
         (0..65_536u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 11).to_le_bytes()[0]).collect();
-    for mode in [Mode::Exclusive, Mode::Shared, Mode::Permits { take: 2, of: 2 }] {
+    // An owner waits for only one key, because a late notification of its handoff would end its next wait.
+    for (mode, waiter) in [(Mode::Exclusive, 2), (Mode::Shared, 3), (Mode::Permits { take: 2, of: 2 }, 4)] {
         let key = format!("large {mode:?}");
         let large = |claim: Claim| Claim { value: value.clone(), ..claim };
         one.granted(&large(attempt(&key, 1, mode))).await;
         let blocker = if mode == Mode::Shared { Mode::Exclusive } else { mode };
-        let next = large(claim(&key, 2, blocker));
+        let next = large(claim(&key, waiter, blocker));
         let queued = other.busy(&next).await;
         assert_eq!(queued.ahead, Some(0));
-        for owner in [1, 2] {
+        for owner in [1, waiter] {
             let view = one.look(&next.key).await.unwrap();
             assert_eq!(view.holders[0].owner, Some(Owner::from_id(owner)));
             assert!(view.holders[0].value == value, "{} bytes", view.holders[0].value.len());

@@ -139,7 +139,7 @@ class Load(Case):
         self.assert_program_passes(text)
 
     def test_twenty_thousand_tasks_all_acquire_the_lock(self) -> None:
-        # On a busy machine, the burst outlasts the default TTL. The part `timed-python` runs alone, and uses that TTL.
+        # On a busy machine, the burst outlasts the default TTL. The nightly run uses that TTL.
         ttl = 30 if os.environ.get("TENURE_FIGURES") == "1" else HOUR
 
         async def work(key: str) -> int:

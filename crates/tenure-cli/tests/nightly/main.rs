@@ -18,7 +18,7 @@ mod tortured;
 mod compatibility {
     mod frameworks;
     mod mixed_fleet;
-    mod python;
+    pub(crate) mod python;
     mod released;
 }
 
@@ -26,6 +26,7 @@ mod load {
     mod bench;
     pub(crate) mod maintenance;
     mod many;
+    mod python;
 }
 
 mod release {

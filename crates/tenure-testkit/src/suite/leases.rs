@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use tenure::{Ends, ErrorKind, Key, Lease, LossCause, Moment, Released, Tenure};
 use tokio::sync::oneshot;
 
@@ -19,7 +19,7 @@ use super::tools::clients::{pass_on, within};
 use super::tools::keys::{LONG_TTL, SHORT_TTL, at_least_min_ttl, key, short_ttl};
 use super::tools::network::proxy;
 use super::tools::polling::eventually;
-use super::tools::runner::omit;
+use super::tools::runner::{end_after_miss, end_after_timeout, omit};
 use super::tools::scenarios::{acquire_with_short_ttl, holder_and_waiter, wait_until_queued};
 use crate::harness::Harness;
 use crate::patience::{HANG, check_bound, miss_bound, rounds};
@@ -334,7 +334,8 @@ async fn r2_leases_are_renewed_while_others_come_and_go(h) needs [Processors] {
     let base = key("crowd");
     let ttl = at_least_min_ttl(tenure.guarantees(), SHORT_TTL * 2);
     let locks = (0..200).map(|number| h.lock(&tenure, format!("{base}/{number}")).ttl(ttl));
-    let leases = join_all(locks.map(|lock| async move { lock.acquire().await.expect("acquired") })).await;
+    let leases = try_join_all(locks.map(|lock| lock.acquire())).await;
+    let leases = leases.unwrap_or_else(|error| end_after_timeout(&error));
     let stop = Arc::new(AtomicBool::new(false));
     let mut others = tokio::task::JoinSet::new();
     for number in 0..4 {
@@ -342,22 +343,29 @@ async fn r2_leases_are_renewed_while_others_come_and_go(h) needs [Processors] {
         let stop = stop.clone();
         others.spawn(async move {
             while !stop.load(Ordering::SeqCst) {
-                let _ = lock.acquire().await.expect("acquired").release().await.expect("released");
+                let _ = lock.acquire().await?.release().await?;
             }
+            Ok(())
         });
     }
     let start = Instant::now();
     while start.elapsed() < ttl * 5 / 4 {
         for lease in leases.iter().step_by(10) {
-            assert!(lease.is_held());
-            let remaining = h.remaining(lease.key()).await.expect("it is held");
-            assert!(remaining >= ttl / 3, "only {remaining:?} were left of {ttl:?}");
+            let remaining = h.remaining(lease.key()).await;
+            assert_not_taken(lease).await;
+            let remaining = remaining.expect("it is held");
+            if remaining < ttl / 3 {
+                end_after_miss(format!("only {remaining:?} were left of {ttl:?}"));
+            }
         }
         tokio::time::sleep(Duration::from_millis(25)).await;
     }
     stop.store(true, Ordering::SeqCst);
-    others.join_all().await;
+    for cycles in others.join_all().await {
+        cycles.unwrap_or_else(|error: tenure::Error| end_after_timeout(&error));
+    }
     for lease in leases {
+        assert_not_taken(&lease).await;
         assert_eq!(lease.release().await.expect("a reply"), Released::Released);
     }
     assert_no_leftovers(h).await;
@@ -456,5 +464,13 @@ async fn check_around_an_extension(h: &dyn Harness, lease: &Lease, rounds: u32, 
             lease.extend(short_ttl(h) * 2).await.expect("extended");
         }
         tokio::time::sleep(short_ttl(h) / 30).await;
+    }
+}
+
+/// Asserts that a lease is held. An expiry under load is only a missed time bound.
+async fn assert_not_taken(lease: &Lease) {
+    if !lease.is_held() {
+        assert_eq!(lease.lost().await, LossCause::Expired);
+        end_after_miss("a lease was not renewed in time");
     }
 }

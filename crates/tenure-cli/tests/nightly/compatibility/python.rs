@@ -1,4 +1,4 @@
-//! The slow tests of the Python package, and those of its releases.
+//! The Python package with other stores and interpreters, and with the tests of its releases.
 
 use tenure_testkit::patience::HANG;
 use tenure_testkit::server::launcher;
@@ -8,7 +8,7 @@ use crate::support::{Bench, Launch, shell};
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
 /// Runs a script in an empty folder. `$0` is the command, `$1` the repository, and `arguments` follow.
-pub(super) fn passes(bench: &Bench, script: &str, arguments: &[String]) {
+pub(crate) fn passes(bench: &Bench, script: &str, arguments: &[String]) {
     let mut shell = shell(&format!("set -e; root=$1; shift; export TENURE_COMMAND=$0\n{script}"));
     shell.arg(ROOT).args(arguments).env("PYTHONDONTWRITEBYTECODE", "1").current_dir(bench.file(""));
     shell.env("TENURE_LAUNCHER", launcher::program());
@@ -47,17 +47,6 @@ done"#;
         format!("zk://{}/python?timeout=60s", stores.zookeeper.address()),
     ];
     passes(&bench, script, &urls);
-}
-
-#[test]
-fn it_works_with_gevent_uvloop_and_pytest_and_under_load() {
-    let script = r#"
-/usr/bin/python3 -m venv venv
-venv/bin/pip install --quiet fastapi gevent uvloop pytest
-PYTHONPATH=$root/python/src:$root/python/tests TENURE_URL=$1 \
-    venv/bin/python -W error -m unittest discover -s "$root/python/tests/slow""#;
-    let bench = Bench::new();
-    passes(&bench, script, &[bench.url()]);
 }
 
 /// Importing an extension module can enable the GIL, unless `PYTHON_GIL` is 0. The tests' own programs inherit that

@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::cell::Cell;
+use std::fmt::Display;
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
@@ -37,12 +38,18 @@ pub(crate) fn omitted(reason: &str) -> Completion {
 /// The panic payload of a case that has only missed a time bound.
 struct MissedBound;
 
-/// Ends a case whose requests have missed the default timeout under load. The case cannot continue without their
-/// replies, so it fails unless the nightly run repeats it.
+/// Ends a case whose requests have missed the default timeout under load. See [`end_after_miss`].
 #[track_caller]
 pub(crate) fn end_after_timeout(error: &Error) -> ! {
-    assert!(figures_count() && error.is_unavailable() && !error.is_at_connection_limit(), "{error}");
-    miss_bound(error);
+    assert!(error.is_unavailable() && !error.is_at_connection_limit(), "{error}");
+    end_after_miss(error)
+}
+
+/// Ends a case that cannot continue after a missed time bound. It fails unless the nightly run repeats it.
+#[track_caller]
+pub(crate) fn end_after_miss(what: impl Display) -> ! {
+    assert!(figures_count(), "{what}");
+    miss_bound(what);
     std::panic::resume_unwind(Box::new(MissedBound))
 }
 

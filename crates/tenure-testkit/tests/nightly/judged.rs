@@ -91,6 +91,17 @@ impl Clients {
         }
     }
 
+    /// Wakeups in vain are allowed in proportion to a key's releases, so the first fault must follow the first release.
+    async fn until_each_was_released(&self, keys: &[&str]) {
+        for key in keys {
+            let is_release = |event: &Event| {
+                matches!(event.what, What::GiveBegins { .. })
+                    && event.key.as_ref().is_some_and(|one| one.as_str() == *key)
+            };
+            self.until_more_than(0, "releases", is_release).await;
+        }
+    }
+
     /// Nothing is broken any more: that shows for as long as `settles`. Then all work in peace for a while, and end
     /// when they have taken more than `turns` turns in all.
     async fn end(&mut self, settles: Duration, peace: Duration, turns: usize) {
@@ -269,14 +280,7 @@ async fn a_cluster_is_sound_while_its_slots_migrate() {
     for _ in 0..3 {
         at_work.begin(&format!("{}?min_replicas=1", cluster.url()), &KEYS).await;
     }
-    // Wakeups in vain are allowed in proportion to a key's releases, so the first move must follow the first release.
-    for key in KEYS {
-        let is_release = |event: &Event| {
-            matches!(event.what, What::GiveBegins { .. })
-                && event.key.as_ref().is_some_and(|one| one.as_str() == key)
-        };
-        at_work.until_more_than(0, "releases", is_release).await;
-    }
+    at_work.until_each_was_released(&KEYS).await;
     for key in KEYS {
         let (from, replica) = cluster.pair(key);
         let slot = cluster.slot(key);
@@ -363,6 +367,7 @@ async fn sentinels_lose_no_replicated_grant() {
     for _ in 0..3 {
         at_work.begin(&url, &["a", "b"]).await;
     }
+    at_work.until_each_was_released(&["a", "b"]).await;
     tokio::time::sleep(Duration::from_millis(500)).await;
     watched.servers()[0].kill();
     let successor = watched.successor_of(0).unwrap();

@@ -96,8 +96,12 @@ pub(super) fn false_released(evidence: &Evidence<'_>) -> Option<Violation> {
         let is_queued_again = ledger
             .entries_between(&lease.key, gap, ended)
             .any(|entry| entry.id.owner == lease.owner && entry.id.role == Role::Waiter);
-        let is_excused =
-            if has_lost_data { evidence.is_redlock() || is_queued_again } else { has_lost_reply };
+        // A rollback can also undo the removal itself. No reply of the store then shows the gap.
+        let is_restored = ledger
+            .locks_of(lease.owner)
+            .any(|lock| (gap..=ended).contains(&lock.from) && ledger.data_losses.contains(&lock.from));
+        let is_excused = is_restored
+            || if has_lost_data { evidence.is_redlock() || is_queued_again } else { has_lost_reply };
         let what = format!("{} was reported as released, but its lock was gone at {gap:?}", name(lease));
         (!is_excused).then_some((ended, what))
     })

@@ -153,8 +153,8 @@ impl Run {
     /// # Errors
     /// As for [`run`](Run::run).
     #[doc(hidden)]
-    pub async fn work<T>(&self, job: impl Future<Output = T>) -> Result<T> {
-        self.run(job).await
+    pub fn work<T>(&self, job: impl Future<Output = T>) -> impl Future<Output = Result<T>> {
+        self.run(job)
     }
 
     /// The earlier form of [`record_success`](Run::record_success) and [`record_failure`](Run::record_failure).

@@ -97,6 +97,10 @@ async fn print_changes(tenure: &Tenure, key: &str) -> Result<Exit, Failure> {
         let header = EventHeader { id: None, at: json::now(), key: key.to_owned(), engine };
         streams::print(&json::line(&Event::of(&observed, header)))?;
         last = observed;
+        // The stream would wait for the tables, but scripts rely on the exit.
+        if last.as_ref().is_err_and(tenure::Error::is_schema_missing) {
+            break;
+        }
     }
     last?;
     Ok(Exit::Internal)

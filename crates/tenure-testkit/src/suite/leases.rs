@@ -27,6 +27,20 @@ use crate::proxy::Direction;
 
 cases! { leases:
 
+/// A handoff is shorter than the TTL, but the holder plans with its first deadline.
+async fn a_lease_without_renewal_starts_with_its_full_ttl_after_a_wait(h) {
+    let tenure = h.tenure().await;
+    let key = key("full");
+    let held = h.lock(&tenure, &key).ttl(LONG_TTL).acquire().await.expect("acquired");
+    let lock = h.lock(&h.tenure().await, &key).ttl(LONG_TTL).renewal(false);
+    let waiter = tokio::spawn(lock.run(async |lease| lease.remaining()));
+    wait_until_queued(&tenure, &key, 1).await;
+    drop(held);
+    let remaining = within(HANG, "the handoff", waiter).await.expect("no panic").expect("acquired");
+    assert!(remaining > LONG_TTL / 2, "the lease started with {remaining:?}");
+    assert_no_leftovers(h).await;
+}
+
 /// The validity ends before the store expires the lock. This is checked after an acquire, renewals and an
 /// extension.
 #[formerly(r1_validity_ends_before_the_hold)]

@@ -17,6 +17,29 @@ use crate::patience::{HANG, rounds};
 
 cases! { permits:
 
+/// A store that cannot count so far rejects a request for which there is room, instead of blocking it.
+async fn a_huge_total_blocks_only_what_does_not_fit(h) needs [Permits] {
+    let tenure = h.tenure().await;
+    let key = key("bytes");
+    let bytes = tenure.semaphore(&key, 4_000_000_000).ttl(LONG_TTL);
+    let mut leases = Vec::new();
+    for take in [1, 1_500_000_000, 9] {
+        leases.push(bytes.permits(take).acquire().await.expect("acquired"));
+    }
+    assert_eq!(bytes.available().await.expect("a reply"), 2_499_999_990);
+    assert_eq!(tenure.semaphore(&key, 7).available().await.expect_err("another total").kind(), ErrorKind::Invalid);
+    assert!(bytes.permits(3_000_000_000).try_acquire().await.expect("a reply").is_none());
+    match within(HANG, "the request that fits", bytes.permits(1_500_000_000).acquire()).await {
+        Ok(lease) => leases.push(lease),
+        Err(error) => assert_eq!((error.kind(), tenure.guarantees().engine), (ErrorKind::Invalid, "postgres")),
+    }
+    drop(leases);
+    let all = within(HANG, "all permits", bytes.permits(4_000_000_000).acquire()).await.expect("acquired");
+    assert!(bytes.try_acquire().await.expect("a reply").is_none());
+    drop(all);
+    assert_no_leftovers(h).await;
+}
+
 /// Many tasks of many clients take different numbers of permits. The sum never exceeds the total, and holders
 /// can overlap.
 async fn permits_are_counted_by_weight(h) needs [Permits] {

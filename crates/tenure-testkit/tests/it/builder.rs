@@ -83,15 +83,11 @@ async fn a_lazy_client_says_that_the_tables_are_missing_and_works_once_they_exis
 
 #[test]
 fn calls_fail_after_the_runtime_has_shut_down() {
-    let folder = tempfile::tempdir().unwrap();
     let redis = RedisServer::start(RedisOptions::default()).unwrap();
     let postgres = PostgresServer::start(PostgresOptions::default()).unwrap();
     tenure::blocking::wait(tenure::init(postgres.url())).unwrap();
     for url in [format!("redis://{}", redis.address()), postgres.url()] {
         calls_fail_after_the_shutdown(Tenure::builder().url(url).request_timeout(HANG));
-    }
-    for url in ["memory:".to_owned(), format!("sqlite:{}/locks", folder.path().display())] {
-        calls_fail_after_the_shutdown(Tenure::builder().url(url));
     }
 }
 

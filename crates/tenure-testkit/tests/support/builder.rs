@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
 use tenure::engine::{Url, tls_settings};
 use tenure::{Builder, Credentials, ErrorKind, Retry, Tenure};
 use tenure_testkit::patience::{HANG, until};
@@ -169,7 +170,10 @@ pub(crate) async fn survives_missing_tables(url: &str) {
         let error = in_time(tenure.election("leader").campaign("me")).await.unwrap_err();
         assert!(error.kind() == ErrorKind::Unsupported && error.is_schema_missing(), "{error}");
     }
+    let mut leaders = Box::pin(late.election("leader").observe());
+    assert!(leaders.next().await.unwrap().unwrap_err().is_schema_missing());
     builder.init().await.unwrap();
+    assert_eq!(in_time(leaders.next()).await.expect("the stream has ended").unwrap(), None);
     until_it_works(&early).await;
     until_it_works(&late).await;
 }

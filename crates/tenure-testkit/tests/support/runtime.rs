@@ -1,4 +1,4 @@
-//! The check of `current_runtime` that every engine must pass.
+//! The check of `current_runtime` that every engine with a server must pass.
 
 use tenure::engine::Ends;
 use tenure::{Builder, Error, ErrorKind};
@@ -26,8 +26,6 @@ pub(crate) fn calls_fail_after_the_shutdown(store: Builder) {
     let [idle, holding, waiting] = [connect(), connect(), connect()];
     let acquire = |key| first.block_on(holding.mutex(key).acquire()).unwrap();
     let [released, kept] = [acquire("runtime/released"), acquire("runtime/kept")];
-    // A memory client has its own store, so it must hold the key itself.
-    let _own = first.block_on(waiting.mutex("runtime/kept").try_acquire()).unwrap();
     let mut waiter = Box::pin(waiting.election("runtime/kept").campaign("me"));
     let brief = std::time::Duration::from_millis(200);
     second.block_on(async { tokio::time::timeout(brief, &mut waiter).await }).unwrap_err();

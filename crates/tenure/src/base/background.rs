@@ -95,6 +95,8 @@ struct Inner {
     renewals: Handle,
     /// Set if the request runtime can shut down while renewals continue.
     callers_runtime: Option<Arc<ShutdownWatch>>,
+    /// Whether the renewal runtime replaces the request runtime after its shutdown.
+    has_fallback: AtomicBool,
     clock: Arc<dyn Clock>,
     random: Mutex<SmallRng>,
     pending: Pending,
@@ -191,6 +193,7 @@ impl Background {
             requests,
             renewals,
             callers_runtime,
+            has_fallback: AtomicBool::new(false),
             clock,
             random: Mutex::new(random),
             pending: Pending::default(),
@@ -218,7 +221,7 @@ impl Background {
     /// Returns the runtime for requests. Engines run their connections on it.
     #[must_use]
     pub fn requests(&self) -> &Handle {
-        &self.0.requests
+        if self.uses_fallback() { &self.0.renewals } else { &self.0.requests }
     }
 
     /// Returns the runtime for renewals. Engines run their connection for renewals on it.
@@ -234,6 +237,23 @@ impl Background {
 
     pub(crate) fn has_request_runtime_shut_down(&self) -> bool {
         self.callers_runtime().is_some_and(|runtime| runtime.has_shut_down())
+    }
+
+    /// Lets requests continue on the renewal runtime after a shutdown. That suits only an engine without connections.
+    pub(crate) fn enable_fallback(&self) {
+        self.0.has_fallback.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn has_fallback(&self) -> bool {
+        self.0.has_fallback.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn uses_fallback(&self) -> bool {
+        self.has_request_runtime_shut_down() && self.has_fallback()
+    }
+
+    pub(crate) fn can_run_requests(&self) -> bool {
+        !self.has_request_runtime_shut_down() || self.has_fallback()
     }
 
     /// Resolves when the request runtime has shut down, if it is the caller's.
@@ -263,7 +283,7 @@ impl Background {
     /// Runs work to completion, independently of the caller. Dropping the last handle waits briefly for it.
     pub(crate) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         let owed = self.owe();
-        self.0.requests.spawn(async move {
+        self.requests().spawn(async move {
             work.await;
             drop(owed);
         });

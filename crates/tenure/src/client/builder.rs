@@ -203,7 +203,8 @@ impl Builder {
     ///
     /// On a current-thread runtime, this saves two thread switches per request. In return, requests stall while that
     /// runtime is blocked or idle. After it has shut down, calls fail with `Closed`, and a lock expires one TTL after
-    /// its lease was dropped. The runtime of [`blocking::wait`](crate::blocking::wait) cannot connect to a server.
+    /// its lease was dropped. On SQLite and in memory, later calls move to the renewal thread. The runtime of
+    /// [`blocking::wait`](crate::blocking::wait) cannot serve a client.
     #[doc(alias("runtime", "connect_beside"))]
     pub fn current_runtime(mut self) -> Builder {
         self.background = Background::beside_the_caller;
@@ -308,7 +309,7 @@ impl Builder {
         let (url, settings) = self.resolve()?;
         let url_ttl = duration_in(&url, "ttl")?;
         let background = (self.background)()?;
-        check_runtime(&url, &background)?;
+        prepare_runtime(&url, &background)?;
         let engine =
             match self.retrying(&url, &background, || registry::open(&url, &settings, &background)).await {
                 Err(error) if self.is_lazy && (error.is_unavailable() || error.is_schema_missing()) => {
@@ -389,12 +390,15 @@ impl fmt::Debug for Builder {
 }
 
 /// Rejects the runtime of `blocking::wait` for an engine with a server. That runtime has no I/O, and ends with the
-/// call.
-fn check_runtime(url: &str, background: &Background) -> Result<()> {
+/// call. An engine without a server outlives any other runtime.
+fn prepare_runtime(url: &str, background: &Background) -> Result<()> {
     let has_server = !["memory:", "sqlite:"].iter().any(|scheme| url.starts_with(scheme));
     if has_server && background.callers_runtime().is_some() && crate::blocking::is_inside_wait() {
         let what = "the runtime that was given to `current_runtime` shuts down when `blocking::wait` returns";
         return Err(Error::new(ErrorKind::Closed, what).advice("connect without `current_runtime`"));
+    }
+    if !has_server && !crate::blocking::is_inside_wait() {
+        background.enable_fallback();
     }
     Ok(())
 }

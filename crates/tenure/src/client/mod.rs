@@ -82,7 +82,6 @@ impl Tenure {
 
     /// Creates a client that runs its work on `background`. Pass the `Background` that the engine was opened with. It
     /// is shut down with the client.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_background(engine: Arc<dyn Engine>, background: Background) -> Tenure {
         Tenure::assemble(engine, background, None)
@@ -142,7 +141,8 @@ impl Tenure {
     ///
     /// A lock stays held until the future of its [`run`](crate::Lease::run) has been dropped, and until its work from
     /// [`spawn_blocking`](crate::Lease::spawn_blocking) has ended. This method waits for both. It does not wait for
-    /// other tasks or threads, so stop those first.
+    /// other tasks or threads, so stop those first. **Drop the future of a `run` before closing** if nothing polls it
+    /// any more. Work that closes its own client cancels itself, and its `run` fails with `Lost`.
     ///
     /// Locks are released 4,096 at a time. With more of them, this method waits for as long as the releases succeed.
     ///
@@ -167,7 +167,10 @@ impl Tenure {
             }
             if core.background.now() > deadline {
                 let (what, advice) = if core.running_work.is_running() {
-                    ("a `run` or blocking work did not end in time", "its lock stays held until it ends")
+                    (
+                        "a `run` or blocking work did not end in time",
+                        "drop the future of `run` before closing; the lock stays held until the work ends",
+                    )
                 } else {
                     ("a lock could not be released in time", "it expires with its TTL")
                 };

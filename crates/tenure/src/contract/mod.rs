@@ -3,6 +3,7 @@
 pub(crate) mod events;
 mod hints;
 pub(crate) mod interest;
+pub(crate) mod permits;
 mod requests;
 pub(crate) mod update;
 mod views;

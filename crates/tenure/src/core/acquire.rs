@@ -284,6 +284,7 @@ impl<W: Waiters> Acquisition<'_, W> {
         // The guard also stops the refreshes if this future is dropped with its runtime.
         let refresh_guard = RefreshGuard { core: self.core, ticket };
         let mut wakeup_pending = true;
+        let uses_fallback = self.core.background.uses_fallback();
         let step = loop {
             tokio::select! {
                 biased;
@@ -292,7 +293,7 @@ impl<W: Waiters> Acquisition<'_, W> {
                     break Ok(Step::Done(Outcome::Abandoned));
                 }
                 // A job that the request runtime had not started outlives it, and the renewer would keep its entry.
-                () = self.core.background.request_runtime_shut_down() => {
+                () = self.core.background.request_runtime_shut_down(), if !uses_fallback => {
                     leave_queue(self.core, stake).await;
                     break Err(self.core.closed_error());
                 }
@@ -320,9 +321,37 @@ impl<W: Waiters> Acquisition<'_, W> {
                 },
             }
         };
+        // The entry must not take the loss hints that arrive during the extension, because the hold needs them.
         drop(refresh_guard);
+        let step = match step {
+            Ok(Step::Done(Outcome::Held(hold))) if !self.settings.renewal => {
+                Ok(self.extend_handoff(hold).await)
+            }
+            step => step,
+        };
         self.waiters.report(Report::WaitEnded);
         step
+    }
+
+    /// A holder without renewal plans with its first deadline, so its handoff is extended before it is delivered.
+    async fn extend_handoff(&self, hold: Arc<Hold>) -> Step {
+        let mut is_extended = false;
+        while hold.is_usable() {
+            if is_extended || self.waiters.is_empty() {
+                return Step::Done(Outcome::Held(hold));
+            }
+            let sent = self.now();
+            match self.core.engine.renew_once(&[hold.stake()]).await.pop() {
+                Some(Renewed::Kept(ttl)) => {
+                    hold.extend_validity(sent, ttl);
+                    is_extended = true;
+                }
+                Some(Renewed::Unknown(_)) => self.core.background.sleep_until(sent + RETRY_DELAY).await,
+                Some(Renewed::Lost | Renewed::Waiting(_)) | None => break,
+            }
+        }
+        undo(self.core, hold.stake(), self.now());
+        Step::Restart
     }
 
     /// Accepts a handoff. It happened after the last request that found this entry waiting, so validity counts from

@@ -100,6 +100,8 @@ pub(crate) struct Hold {
     valid_until: AtomicU64,
     loss: OnceLock<LossCause>,
     lost: Notify,
+    /// Whether a lease or a watch has told its caller that the hold is no longer valid.
+    was_loss_reported: AtomicBool,
     /// Why the hold has not been renewed since its last confirmation.
     renewal_error: Mutex<Option<Error>>,
 }
@@ -129,6 +131,7 @@ impl Hold {
             valid_until: AtomicU64::new(validity(since, granted).as_nanos()),
             loss: OnceLock::new(),
             lost: Notify::new(),
+            was_loss_reported: AtomicBool::new(false),
             renewal_error: Mutex::default(),
         }
     }
@@ -294,6 +297,30 @@ impl Hold {
             self.lose(LossCause::Expired);
         }
         self.loss()
+    }
+
+    /// Notes that a caller is being told that the hold is no longer valid.
+    pub(crate) fn report_loss(&self) {
+        self.was_loss_reported.store(true, Ordering::Release);
+    }
+
+    /// Like [`is_held`](Hold::is_held), for an answer that goes to a caller.
+    pub(crate) fn report_is_held(&self) -> bool {
+        let is_held = self.is_held();
+        if !is_held {
+            self.report_loss();
+        }
+        is_held
+    }
+
+    /// Returns whether the work under this hold had a reason to end early. If so, the hold is lost.
+    pub(crate) fn was_asked_to_stop(&self) -> bool {
+        if self.was_loss_reported.load(Ordering::Acquire) {
+            // A late renewal may have restored a validity whose end only the clock had shown.
+            self.lose(LossCause::Expired);
+            return true;
+        }
+        self.loss() == Some(LossCause::Closed)
     }
 
     /// Resolves when [`check_loss`](Hold::check_loss) reports a loss.

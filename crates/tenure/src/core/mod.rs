@@ -127,9 +127,9 @@ impl Core {
         self.closed.load(Ordering::Acquire)
     }
 
-    /// Fails if the client has been closed, or its request runtime has shut down.
+    /// Fails if the client has been closed, or has no runtime for its requests any more.
     pub(crate) fn check_open(&self) -> Result<()> {
-        if self.is_closed() || self.background.has_request_runtime_shut_down() {
+        if self.is_closed() || !self.background.can_run_requests() {
             return Err(self.closed_error());
         }
         Ok(())

@@ -28,9 +28,9 @@ struct RuntimeBound {
     background: Background,
 }
 
-/// Binds an engine to the request runtime, if the client does not own that runtime.
+/// Binds an engine to the request runtime, if the client neither owns that runtime nor can replace it.
 pub(super) fn bind(engine: Arc<dyn Engine>, background: &Background) -> Arc<dyn Engine> {
-    match background.callers_runtime() {
+    match background.callers_runtime().filter(|_| !background.has_fallback()) {
         Some(runtime) => {
             Arc::new(RuntimeBound { engine, runtime: runtime.clone(), background: background.clone() })
         }

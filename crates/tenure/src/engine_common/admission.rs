@@ -10,6 +10,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Owner;
 use crate::base::time::refresh_interval;
 use crate::contract::Mode;
+use crate::contract::permits::other_total;
 
 /// The capacity of a key that is not a semaphore. An exclusive holder takes all of it.
 const LOCK_CAPACITY: u64 = u64::MAX / 2;
@@ -56,9 +57,7 @@ pub(crate) fn check(mode: Mode, in_use: Option<Mode>) -> Result<()> {
     let reject = |what: String| Err(Error::new(ErrorKind::Invalid, what));
     match (mode, in_use) {
         (Mode::Permits { of, .. }, Some(Mode::Permits { of: stored, .. })) if of != stored => {
-            reject(format!(
-                "the key has a total of {stored} permits, not {of}; all clients of a key must use the same total"
-            ))
+            Err(other_total(stored, of))
         }
         (Mode::Permits { .. }, Some(Mode::Exclusive | Mode::Shared)) => {
             reject("the key is in use as a lock, not as a semaphore".to_owned())

@@ -115,6 +115,19 @@ impl Election {
     }
 
     /// Sets what a candidate does during an outage. By default it waits for up to a day. See [`Lock::policy`].
+    ///
+    /// **The policy replaces that default, so it must repeat [`Outage::Wait`].** With only a breaker or a limit,
+    /// `campaign` fails at the first outage, which ends a loop that returns its errors.
+    ///
+    /// ```
+    /// # fn example(tenure: tenure::Tenure) {
+    /// use std::time::Duration;
+    /// use tenure::{Outage, Policy};
+    ///
+    /// let patient = Policy::new().outage(Outage::Wait(Duration::from_secs(24 * 3600)));
+    /// let election = tenure.election("scheduler").policy(patient.breaker(5, Duration::from_secs(2)));
+    /// # }
+    /// ```
     #[must_use]
     pub fn policy(self, policy: Policy) -> Election {
         Election { lock: self.lock.policy(policy) }
@@ -206,8 +219,8 @@ impl Election {
     /// Changes in quick succession may be merged.
     ///
     /// An error means that the leader is unknown. It is yielded once, and the next item comes when the store replies
-    /// again. The stream ends after a permanent error: `Invalid` for the key, `NotALock`, `Denied`, or `Closed` after
-    /// [`Tenure::close`].
+    /// again. The stream ends after a permanent error: `Invalid` for the key, `NotALock`, `Denied`, `Unsupported`, or
+    /// `Closed` after [`Tenure::close`]. [Missing tables](Error::is_schema_missing) do not end it.
     ///
     /// # Examples
     /// ```
@@ -266,7 +279,8 @@ impl From<Holder> for Leader {
 enum Yielded {
     Nothing,
     Leader(Option<Leader>),
-    Failure,
+    Outage,
+    MissingTables,
     End,
 }
 
@@ -302,10 +316,13 @@ impl Observer {
                 }
                 Err(error) => {
                     self.next_read = NextRead::AfterRetryDelay;
-                    // A permanent error ends the stream.
-                    let is_permanent = !matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Internal);
-                    let yielded = if is_permanent { Yielded::End } else { Yielded::Failure };
-                    if std::mem::replace(&mut self.yielded, yielded) != Yielded::Failure || is_permanent {
+                    let yielded = match error.kind() {
+                        _ if error.is_schema_missing() => Yielded::MissingTables,
+                        ErrorKind::Unavailable | ErrorKind::Internal => Yielded::Outage,
+                        _ => Yielded::End,
+                    };
+                    if self.yielded != yielded {
+                        self.yielded = yielded;
                         return Some(Err(error.called("observe")));
                     }
                 }
@@ -342,8 +359,8 @@ impl Leadership {
     ///
     /// # Errors
     /// `Lost` if leadership is lost before the work completes.
-    pub async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T> {
-        self.lease.run(work).await
+    pub fn run<T>(&self, work: impl Future<Output = T>) -> impl Future<Output = Result<T>> {
+        self.lease.run(work)
     }
 
     /// Changes the leader's value, which other clients can read. The fencing token stays the same.

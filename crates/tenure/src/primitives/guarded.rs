@@ -4,6 +4,8 @@
 //! The work's result is returned only if no lease is known to be lost when the work ends. Otherwise the call fails with
 //! `Lost`, which may have taken effect unless the work never started.
 
+use std::pin::Pin;
+
 use futures_util::future::select_all;
 
 use crate::base::error::{Error, ErrorKind, Result};
@@ -15,10 +17,14 @@ use crate::primitives::nesting;
 const LOG_TARGET: &str = "tenure::lease";
 
 /// Runs `work`, and cancels it if one of the leases is lost.
-pub(super) async fn run<T>(leases: &[Lease], work: impl Future<Output = T>) -> Result<T> {
+///
+/// The work is boxed, because each async layer would store it again, and nested runs would multiply its size.
+pub(super) async fn run<T>(leases: &[Lease], work: Pin<Box<impl Future<Output = T>>>) -> Result<T> {
     const OPERATION: &str = "run";
-    // The guards are declared first, so that they outlive the work and its destructors.
-    let _guards: Vec<_> = leases.iter().map(Lease::guard_work).collect();
+    // The guards are declared first, so that they outlive the work and its destructors. A single lease needs no
+    // allocation.
+    let _first_guard = leases.first().map(Lease::guard_work);
+    let _other_guards: Vec<_> = leases.iter().skip(1).map(Lease::guard_work).collect();
     check_before_work(leases, OPERATION)?;
     let result = tokio::select! {
         biased;

@@ -66,12 +66,51 @@ struct Shared {
     callers: AtomicUsize,
     /// Created with the first watch, so that a lease without one pays nothing for it.
     end_signal: OnceLock<EndSignal>,
+    role: Role,
+}
+
+/// Selects how the start and the end of a lease are logged.
+#[derive(Clone, Copy)]
+pub(crate) enum Role {
+    Holder,
+    Leader,
+}
+
+impl Role {
+    fn log_start(self, turn: &Turn) {
+        let Turn { token, hold, .. } = turn;
+        match self {
+            // A warning has announced a degraded lease.
+            _ if hold.degraded => {}
+            Role::Holder => {
+                tracing::debug!(target: LOG_TARGET, key = %turn.key(), %token, "the lock was acquired")
+            }
+            Role::Leader => {
+                tracing::info!(target: LOG_TARGET, key = %turn.key(), %token, "this candidate was elected leader")
+            }
+        }
+    }
+
+    fn log_end(self, turn: &Turn, now: Moment) {
+        let Turn { token, hold, .. } = turn;
+        let loss = || loss_at(hold, now).map(tracing::field::display);
+        match self {
+            _ if hold.degraded => {}
+            Role::Holder => {
+                tracing::debug!(target: LOG_TARGET, key = %turn.key(), %token, loss = loss(), "the lease was released");
+            }
+            Role::Leader => {
+                tracing::info!(target: LOG_TARGET, key = %turn.key(), %token, loss = loss(), "this leader has resigned");
+            }
+        }
+    }
 }
 
 impl Lease {
-    pub(crate) fn new(tenure: Tenure, turn: Turn) -> Lease {
+    pub(crate) fn new(tenure: Tenure, turn: Turn, role: Role) -> Lease {
+        role.log_start(&turn);
         turn.hold.settings.meters.holders.increment(1.0);
-        let shared = Shared { turn, callers: AtomicUsize::new(1), end_signal: OnceLock::new() };
+        let shared = Shared { turn, callers: AtomicUsize::new(1), end_signal: OnceLock::new(), role };
         Lease { shared: Some(Arc::new(shared)), tenure, user: User::Caller }
     }
 
@@ -96,7 +135,7 @@ impl Lease {
         if self.user == User::Caller {
             shared.callers.fetch_sub(1, Ordering::Relaxed);
         }
-        let Shared { turn, end_signal, .. } = Arc::into_inner(shared)?;
+        let Shared { turn, end_signal, role, .. } = Arc::into_inner(shared)?;
         let now = self.now();
         let meters = &turn.hold.settings.meters;
         meters.holders.decrement(1.0);
@@ -104,6 +143,7 @@ impl Lease {
         if let Some(end_signal) = end_signal.into_inner() {
             end_signal.send(&turn.hold, now);
         }
+        role.log_end(&turn, now);
         Some(turn)
     }
 
@@ -162,7 +202,8 @@ impl Lease {
     /// Returns the time until which the lease is known to be valid, or the current time if it is lost.
     ///
     /// Validity starts just before the last confirmed request was sent, and lasts for the TTL minus a drift allowance
-    /// of 2% plus 2 ms.
+    /// of 2% plus 2 ms. **After a wait, a lease with [renewal](crate::Lock::renewal) may start with 3 s or less**,
+    /// until its first renewal a few milliseconds later. A lease without renewal starts with its full TTL.
     ///
     /// Call it again after every wait, because renewal moves the deadline and `Instant` stops while the machine is
     /// suspended.
@@ -173,12 +214,21 @@ impl Lease {
         self.tenure.core().background.instant(until)
     }
 
-    /// Returns how long the lease remains valid, or zero if it is lost.
+    /// Returns how long the lease remains valid, or zero if it is lost. After a wait, this may [start
+    /// short](Lease::deadline).
     #[must_use]
     pub fn remaining(&self) -> Duration {
+        let remaining = self.remaining_unreported();
+        if remaining.is_zero() {
+            self.turn().hold.report_loss();
+        }
+        remaining
+    }
+
+    fn remaining_unreported(&self) -> Duration {
         match self.turn().hold.loss() {
             Some(_) => Duration::ZERO,
-            None => self.valid_until().since(self.tenure.core().background.now()),
+            None => self.valid_until().since(self.now()),
         }
     }
 
@@ -187,7 +237,7 @@ impl Lease {
     #[doc(alias("is_locked", "is_valid"))]
     #[must_use]
     pub fn is_held(&self) -> bool {
-        self.turn().hold.is_held()
+        self.turn().hold.report_is_held()
     }
 
     /// Returns whether work that cannot be cancelled should end. Call it between the steps of such work.
@@ -257,8 +307,7 @@ impl Lease {
     /// # Cancel safety
     /// Dropping the future drops the work. The lease stays held.
     pub fn run<T>(&self, work: impl Future<Output = T>) -> impl Future<Output = Result<T>> {
-        // An async function would store `work` once more.
-        guarded::run(std::slice::from_ref(self), work)
+        guarded::run(std::slice::from_ref(self), Box::pin(work))
     }
 
     /// Keeps a closing client from releasing the lock until the guard is dropped. Check for a loss after this call.
@@ -344,9 +393,10 @@ impl Lease {
         self.turn().hold.renewal_error()
     }
 
-    /// Returns why the lease is lost, if it is.
+    /// Returns why the lease is lost, if it is. The loss then counts as reported to the holder.
     pub(crate) fn loss(&self) -> Option<LossCause> {
-        self.turn().hold.check_loss()
+        let hold = &self.turn().hold;
+        hold.check_loss().inspect(|_| hold.report_loss())
     }
 
     /// Converts a write lease into a read lease atomically, so that no other writer gets in between. Readers at the
@@ -377,7 +427,7 @@ impl Lease {
         };
         let engine = tenure.core().guarantees.engine;
         match converted {
-            Ok(turn) => Ok(Lease::new(tenure, turn)),
+            Ok(turn) => Ok(Lease::new(tenure, turn, Role::Holder)),
             Err(error) => {
                 Err(error.called("downgrade").key(&key).engine(engine).advice("this lease was released"))
             }
@@ -456,10 +506,11 @@ impl Lease {
     }
 
     pub(crate) fn with_context(&self, operation: &'static str, mut error: Error) -> Error {
-        if error.is_lost()
-            && let Some(cause) = self.renewal_error()
-        {
-            error = error.suffixed(&format!(" (last renewal error: {cause})"));
+        if error.is_lost() {
+            self.turn().hold.report_loss();
+            if let Some(cause) = self.renewal_error() {
+                error = error.suffixed(&format!(" (last renewal error: {cause})"));
+            }
         }
         error.called(operation).key(self.key()).engine(self.tenure.core().guarantees.engine)
     }
@@ -473,7 +524,9 @@ pub(crate) fn loss_at(hold: &Hold, now: Moment) -> Option<LossCause> {
 
 /// Resolves when a hold is lost, whether it is degraded or not.
 pub(crate) async fn wait_for_loss(hold: &Hold) -> LossCause {
-    if hold.degraded { hold.lost_without_renewer().await } else { hold.lost().await }
+    let cause = if hold.degraded { hold.lost_without_renewer().await } else { hold.lost().await };
+    hold.report_loss();
+    cause
 }
 
 impl fmt::Display for LossCause {
@@ -498,7 +551,7 @@ impl fmt::Debug for Lease {
             .field("key", self.key())
             .field("token", &self.token())
             .field("degraded", &self.is_degraded())
-            .field("remaining", &self.remaining())
+            .field("remaining", &self.remaining_unreported())
             .finish_non_exhaustive()
     }
 }

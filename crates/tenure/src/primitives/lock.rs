@@ -16,9 +16,9 @@ use crate::client::Tenure;
 use crate::contract::{MAX_LEADER_VALUE_BYTES, Mode, View, check_permits};
 use crate::core::acquire::WaitMode;
 use crate::core::hold::Settings;
-use crate::core::local_queue::LocalQueue;
+use crate::core::local_queue::{LocalQueue, Turn};
 use crate::policy::{Policy, Retry};
-use crate::primitives::lease::Lease;
+use crate::primitives::lease::{Lease, Role};
 use crate::primitives::nesting;
 
 /// Users filter logs by target, so it does not follow the module path.
@@ -500,7 +500,11 @@ impl Lock {
         let queue = core.private_queue(key, self.mode);
         let turn = queue.start_degraded(core, &self.prepare()?.settings, limit).ok_or_else(closed)?;
         tracing::warn!(target: LOG_TARGET, %key, %error, "the store is unavailable; continuing without the lock, so other clients are not excluded");
-        Ok(Lease::new(self.tenure.clone(), turn))
+        Ok(self.lease_of(turn))
+    }
+
+    fn lease_of(&self, turn: Turn) -> Lease {
+        Lease::new(self.tenure.clone(), turn, if self.for_election { Role::Leader } else { Role::Holder })
     }
 
     /// Joins the local queue and waits for a turn.
@@ -526,7 +530,7 @@ impl Lock {
             None => waiting.turn().await,
             Some(timeout) => waiting.turn_within(timeout).await,
         };
-        Ok(reply?.map(|turn| Lease::new(self.tenure.clone(), turn)).ok_or_else(busy))
+        Ok(reply?.map(|turn| self.lease_of(turn)).ok_or_else(busy))
     }
 }
 

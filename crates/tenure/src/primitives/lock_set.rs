@@ -336,6 +336,12 @@ impl LeaseSet {
         self.leases.iter().any(Lease::should_stop)
     }
 
+    /// Returns how long all leases remain valid, or zero if one is lost. See [`Lease::remaining`].
+    #[must_use]
+    pub fn remaining(&self) -> Duration {
+        self.leases.iter().map(Lease::remaining).min().unwrap_or_default()
+    }
+
     /// Returns the moment until which all leases are known to be valid.
     #[must_use]
     pub fn valid_until(&self) -> Moment {
@@ -359,7 +365,7 @@ impl LeaseSet {
     /// # Cancel safety
     /// Dropping the future drops the work; the leases stay held.
     pub fn run<T>(&self, work: impl Future<Output = T>) -> impl Future<Output = Result<T>> {
-        guarded::run(&self.leases, work)
+        guarded::run(&self.leases, Box::pin(work))
     }
 
     /// Releases all locks. Returns `WasLost` if one of them had already been lost.

@@ -5,6 +5,8 @@
 //! before it releases the lock. The store accepts a record only from the lock's holder.
 
 mod begin;
+mod complete;
+mod listing;
 pub(crate) mod run;
 mod schedule;
 mod status;
@@ -12,9 +14,10 @@ mod tick;
 
 use std::time::Duration;
 
+pub use self::listing::Jobs;
 pub use self::run::{Begun, JobOutcome, Run};
 use self::schedule::{Rule, Schedule};
-pub use self::status::{JobStatus, Jobs};
+pub use self::status::JobStatus;
 use crate::base::error::Result;
 use crate::client::Tenure;
 use crate::policy::Policy;
@@ -225,7 +228,11 @@ impl Once {
     /// Runs `job` and records its outcome, unless the job has already run. The run has succeeded if `job` returns `Ok`.
     ///
     /// Write the job as `async |lease| …`. It is cancelled if the lease is lost. See [`Once`] for an example. For
-    /// blocking work, use [`run_blocking`](Once::run_blocking).
+    /// blocking work, use [`run_blocking`](Once::run_blocking). To record why the job failed, use
+    /// [`begin`](Once::begin) and [`Run::set_cause`].
+    ///
+    /// A job that was asked to stop may have returned early, so it has failed, whatever it returns. That applies if the
+    /// client is closed during the job, or if the lease has reported its loss, as through [`Lease::should_stop`].
     ///
     /// # Cancel safety
     /// Dropping the future drops the job and releases the lock. A run that had begun counts as failed.
@@ -239,7 +246,7 @@ impl Once {
         job: impl AsyncFnOnce(&Lease) -> Result<T, E> + 'job,
     ) -> impl Future<Output = Result<JobOutcome<T, E>>> + 'job {
         // As in `Lock::run`, the bound tells the compiler that the future does not borrow `self`.
-        self.clone().begin_and_run("run", None, job)
+        self.clone().begin_and_run("run", None, Box::new(job))
     }
 
     /// Like [`run`](Once::run), but waits at most `wait` for the job's lock.
@@ -254,7 +261,7 @@ impl Once {
     where
         F: AsyncFnOnce(&Lease) -> Result<T, E>,
     {
-        self.clone().begin_and_run("run_within", Some(wait), job)
+        self.clone().begin_and_run("run_within", Some(wait), Box::new(job))
     }
 
     /// Like [`run`](Once::run), for a job that blocks. It runs as with [`Lease::spawn_blocking`].
@@ -274,6 +281,7 @@ impl Once {
         F: FnOnce(&Lease) -> Result<T, E> + Send + 'static,
     {
         let beginning = self.begin();
+        let job = Box::new(job);
         async move {
             match beginning.await.map_err(|error| error.called("run_blocking"))? {
                 Begun::Now(run) => run.complete_blocking(job).await,
@@ -286,7 +294,7 @@ impl Once {
         self,
         operation: &'static str,
         wait: Option<Duration>,
-        job: impl AsyncFnOnce(&Lease) -> Result<T, E>,
+        job: Box<impl AsyncFnOnce(&Lease) -> Result<T, E>>,
     ) -> Result<JobOutcome<T, E>> {
         match self.begin_as(operation, wait).await? {
             Begun::Now(run) => run.complete(job).await,
@@ -323,6 +331,11 @@ impl Once {
     }
 
     async fn begin_as(self, operation: &'static str, wait: Option<Duration>) -> Result<Begun> {
-        self.begin_with_timeout(wait).await.map_err(|error| self.lock.with_context(operation, error))
+        let begun =
+            self.begin_with_timeout(wait).await.map_err(|error| self.lock.with_context(operation, error))?;
+        if let (Begun::Already(_), Ok(key)) = (&begun, self.lock.key()) {
+            tracing::info!(target: LOG_TARGET, %key, outcome = "skipped", "the job has already run, or is running");
+        }
+        Ok(begun)
     }
 }

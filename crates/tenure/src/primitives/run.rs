@@ -1,7 +1,7 @@
 //! Running a closure under a lock: `run`, `try_run` and `run_within` for each primitive.
 //!
 //! Each method starts from the primitive's acquire future, which owns its lock, so the result does not borrow the
-//! primitive either.
+//! primitive either. The closure is boxed, because each async layer would otherwise store its captures again.
 
 use std::time::Duration;
 
@@ -84,6 +84,7 @@ impl Lock {
         // `use<T, F>` would need a second type parameter, which would break callers that write `run::<T>`. The bound
         // `'work` also tells the compiler that the future does not borrow `self`.
         let acquiring = self.acquire();
+        let work = Box::new(work);
         called("run", async move { acquiring.await?.run_and_release(work).await })
     }
 
@@ -114,6 +115,7 @@ impl Lock {
         F: AsyncFnOnce(&Lease) -> T,
     {
         let acquiring = self.try_acquire();
+        let work = Box::new(work);
         called("try_run", async move {
             let Some(lease) = acquiring.await? else { return Ok(None) };
             lease.run_and_release(work).await.map(Some)
@@ -149,6 +151,7 @@ impl Lock {
         F: AsyncFnOnce(&Lease) -> T,
     {
         let acquiring = self.acquire_within(wait);
+        let work = Box::new(work);
         called("run_within", async move { acquiring.await?.run_and_release(work).await })
     }
 }
@@ -163,6 +166,7 @@ impl Semaphore {
         F: AsyncFnOnce(&Lease) -> T,
     {
         let acquiring = self.acquire();
+        let work = Box::new(work);
         called("run", async move { acquiring.await?.run_and_release(work).await })
     }
 
@@ -177,6 +181,7 @@ impl Semaphore {
         F: AsyncFnOnce(&Lease) -> T,
     {
         let acquiring = self.try_acquire();
+        let work = Box::new(work);
         called("try_run", async move {
             let Some(lease) = acquiring.await? else { return Ok(None) };
             lease.run_and_release(work).await.map(Some)
@@ -192,6 +197,7 @@ impl Semaphore {
         F: AsyncFnOnce(&Lease) -> T,
     {
         let acquiring = self.acquire_within(wait);
+        let work = Box::new(work);
         called("run_within", async move { acquiring.await?.run_and_release(work).await })
     }
 }
@@ -206,6 +212,7 @@ impl LockSet {
         F: AsyncFnOnce(&LeaseSet) -> T,
     {
         let acquiring = self.acquire();
+        let work = Box::new(work);
         called("run", async move { acquiring.await?.run_and_release(work).await })
     }
 
@@ -220,6 +227,7 @@ impl LockSet {
         F: AsyncFnOnce(&LeaseSet) -> T,
     {
         let acquiring = self.try_acquire();
+        let work = Box::new(work);
         called("try_run", async move {
             let Some(leases) = acquiring.await? else { return Ok(None) };
             leases.run_and_release(work).await.map(Some)
@@ -235,6 +243,7 @@ impl LockSet {
         F: AsyncFnOnce(&LeaseSet) -> T,
     {
         let acquiring = self.acquire_within(wait);
+        let work = Box::new(work);
         called("run_within", async move { acquiring.await?.run_and_release(work).await })
     }
 }
@@ -250,6 +259,7 @@ impl Election {
         F: AsyncFnOnce(&Leadership) -> T,
     {
         let acquiring = self.campaign(value);
+        let work = Box::new(work);
         called("run", async move { acquiring.await?.run_and_release(work).await })
     }
 
@@ -269,6 +279,7 @@ impl Election {
         F: AsyncFnOnce(&Leadership) -> T,
     {
         let acquiring = self.try_campaign(value);
+        let work = Box::new(work);
         called("try_run", async move {
             let Some(leadership) = acquiring.await? else { return Ok(None) };
             leadership.run_and_release(work).await.map(Some)
@@ -290,6 +301,7 @@ impl Election {
         F: AsyncFnOnce(&Leadership) -> T,
     {
         let acquiring = self.campaign_within(value, wait);
+        let work = Box::new(work);
         called("run_within", async move { acquiring.await?.run_and_release(work).await })
     }
 }
@@ -304,8 +316,8 @@ where
 
 // A closure may do work before it returns its future, so these methods call it inside the future that `run` guards.
 impl Lease {
-    async fn run_and_release<T>(self, work: impl AsyncFnOnce(&Lease) -> T) -> Result<T> {
-        let done = self.run(async { work(&self).await }).await?;
+    async fn run_and_release<T>(self, work: Box<impl AsyncFnOnce(&Lease) -> T>) -> Result<T> {
+        let done = self.run(async { (*work)(&self).await }).await?;
         let key = self.key().clone();
         log_release(&key, self.release().await);
         Ok(done)
@@ -313,8 +325,8 @@ impl Lease {
 }
 
 impl LeaseSet {
-    async fn run_and_release<T>(self, work: impl AsyncFnOnce(&LeaseSet) -> T) -> Result<T> {
-        let done = self.run(async { work(&self).await }).await?;
+    async fn run_and_release<T>(self, work: Box<impl AsyncFnOnce(&LeaseSet) -> T>) -> Result<T> {
+        let done = self.run(async { (*work)(&self).await }).await?;
         let key = self.leases()[0].key().clone();
         log_release(&key, self.release().await);
         Ok(done)
@@ -322,8 +334,8 @@ impl LeaseSet {
 }
 
 impl Leadership {
-    async fn run_and_release<T>(self, work: impl AsyncFnOnce(&Leadership) -> T) -> Result<T> {
-        let done = self.run(async { work(&self).await }).await?;
+    async fn run_and_release<T>(self, work: Box<impl AsyncFnOnce(&Leadership) -> T>) -> Result<T> {
+        let done = self.run(async { (*work)(&self).await }).await?;
         let key = self.lease().key().clone();
         log_release(&key, self.resign().await);
         Ok(done)

@@ -65,6 +65,12 @@ impl RwLock {
         RwLock { write_lock: self.write_lock.policy(policy) }
     }
 
+    /// Sets the class of the read lock and the write lock. See [`Lock::class`].
+    #[must_use]
+    pub fn class(self, class: &'static str) -> RwLock {
+        RwLock { write_lock: self.write_lock.class(class) }
+    }
+
     /// Returns the read lock, which is shared with other readers. Each reader has its own TTL. Acquiring it fails with
     /// `Unsupported` unless the engine supports [`shared`](crate::Guarantees::shared) locks.
     #[doc(alias("read", "shared"))]

@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::base::error::Result;
 use crate::client::Tenure;
 use crate::contract::Mode;
+use crate::contract::permits::{PORTABLE_PERMITS, other_total};
 use crate::policy::{Policy, Retry};
 use crate::primitives::lease::Lease;
 use crate::primitives::lock::Lock;
@@ -49,6 +50,9 @@ impl Tenure {
     ///
     /// All clients of the key must use the same total. Acquiring fails while the key has holders or waiters that use a
     /// different total, or that use the key as a lock.
+    ///
+    /// On PostgreSQL, at most 2,147,483,647 permits are in use at a time. A request that only this limit keeps out
+    /// on its arrival fails with `Invalid`.
     #[must_use = "a semaphore holds nothing until it is acquired"]
     pub fn semaphore(&self, key: impl AsRef<str>, total: u32) -> Semaphore {
         Semaphore { template: self.mutex(key), total }
@@ -66,6 +70,12 @@ impl Semaphore {
     #[must_use]
     pub fn policy(self, policy: Policy) -> Semaphore {
         Semaphore { template: self.template.policy(policy), ..self }
+    }
+
+    /// Sets the class, which labels the metrics and selects the policy's limits. See [`Lock::class`].
+    #[must_use]
+    pub fn class(self, class: &'static str) -> Semaphore {
+        Semaphore { template: self.template.class(class), ..self }
     }
 
     /// Returns a lock on `take` permits, which are acquired and released together.
@@ -115,13 +125,18 @@ impl Semaphore {
     /// waiters may already be queued for these permits.
     ///
     /// # Errors
-    /// As for [`Tenure::inspect`].
+    /// As for [`Tenure::inspect`], and `Invalid` if the holders use another total.
     ///
     /// # Cancel safety
     /// This method only reads.
     #[doc(alias = "available_permits")]
     pub async fn available(&self) -> Result<u32> {
         let view = self.template.inspect("available").await?;
+        if let Some(Mode::Permits { of, .. }) = view.holders.first().map(|holder| holder.mode)
+            && ![self.total, self.total.min(PORTABLE_PERMITS)].contains(&of)
+        {
+            return Err(self.template.with_context("available", other_total(of, self.total)));
+        }
         let taken = view.holders.iter().map(|holder| match holder.mode {
             Mode::Permits { take, .. } => take,
             // The key is used as a lock.

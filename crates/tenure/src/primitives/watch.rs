@@ -127,14 +127,19 @@ impl LeaseWatch {
     #[doc(alias("is_leader", "is_locked"))]
     #[must_use]
     pub fn is_held(&self) -> bool {
-        self.hold.is_held() && self.end.borrow().is_none()
+        self.hold.report_is_held() && self.end.borrow().is_none()
     }
 
     /// Returns how long the lease remains valid unless it is renewed, or zero if it is not held.
     #[must_use]
     pub fn remaining(&self) -> Duration {
-        let remaining = self.hold.valid_until().since(self.background.now());
+        let remaining = self.remaining_unreported();
         if self.is_held() { remaining } else { Duration::ZERO }
+    }
+
+    fn remaining_unreported(&self) -> Duration {
+        let remaining = self.hold.valid_until().since(self.background.now());
+        if self.hold.is_held() && self.end.borrow().is_none() { remaining } else { Duration::ZERO }
     }
 
     /// Resolves when the lease is released or lost, or immediately if that has already happened. A loss is reported as
@@ -176,7 +181,7 @@ impl fmt::Debug for LeaseWatch {
         f.debug_struct("LeaseWatch")
             .field("key", &self.key)
             .field("token", &self.token)
-            .field("remaining", &self.remaining())
+            .field("remaining", &self.remaining_unreported())
             .finish_non_exhaustive()
     }
 }

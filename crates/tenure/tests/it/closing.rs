@@ -3,11 +3,12 @@
 use std::future::pending;
 use std::pin::pin;
 
+use futures_util::FutureExt as _;
 use futures_util::future::poll_immediate;
 use tenure::engine::memory::Memory;
-use tenure::{Background, ErrorKind, Result, Tenure};
+use tenure::{Background, ErrorKind, Result, RunState, Tenure};
 
-use crate::support::{client, client_on, holders, ms, settle};
+use crate::support::{another, assert_error, client, client_on, holders, ms, settle};
 
 /// Closes the client while `run` is not polled, like work that is inside a synchronous step.
 async fn lock_outlasts<T>(tenure: Tenure, memory: &Memory, run: impl Future<Output = Result<T>>) {
@@ -51,7 +52,7 @@ async fn close_fails_if_the_work_does_not_end_and_the_lock_is_released_with_it()
     let lease = tenure.mutex("k").ttl(ms(600)).acquire().await.unwrap();
     let mut run = Box::pin(lease.run(pending::<()>()));
     assert!(poll_immediate(&mut run).await.is_none());
-    assert!(tenure.close().await.unwrap_err().is_unavailable());
+    assert_error(&tenure.close().await.unwrap_err(), ErrorKind::Unavailable, "drop the future of `run`");
     assert_eq!(holders(&memory, "k").await, 1);
     drop(run);
     settle().await;
@@ -93,4 +94,41 @@ fn a_waiter_fails_if_the_runtime_shuts_down_before_it_has_taken_over_the_wait() 
     drop(first);
     let error = wait(60_000).expect("the waiter hangs").unwrap_err();
     assert_eq!(error.kind(), tenure::ErrorKind::Closed);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_that_close_has_stopped_has_failed_and_its_record_says_why() {
+    for form in ["returns", "blocks", "is cancelled"] {
+        let (tenure, memory) = client();
+        let job = tenure.once("k").tick("1");
+        let close = move || {
+            assert!(tenure.close().now_or_never().is_none());
+            Ok::<_, ()>(())
+        };
+        let outcome = match form {
+            "returns" => job.run(async move |_| close()).await,
+            "blocks" => job.run_blocking(move |_| close()).await,
+            _ => job.run(async move |_| close().and(pending().await)).await,
+        };
+        assert!(outcome.unwrap_err().is_lost());
+        let status = another(&memory, 2).job_status("k").await.unwrap().unwrap();
+        assert_eq!(
+            (status.state, status.cause.as_deref()),
+            (RunState::Failed, Some("the client was closed")),
+            "{form}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_run_cannot_record_a_success_after_close() {
+    let (tenure, memory) = client();
+    let run = tenure.once("k").tick("1").begin().await.unwrap().into_run().unwrap();
+    let work = async {
+        assert!(tenure.close().now_or_never().is_none());
+        run.record_success().await
+    };
+    assert!(run.run(work).await.unwrap_err().is_lost());
+    settle().await;
+    assert_eq!(another(&memory, 2).job_status("k").await.unwrap().unwrap().state, RunState::Failed);
 }

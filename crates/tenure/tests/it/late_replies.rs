@@ -237,3 +237,48 @@ async fn late_grants_neither_degrade_a_lease_nor_open_the_breaker() {
     assert!(lock.acquire().await.unwrap_err().is_unavailable());
     assert!(lock.acquire().await.unwrap().is_held());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_handoff_without_renewal_survives_a_failure_of_its_extension() {
+    let (other, memory) = client();
+    let (tenure, engine) = Scripted::client(&memory);
+    let first = other.mutex("k").acquire().await.unwrap();
+    let second = waiting_for(tenure.mutex("k").ttl(30 * SECOND).renewal(false)).await;
+    engine.next(Call::Renew, Fault::LostReply);
+    drop(first);
+    assert!(second.await.unwrap().unwrap().remaining() > 29 * SECOND);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_that_leaves_during_the_extension_of_its_handoff_frees_the_key() {
+    let (other, memory) = client();
+    let (tenure, engine) = Scripted::client(&memory);
+    let first = other.mutex("k").acquire().await.unwrap();
+    let second = waiting_for(tenure.mutex("k").ttl(30 * SECOND).renewal(false)).await;
+    let reply = engine.hold_next_reply(Call::Renew);
+    drop(first);
+    sleep(SECOND).await;
+    second.abort();
+    assert!(second.await.is_err(), "the lease was delivered before its extension");
+    drop(reply);
+    sleep(SECOND).await;
+    assert_eq!(holders(&memory, "k").await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_loss_hint_during_the_extension_of_a_handoff_is_not_forgotten() {
+    let (other, memory) = client();
+    let (tenure, engine) = Scripted::client(&memory);
+    let first = other.mutex("k").acquire().await.unwrap();
+    let second = waiting_for(tenure.mutex("k").ttl(30 * SECOND).renewal(false)).await;
+    let reply = engine.hold_next_reply(Call::Renew);
+    drop(first);
+    sleep(ms(100)).await;
+    let owner = other.inspect("k").await.unwrap().holders[0].owner.unwrap();
+    force_release(&other, "k").await;
+    engine.loss_hints.get().unwrap().tell(owner);
+    drop(reply);
+    let lease = second.await.unwrap().unwrap();
+    sleep(ms(10)).await;
+    assert!(!lease.is_held());
+}

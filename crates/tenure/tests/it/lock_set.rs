@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tenure::{ErrorKind, LossCause, Released};
 
-use crate::support::{assert_unused, force_release, holders, ms, settle, two_clients};
+use crate::support::{assert_unused, client, force_release, holders, ms, settle, two_clients};
 
 async fn assert_settles_unused(memory: &tenure::engine::memory::Memory, keys: &[&str]) {
     settle().await;
@@ -82,4 +82,11 @@ async fn invalid_sets_are_rejected_before_any_request() {
     assert_settles_unused(&memory, &["a", "b"]).await;
     let twice = one.lock_set([one.mutex("a"), one.mutex("a")]).acquire().await.unwrap();
     assert_eq!(twice.leases().len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_set_remains_valid_for_as_long_as_its_shortest_lease() {
+    let (tenure, _) = client();
+    let set = tenure.lock_set([tenure.mutex("a"), tenure.mutex("b").ttl(ms(1000))]);
+    assert_eq!(set.acquire().await.unwrap().remaining(), ms(978));
 }

@@ -1,4 +1,4 @@
-//! The warnings of all tests, and a log writer that blocks. The renewer has its own thread, so the subscriber must be
+//! The events of all tests, and a log writer that blocks. The renewer has its own thread, so the subscriber must be
 //! the global one.
 
 use std::fmt::Debug;
@@ -18,10 +18,10 @@ use crate::scripted::{Call, Fault, Scripted};
 const KEY: &str = "blocks-the-log";
 static WRITER: Mutex<()> = Mutex::new(());
 static HAS_WARNED: AtomicBool = AtomicBool::new(false);
-/// The values of each warning's fields.
-static WARNINGS: Mutex<Vec<Vec<String>>> = Mutex::new(Vec::new());
+/// The level of each event, and the values of its fields.
+static EVENTS: Mutex<Vec<(Level, Vec<String>)>> = Mutex::new(Vec::new());
 
-/// Keeps every warning, and waits for [`WRITER`] on each one about [`KEY`].
+/// Keeps every event, and waits for [`WRITER`] on each warning about [`KEY`].
 struct Blocking;
 
 /// The warnings about one key, which no other test may use.
@@ -34,30 +34,37 @@ pub(crate) fn warnings_about(key: &str) -> Warnings {
 
 impl Warnings {
     pub(crate) fn count(&self, word: &str) -> usize {
-        let warnings = WARNINGS.lock().unwrap();
-        let about_key = warnings.iter().filter(|values| values.contains(&self.0));
-        about_key.filter(|values| values.iter().any(|value| value.contains(word))).count()
+        events_about(&self.0, Level::WARN).iter().filter(|event| event.contains(word)).count()
     }
 }
 
-fn subscribe() {
+/// Returns the values of each event since [`subscribe`], separated by bars.
+pub(crate) fn events_about(key: &str, wanted: Level) -> Vec<String> {
+    let events = EVENTS.lock().unwrap();
+    let about_key =
+        events.iter().filter(|(level, values)| *level == wanted && values.iter().any(|value| value == key));
+    about_key.map(|(_, values)| values.join("|")).collect()
+}
+
+pub(crate) fn subscribe() {
     static SUBSCRIBED: Once = Once::new();
     SUBSCRIBED.call_once(|| tracing::subscriber::set_global_default(Blocking).unwrap());
 }
 
 impl Subscriber for Blocking {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        metadata.is_event() && *metadata.level() == Level::WARN
+        metadata.is_event()
     }
 
     fn event(&self, event: &Event<'_>) {
         let mut values = Vec::new();
         event.record(&mut |_: &Field, value: &dyn Debug| values.push(format!("{value:?}")));
-        if values.iter().any(|value| value == KEY) {
+        let level = *event.metadata().level();
+        if level == Level::WARN && values.iter().any(|value| value == KEY) {
             HAS_WARNED.store(true, Ordering::SeqCst);
             drop(WRITER.lock());
         }
-        WARNINGS.lock().unwrap().push(values);
+        EVENTS.lock().unwrap().push((level, values));
     }
 
     fn new_span(&self, _: &Attributes<'_>) -> Id {

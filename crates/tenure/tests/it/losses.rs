@@ -4,8 +4,9 @@ use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use futures_util::FutureExt as _;
 use tenure::engine::memory::Memory;
-use tenure::{Background, Clock, Error, JobOutcome, Moment, Result, RunState, Tenure};
+use tenure::{Background, Clock, Error, JobOutcome, Lease, Moment, Result, RunState, Tenure};
 
 use crate::support::{client, force_release, ms, two_clients};
 
@@ -88,4 +89,40 @@ async fn cancelled_work_may_have_taken_effect_unless_it_never_started() {
 async fn work_that_ends_in_time_returns_its_own_error() {
     let (tenure, _) = client();
     assert_eq!(tenure.mutex("k").run(async |_| Err::<(), _>("full")).await.unwrap(), Err("full"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_records_a_success_only_if_it_was_not_told_of_its_loss() {
+    type Check = fn(&Lease) -> bool;
+    let checks: [(Check, RunState); 8] = [
+        (|_| true, RunState::Done),
+        (Lease::should_stop, RunState::Failed),
+        (|lease| !lease.is_held(), RunState::Failed),
+        (|lease| lease.remaining().is_zero(), RunState::Failed),
+        (|lease| lease.reenter().is_err(), RunState::Failed),
+        (|lease| lease.lost().now_or_never().is_some(), RunState::Failed),
+        (|lease| !lease.watch().is_held(), RunState::Failed),
+        (|lease| lease.watch().ended().now_or_never().is_some(), RunState::Failed),
+    ];
+    for (number, (check, state)) in checks.into_iter().enumerate() {
+        for blocks in [false, true] {
+            let (tenure, pause) = pausing_client();
+            let work = move |lease: &Lease| {
+                pause();
+                assert!(check(lease));
+                Ok::<_, Error>(())
+            };
+            let job = tenure.once("job").tick("1");
+            assert_lost_after_start(if blocks {
+                job.run_blocking(work).await
+            } else {
+                job.run(async |lease| work(lease)).await
+            });
+            // The renewer runs alongside a blocking thread, and may release the lock before the record is written.
+            if !blocks || state == RunState::Failed {
+                tokio::time::sleep(ms(2000)).await;
+                assert_eq!(tenure.job_status("job").await.unwrap().unwrap().state, state, "check {number}");
+            }
+        }
+    }
 }

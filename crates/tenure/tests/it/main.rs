@@ -3,8 +3,12 @@
 mod blocking;
 mod calls;
 mod closing;
+#[cfg(feature = "sqlite")]
+mod earlier_programs;
 mod election;
+mod events;
 mod from_env;
+mod future_sizes;
 mod late_replies;
 mod lease;
 mod lock_set;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use metrics_util::debugging::DebugValue;
 use tenure::Policy;
 
 use crate::support::{client, ms, recorded};
@@ -99,4 +100,20 @@ fn golden_page() {
     }
     assert_eq!(expected.len(), 12, "one that is not registered by either");
     assert_eq!(page(), expected);
+}
+
+#[test]
+fn a_semaphore_and_a_read_write_lock_count_under_their_classes() {
+    let snapshotter = recorded(async {
+        let (tenure, _memory) = client();
+        drop(tenure.semaphore("a", 2).class("partner").acquire().await.unwrap());
+        drop(tenure.rw_lock("b").class("config").read_lock().acquire().await.unwrap());
+    });
+    let metrics = snapshotter.snapshot().into_vec();
+    let counted = metrics.iter().filter(|(.., value)| *value == DebugValue::Counter(1));
+    let labels = counted.flat_map(|(key, ..)| key.key().labels()).filter(|label| label.key() == "class");
+    assert_eq!(
+        labels.map(metrics::Label::value).collect::<BTreeSet<_>>(),
+        BTreeSet::from(["config", "partner"])
+    );
 }

@@ -235,3 +235,18 @@ async fn a_record_that_cannot_be_written_fails_after_one_ttl_and_frees_the_lock(
     settle().await;
     assert_eq!(holders(&memory, "ends").await + holders(&memory, "begins").await, 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_jobs_are_a_stream_that_ends_after_an_error() {
+    use futures_util::{StreamExt as _, TryStreamExt as _};
+
+    let (tenure, _) = client();
+    for number in 0..1500 {
+        runs_if_due(&tenure.once(format!("job/{number}")).every(HOUR)).await;
+    }
+    let mut jobs = tenure.list_jobs("job/");
+    assert!(jobs.next().await.unwrap().is_some());
+    assert_eq!(jobs.try_collect::<Vec<_>>().await.unwrap().len(), 1499);
+    tenure.clone().close().await.unwrap();
+    assert!(matches!(tenure.list_jobs("").collect::<Vec<_>>().await[..], [Err(_)]));
+}

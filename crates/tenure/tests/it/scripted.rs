@@ -2,7 +2,7 @@
 //! `update_lock`.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -38,6 +38,7 @@ pub(crate) struct Scripted {
     faults: Mutex<HashMap<Call, VecDeque<Fault>>>,
     counts: Mutex<HashMap<Call, usize>>,
     next_wakeup: Mutex<Option<oneshot::Receiver<()>>>,
+    pub(crate) loss_hints: OnceLock<Doubt>,
 }
 
 impl Scripted {
@@ -47,6 +48,7 @@ impl Scripted {
             faults: Mutex::default(),
             counts: Mutex::default(),
             next_wakeup: Mutex::default(),
+            loss_hints: OnceLock::new(),
         })
     }
 
@@ -146,5 +148,7 @@ impl Engine for Scripted {
         self.store.list(starts_with, after).await
     }
 
-    fn on_doubt(&self, _: Doubt) {}
+    fn on_doubt(&self, doubt: Doubt) {
+        self.loss_hints.set(doubt).unwrap();
+    }
 }

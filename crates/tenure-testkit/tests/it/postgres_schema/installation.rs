@@ -91,3 +91,19 @@ async fn another_encoding_is_rejected() {
     let error = sqlx::raw_sql(AssertSqlSafe(script())).execute(&mut to).await.unwrap_err().to_string();
     assert!(error.contains("UTF-8"), "{error}");
 }
+
+#[tokio::test]
+async fn grants_that_predate_a_function_suffice_for_earlier_programs() {
+    let server =
+        server_with(PostgresOptions { password: Some("secret".to_owned()), ..PostgresOptions::default() });
+    server.sql(
+        "grant usage on schema tenure to app;
+         grant select, insert, update, delete on all tables in schema tenure to app;
+         revoke execute on function tenure.update_lock, tenure.record_page from public, app",
+    );
+    let tenure = client(&format!("{}?timeout=60s", server.url())).await;
+    let leadership = tenure.election("leader").campaign("first").await.unwrap();
+    leadership.proclaim("second").await.unwrap();
+    assert!(tenure.mutex("k").acquire().await.unwrap().downgrade().await.unwrap().is_held());
+    assert_eq!(tenure.list_jobs("").next().await.unwrap_err().kind(), tenure::ErrorKind::Denied);
+}

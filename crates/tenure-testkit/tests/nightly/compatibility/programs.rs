@@ -21,6 +21,20 @@ fn the_programs_of_every_release_keep_working() {
     }
 }
 
+#[test]
+fn the_restored_programs_pass_with_their_own_release() {
+    let package = Package::new(&format!(
+        r#"
+        tempfile = "3"
+        tenure = {{ path = "{}/crates/tenure", features = ["sqlite"], default-features = false }}
+        tokio = {{ version = "1", features = ["full"] }}
+        "#,
+        releases::source("ec28f570").display()
+    ));
+    package.write("src/lib.rs", include_str!("../../../../tenure/tests/it/earlier_programs.rs"));
+    assert!(!package.cargo(&["test", "--quiet", "--lib"]).contains(" 0 passed"));
+}
+
 fn run_programs_of(commit: &str) {
     // The lints stand for programs that deny warnings. The features enable the released tests that depend on them.
     let package = Package::new(

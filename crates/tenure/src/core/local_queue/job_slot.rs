@@ -72,14 +72,31 @@ pub(super) struct JobPoller<'a> {
     /// Whether this task put the job in the queue's slot.
     pub(super) owns_job: bool,
     /// How many of the queue's waiters belong to this task: 1 when it acquires, 0 when it releases.
-    pub(super) own_waiters: usize,
+    own_waiters: usize,
+    /// Whether the job has begun after the shutdown of the request runtime, on the runtime that replaces it.
+    uses_fallback: bool,
 }
 
-impl JobPoller<'_> {
+impl<'a> JobPoller<'a> {
+    pub(super) fn new(
+        core: &'a Core,
+        queue: &'a Arc<LocalQueue>,
+        owns_job: bool,
+        own_waiters: usize,
+    ) -> Self {
+        let uses_fallback = core.background.uses_fallback();
+        JobPoller { core, queue, owns_job, own_waiters, uses_fallback }
+    }
+
     /// Drops this task's acquisition if the request runtime has shut down, because polling its timers would panic. That
     /// fails its waiters. A release has no timer, and must still stop the renewals.
     fn discard_job_after_shutdown(&mut self) {
-        if self.owns_job && self.own_waiters > 0 && self.core.background.has_request_runtime_shut_down() {
+        let background = &self.core.background;
+        if self.owns_job
+            && self.own_waiters > 0
+            && background.has_request_runtime_shut_down()
+            && !self.uses_fallback
+        {
             self.queue.slot.discard();
             self.owns_job = false;
         }

@@ -144,7 +144,7 @@ impl LocalQueue {
             // More than one task now depends on the job.
             self.slot.move_to_background_unless_polled(core);
         }
-        let poller = JobPoller { core, queue: self, owns_job: was_idle, own_waiters: 1 };
+        let poller = JobPoller::new(core, self, was_idle, 1);
         Ok(Some(Waiting { id, reply: answer, poller }))
     }
 

@@ -44,7 +44,7 @@ impl Turn {
     /// Renews the hold immediately with a new TTL.
     pub(crate) async fn extend(&self, ttl: Duration) -> Result<()> {
         let ticket = self.queue.ticket_of(&self.hold).ok_or_else(renewer::lost)?;
-        if self.core.background.has_request_runtime_shut_down() {
+        if !self.core.background.can_run_requests() {
             return Err(self.core.closed_error());
         }
         self.hold.request_ttl(ttl);
@@ -67,7 +67,7 @@ impl Turn {
         if let Some(job) = job {
             self.queue.slot.put(job);
         }
-        let mut poller = JobPoller { core: &self.core, queue: &self.queue, owns_job, own_waiters: 0 };
+        let mut poller = JobPoller::new(&self.core, &self.queue, owns_job, 0);
         poller.wait_for(&mut answer).await.unwrap_or(Ok(Released::WasLost))
     }
 

@@ -16,6 +16,7 @@ mod failure;
 mod for_sqlx;
 mod options;
 mod passfile;
+mod permits;
 mod prune;
 mod revision;
 mod row;

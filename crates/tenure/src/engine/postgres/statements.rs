@@ -56,7 +56,7 @@ impl Statements {
     }
 
     fn batch_values(&self, requests: &[Request], alone: bool) -> Vec<Value> {
-        // The columns have 32 bits. Larger permit counts saturate, and totals are compared in that form.
+        // The columns have 32 bits. Larger permit counts saturate, which the module `permits` makes up for.
         let count = |count: u32| i32::try_from(count).unwrap_or(i32::MAX);
         let joins_or_defers =
             |request: &Request| Arguments::from(request).joins || self.defers_notifications(request);

@@ -10,7 +10,7 @@ use tokio_postgres::types::Type;
 
 use super::driver::PostgresDriver;
 use super::statements::{Call, Statements, value};
-use super::{prune, revision, schema};
+use super::{permits, prune, revision, schema};
 use crate::base::error::Result;
 use crate::base::guarantees::{Guarantees, Wakes};
 use crate::base::key::Key;
@@ -96,6 +96,10 @@ impl Database for Tables {
             Ok(rows) => codec::replies(&rows, requests, mode_in_use),
             Err(error) => codec::failed_batch(error, requests),
         }
+    }
+
+    async fn check_blocked(&self, claim: &Claim) -> Result<()> {
+        permits::check_blocked(self, claim).await
     }
 
     async fn update_lock(&self, claim: &Claim) -> Result<Option<Reply>> {

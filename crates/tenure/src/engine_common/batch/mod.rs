@@ -201,6 +201,11 @@ pub(crate) trait Database: fmt::Debug + Send + Sync + 'static {
     /// or a lock timeout means that nothing was done.
     async fn execute(&self, requests: &[Request], alone: bool) -> Result<Vec<Reply>>;
 
+    /// Fails if an acquire request was answered with [`Reply::Busy`] only because of a limit of the database.
+    async fn check_blocked(&self, _claim: &Claim) -> Result<()> {
+        Ok(())
+    }
+
     /// Executes an acquire request only if its owner already holds the key. A busy reply means that it does not.
     ///
     /// Returns `None`, and changes nothing, if the database's routines are too old for such a request.
@@ -360,6 +365,7 @@ impl driver::Driver for Batched {
                 Ok(Answer::Granted(Grant { raw, term: ttl, made }))
             }
             Reply::Busy(blocker) => {
+                self.batcher.database.check_blocked(claim).await?;
                 let wake = match (blocker.ahead, &self.poller) {
                     (Some(ahead), Some(poller)) => poller.wakeup(claim.stake(), ahead),
                     (Some(_), None) => mailbox.map_or_else(Wake::never, Registration::into_wake),

@@ -9,6 +9,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
 use crate::contract::Released;
+use crate::core::renewer;
 use crate::primitives::lease::Lease;
 use crate::primitives::run_record::{LastRun, RunRecord, RunState, StoredRun};
 
@@ -115,8 +116,8 @@ impl Run {
     ///
     /// # Cancel safety
     /// Dropping the future drops the job. The run continues.
-    pub async fn run<T>(&self, job: impl Future<Output = T>) -> Result<T> {
-        self.lease().run(job).await
+    pub fn run<T>(&self, job: impl Future<Output = T>) -> impl Future<Output = Result<T>> {
+        self.lease().run(job)
     }
 
     /// Records that the job succeeded, and releases the lock.
@@ -181,54 +182,8 @@ impl Run {
         self.record(RunState::Failed, "record_failure").await
     }
 
-    /// Runs `job`, records its outcome and releases the lock.
-    pub(super) async fn complete<T, E>(
-        self,
-        job: impl AsyncFnOnce(&Lease) -> Result<T, E>,
-    ) -> Result<JobOutcome<T, E>> {
-        let outcome = self.run_and_record(job).await?;
-        self.release_after_end().await;
-        Ok(outcome)
-    }
-
-    /// Like [`complete`](Run::complete), for a job that runs on a blocking thread.
-    pub(super) async fn complete_blocking<T: Send + 'static, E: Send + 'static>(
-        self,
-        job: impl FnOnce(&Lease) -> Result<T, E> + Send + 'static,
-    ) -> Result<JobOutcome<T, E>> {
-        // A closing client must keep the lock until the outcome is recorded.
-        let guard = self.lease().guard_work();
-        let result = self.lease().spawn_blocking(job).await?;
-        let recorded = self.record(final_state(result.is_ok()), "run_blocking").await;
-        drop(guard);
-        let outcome = outcome_of(result, recorded)?;
-        self.release_after_end().await;
-        Ok(outcome)
-    }
-
-    async fn run_and_record<T, E>(
-        &self,
-        job: impl AsyncFnOnce(&Lease) -> Result<T, E>,
-    ) -> Result<JobOutcome<T, E>> {
-        // A closing client must keep the lock until the outcome is recorded.
-        let _guard = self.lease().guard_work();
-        let mut ended_as = None;
-        let result = self.run(async {
-            let result = job(self.lease()).await;
-            ended_as = Some(final_state(result.is_ok()));
-            result
-        });
-        let result = result.await;
-        // The store may still have the lock of a lost lease. A success that it records is not repeated.
-        let recorded = match ended_as {
-            Some(state) => self.record(state, "run").await,
-            None => Ok(()),
-        };
-        outcome_of(result?, recorded)
-    }
-
     /// Releases the lock of a run whose outcome is settled, so that a failure is only worth a warning.
-    async fn release_after_end(self) {
+    pub(super) async fn release_after_end(self) {
         let key = self.lease().key().clone();
         if let Err(error) = self.recorder.release().await {
             tracing::warn!(target: LOG_TARGET, %key, %error, "the run has ended, but the release failed and is retried in the background");
@@ -236,26 +191,33 @@ impl Run {
     }
 
     pub(crate) async fn record(&self, state: RunState, operation: &'static str) -> Result<()> {
+        if state == RunState::Done && self.lease().turn().hold.was_asked_to_stop() {
+            return Err(self.lease().with_context(operation, renewer::lost()));
+        }
+        self.write_end(state, operation).await
+    }
+
+    pub(super) async fn write_end(&self, state: RunState, operation: &'static str) -> Result<()> {
         let record = {
             let mut latest = self.record.lock();
             *latest = latest.ended(state, self.lease().now().since(self.began));
             latest.clone()
         };
-        self.recorder.write(&record).await.map(drop).map_err(|error| error.called(operation))
+        let written = self.recorder.write(&record).await;
+        self.log_end(state, written.is_ok());
+        written.map(drop).map_err(|error| error.called(operation))
+    }
+
+    pub(super) fn log_end(&self, state: RunState, recorded: bool) {
+        let lease = self.lease();
+        let outcome = if state == RunState::Done { "succeeded" } else { "failed" };
+        let cause = self.record.lock().details.cause.clone();
+        tracing::info!(target: LOG_TARGET, key = %lease.key(), token = %lease.token(), outcome, cause, recorded, "the job has ended");
     }
 
     pub(crate) async fn finish(self, state: RunState, operation: &'static str) -> Result<Released> {
         self.record(state, operation).await?;
         self.recorder.release().await
-    }
-}
-
-/// Combines the result of a job with that of recording it.
-fn outcome_of<T, E>(result: Result<T, E>, recorded: Result<()>) -> Result<JobOutcome<T, E>> {
-    match result {
-        Ok(value) => recorded.map(|()| JobOutcome::Succeeded(value)).map_err(Error::maybe),
-        // A run without a recorded end also counts as failed, so the job's own error matters more.
-        Err(error) => Ok(JobOutcome::Failed(error)),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Operator functions for jobs: their status, a listing of all jobs, and forgetting one.
+//! Operator functions for jobs: their status, and forgetting one.
 
 #![allow(
     clippy::disallowed_types,
@@ -6,23 +6,16 @@
     reason = "wall times are only shown, and decide nothing"
 )]
 
-use std::collections::VecDeque;
 use std::time::{Duration, SystemTime};
-
-use futures_util::future::join_all;
 
 use super::run::Recorder;
 use super::schedule::{PERIOD_SLACK_DIVISOR, Rule, Schedule};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::client::Tenure;
-use crate::contract::{Cursor, Record};
 #[cfg(feature = "daily")]
 use crate::primitives::daily;
 use crate::primitives::run_record::{JobLock, RunRecord, RunState, StoredRun};
-
-/// How many jobs of a listing are inspected concurrently.
-const CONCURRENT_READS: usize = 64;
 
 /// What the run record of a job says about it.
 ///
@@ -58,17 +51,6 @@ pub struct JobStatus {
     pub is_overdue: bool,
 }
 
-/// The jobs of a store, from [`Tenure::list_jobs`].
-#[derive(Debug)]
-pub struct Jobs {
-    tenure: Tenure,
-    starts_with: String,
-    /// The remaining jobs of the current page.
-    read: VecDeque<JobStatus>,
-    after: Option<Cursor>,
-    is_last_page: bool,
-}
-
 impl Tenure {
     /// Returns the status of a job, or `None` if it has no run record.
     ///
@@ -96,32 +78,6 @@ impl Tenure {
         Ok(found.map(|(run, now)| JobStatus::of(key.clone(), &run, now)))
     }
 
-    /// Lists the jobs whose keys start with a prefix, one page of the store at a time.
-    ///
-    /// This is meant for operators, not for hot paths. The order is not defined, and Redis can list a job twice.
-    ///
-    /// # Examples
-    /// ```
-    /// # async fn example(tenure: tenure::Tenure) -> tenure::Result<()> {
-    /// let mut jobs = tenure.list_jobs("reports/");
-    /// while let Some(job) = jobs.next().await? {
-    ///     if job.is_overdue || job.state == tenure::RunState::Failed {
-    ///         println!("{} needs attention", job.key);
-    ///     }
-    /// }
-    /// # Ok(()) }
-    /// ```
-    #[must_use = "nothing is read until `next` is called"]
-    pub fn list_jobs(&self, starts_with: &str) -> Jobs {
-        Jobs {
-            tenure: self.clone(),
-            starts_with: starts_with.to_owned(),
-            read: VecDeque::new(),
-            after: None,
-            is_last_page: false,
-        }
-    }
-
     /// Discards the run record of a job, and returns whether there was one. The next caller runs the job, whatever its
     /// schedule or tick. [`prune`](Tenure::prune) frees the record's space.
     ///
@@ -144,7 +100,7 @@ impl Tenure {
     }
 
     /// Only etcd can lack a clock. It then reports an age of zero, which it never does otherwise.
-    fn is_known_age(&self, age: Duration) -> bool {
+    pub(super) fn is_known_age(&self, age: Duration) -> bool {
         !age.is_zero() || self.guarantees().engine != "etcd"
     }
 
@@ -158,64 +114,6 @@ impl Tenure {
     }
 }
 
-impl Jobs {
-    /// Returns the next job, or `None` after the last one.
-    ///
-    /// # Errors
-    /// `Unavailable` if the store does not reply, `Unsupported` if the engine cannot list run records, and `Closed`
-    /// after [`Tenure::close`]. Calling it again continues at the same job.
-    ///
-    /// # Cancel safety
-    /// Dropping the future loses no job.
-    pub async fn next(&mut self) -> Result<Option<JobStatus>> {
-        while self.read.is_empty() && !self.is_last_page {
-            self.read_page().await.map_err(|error| self.tenure.with_context("list_jobs", error))?;
-        }
-        Ok(self.read.pop_front())
-    }
-
-    /// Reads the next page. It changes `self` only after its last await, so a failed or cancelled call loses no job.
-    async fn read_page(&mut self) -> Result<()> {
-        let core = self.tenure.core();
-        core.check_open()?;
-        self.tenure.check_run_records()?;
-        let page = core.listings.run(core.engine.list_records(&self.starts_with, self.after.clone())).await?;
-        let now = SystemTime::now();
-        let mut jobs = VecDeque::new();
-        for chunk in page.records.chunks(CONCURRENT_READS) {
-            let statuses = chunk.iter().map(|(key, record, age)| self.status(key, record, *age, now));
-            for status in join_all(statuses).await {
-                match status {
-                    Ok(job) => jobs.extend(job),
-                    // The record belongs to another program.
-                    Err(error) if error.kind() == ErrorKind::NotALock => {}
-                    Err(error) => return Err(error),
-                }
-            }
-        }
-        self.is_last_page = page.next.is_none();
-        self.after = page.next;
-        self.read = jobs;
-        Ok(())
-    }
-
-    /// Interprets a record that had this `age` at `now`. Only a run without a recorded end needs a request.
-    async fn status(
-        &self,
-        key: &Key,
-        record: &Record,
-        age: Duration,
-        now: SystemTime,
-    ) -> Result<Option<JobStatus>> {
-        let record = RunRecord::decode(&record.0)?;
-        if !record.has_ended() {
-            return self.tenure.job_status(key).await;
-        }
-        let now = self.tenure.is_known_age(age).then_some(now);
-        Ok(record.with_age(age).map(|run| JobStatus::of(key.clone(), &run, now)))
-    }
-}
-
 /// The run that follows the last one.
 struct NextRun {
     /// When it is due, if the schedule names that time.
@@ -226,7 +124,7 @@ struct NextRun {
 
 impl JobStatus {
     /// `now` is `None` if the record is not dated.
-    fn of(key: Key, run: &StoredRun, now: Option<SystemTime>) -> JobStatus {
+    pub(super) fn of(key: Key, run: &StoredRun, now: Option<SystemTime>) -> JobStatus {
         let schedule = Schedule::of(run);
         let started_at = now.and_then(|now| now.checked_sub(run.started_ago()));
         let next = next_run(&schedule, run, started_at);

@@ -1,0 +1,91 @@
+//! Runs a job to its end and records the outcome, by one rule for async and blocking jobs.
+//!
+//! | The job | The record |
+//! | --- | --- |
+//! | Returned, and was not asked to stop | Its result, if the store still has the lock |
+//! | Returned or was cancelled after `close` | A failure |
+//! | Returned or was cancelled after it was told of another loss | None, which also counts as a failure |
+
+use std::sync::{Arc, OnceLock};
+
+use super::run::{JobOutcome, Run, final_state};
+use crate::base::error::{Error, Result};
+use crate::core::hold::LossCause;
+use crate::core::work::WorkGuard;
+use crate::primitives::lease::Lease;
+use crate::primitives::run_record::RunState;
+
+/// The state in which a job has ended, if it did so without being asked to stop.
+#[derive(Clone, Default)]
+struct OwnEnd(Arc<OnceLock<RunState>>);
+
+impl OwnEnd {
+    fn note<T, E>(&self, lease: &Lease, result: Result<T, E>) -> Result<T, E> {
+        if !lease.turn().hold.was_asked_to_stop() {
+            self.0.get_or_init(|| final_state(result.is_ok()));
+        }
+        result
+    }
+}
+
+impl Run {
+    /// Runs `job`, records its outcome and releases the lock.
+    pub(super) async fn complete<T, E>(
+        self,
+        job: Box<impl AsyncFnOnce(&Lease) -> Result<T, E>>,
+    ) -> Result<JobOutcome<T, E>> {
+        let lease = self.lease();
+        let guard = lease.guard_work();
+        let end = OwnEnd::default();
+        let result = lease.run(async { end.note(lease, (*job)(lease).await) }).await;
+        self.conclude("run", guard, end, result).await
+    }
+
+    /// Like [`complete`](Run::complete), for a job that runs on a blocking thread.
+    pub(super) async fn complete_blocking<T: Send + 'static, E: Send + 'static>(
+        self,
+        job: impl FnOnce(&Lease) -> Result<T, E> + Send + 'static,
+    ) -> Result<JobOutcome<T, E>> {
+        let guard = self.lease().guard_work();
+        let end = OwnEnd::default();
+        let end_of_thread = end.clone();
+        let result = self.lease().spawn_blocking(move |lease| end_of_thread.note(lease, job(lease))).await;
+        self.conclude("run_blocking", guard, end, result).await
+    }
+
+    /// `guard` makes a closing client keep the lock until the outcome is recorded.
+    async fn conclude<T, E>(
+        self,
+        operation: &'static str,
+        guard: WorkGuard,
+        end: OwnEnd,
+        result: Result<Result<T, E>>,
+    ) -> Result<JobOutcome<T, E>> {
+        let recorded = match end.0.get() {
+            // The store may still have the lock of a lost lease. A success that it records is not repeated.
+            Some(state) => self.write_end(*state, operation).await,
+            None => self.record_stop(operation).await,
+        };
+        drop(guard);
+        let outcome = match result? {
+            Ok(value) => recorded.map(|()| JobOutcome::Succeeded(value)).map_err(Error::maybe)?,
+            // A run without a recorded end also counts as failed, so the job's own error matters more.
+            Err(error) => JobOutcome::Failed(error),
+        };
+        self.release_after_end().await;
+        Ok(outcome)
+    }
+
+    async fn record_stop(&self, operation: &'static str) -> Result<()> {
+        let loss = self.lease().loss();
+        if let Some(cause) = loss {
+            self.set_cause(&cause.to_string());
+        }
+        if loss == Some(LossCause::Closed) {
+            return self.write_end(RunState::Failed, operation).await;
+        }
+        // The store is probably unreachable or has no lock, so a write would only delay the error.
+        self.log_end(RunState::Failed, false);
+        Ok(())
+    }
+}

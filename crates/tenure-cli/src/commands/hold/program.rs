@@ -4,8 +4,10 @@ use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use clap::Args;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{self, Pid, PidfdFlags, Signal};
 use tenure::Moment;
+use tokio::time;
 
 use crate::args::grace::grace_period;
 use crate::args::{duration, heading};
@@ -111,6 +113,24 @@ impl Program {
             let _ = process::pidfd_send_signal(&self.process, self.signal);
         }
         self.grace
+    }
+
+    /// Sends the `--on-lost` signal, and SIGKILL after the grace period or before the lease expires. Completes when the
+    /// process has exited.
+    pub(super) async fn stop(mut self, valid_until: Moment) {
+        let grace = self.signal_once().min(self.kill_deadline(valid_until).since(Moment::now()));
+        if time::timeout(grace, self.exit()).await.is_err() {
+            self.kill();
+            self.exit().await;
+        }
+    }
+
+    /// Waits for the process to exit. Registering its descriptor with the runtime would need unsafe code.
+    async fn exit(&self) {
+        // An error says nothing about the process, so it must not count as its exit.
+        while poll(&mut [PollFd::new(&self.process, PollFlags::IN)], Some(&Timespec::default())) != Ok(1) {
+            time::sleep(Duration::from_millis(20)).await;
+        }
     }
 
     pub(super) fn kill(&self) {

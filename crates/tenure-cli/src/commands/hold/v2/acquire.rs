@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use tenure::engine::Mode;
-use tenure::{Begun, Key, LastRun, Lock, LockSet, Tenure};
+use tenure::{Begun, Key, LastRun, Lock, LockSet, Moment, Tenure};
 
 use super::Server;
 use super::event::{Event, Problem};
@@ -56,7 +56,9 @@ pub(super) async fn serve(
     match outcome {
         Ok((Acquired::Granted(grant), ttl, program)) => {
             let is_supervised = program.is_some();
-            let granted = GrantedRequest { server, key: &request.key, ttl, is_supervised, reply, commands };
+            let held_until = request.max_hold.map(|max_hold| Moment::now() + max_hold);
+            let granted =
+                GrantedRequest { server, key: &request.key, ttl, held_until, is_supervised, reply, commands };
             granted.serve(grant, program).await;
         }
         Ok((Acquired::Skipped(last), ..)) => {

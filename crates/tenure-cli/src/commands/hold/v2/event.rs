@@ -73,6 +73,8 @@ pub(super) struct Granted<'a> {
     pub(super) ttl_ms: u64,
     pub(super) valid_ms: u64,
     pub(super) valid_until_boot_ms: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) held_until_boot_ms: Option<u64>,
     /// The token of each key, if there are several.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) tokens: BTreeMap<&'a str, String>,

@@ -82,7 +82,13 @@ impl Grant {
     }
 
     /// Describes the grant of a request for `key`.
-    pub(super) fn describe(&self, key: &str, ttl: Duration, store: &Store) -> Granted<'_> {
+    pub(super) fn describe(
+        &self,
+        key: &str,
+        ttl: Duration,
+        held_until: Option<Moment>,
+        store: &Store,
+    ) -> Granted<'_> {
         let leases = self.leases();
         let main = leases.iter().find(|lease| lease.key().as_str() == key).unwrap_or(&leases[0]);
         let slot = if let Grant::Set(leases) = self { leases.slot() } else { None };
@@ -97,6 +103,7 @@ impl Grant {
             ttl_ms: json::millis(ttl),
             valid_ms,
             valid_until_boot_ms,
+            held_until_boot_ms: held_until.map(boot_millis),
             tokens: if leases.len() > 1 { each.collect() } else { Default::default() },
             slot: slot.map(|(number, _)| number),
             slot_key: slot.map(|(_, lease)| lease.key().as_str()),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 use futures_util::stream::FuturesUnordered;
 use tenure::{Moment, Released};
 use tokio::time;
@@ -11,8 +11,9 @@ use tokio::time;
 use super::Server;
 use super::event::{Event, Outcome, Problem};
 use super::grant::Grant;
-use super::reply::{Command, Commands, Reply, interruption};
+use super::reply::{Command, Commands, Reply, interruption, release};
 use super::request::{JobResult, LeaseAction};
+use crate::args::grace::default_grace;
 use crate::commands::hold::keep::{CHECKS_PER_TTL, Loss, Protocol, Step, cause_name, keep, stop_program};
 use crate::commands::hold::program::Program;
 
@@ -22,6 +23,8 @@ pub(super) struct GrantedRequest<'a> {
     pub(super) key: &'a str,
     /// The shortest TTL that the lease has had.
     pub(super) ttl: Duration,
+    /// When `max_hold_ms` has passed, on the boot clock.
+    pub(super) held_until: Option<Moment>,
     /// Whether a program is stopped if the lock is lost.
     pub(super) is_supervised: bool,
     pub(super) reply: Reply,
@@ -33,12 +36,19 @@ enum End {
     Release { result: JobResult },
     Downgrade(Reply),
     InputEnded,
+    MaxHold,
 }
 
 impl GrantedRequest<'_> {
     /// Reports the grant, and keeps it until the final event.
     pub(super) async fn serve(mut self, mut grant: Grant, mut program: Option<Program>) {
-        self.reply.send(&Event::Granted(grant.describe(self.key, self.ttl, &self.server.store)));
+        self.reply.send(&Event::Granted(grant.describe(
+            self.key,
+            self.ttl,
+            self.held_until,
+            &self.server.store,
+        )));
+        let grace = default_grace(self.ttl);
         loop {
             let handler =
                 CommandHandler { request: &mut self, grant: &grant, actions: FuturesUnordered::new() };
@@ -49,6 +59,7 @@ impl GrantedRequest<'_> {
             };
             match end {
                 End::Release { result } => return self.release(grant, result).await,
+                End::MaxHold => return Box::pin(self.end_at_max_hold(grant, program, grace)).await,
                 End::InputEnded => {
                     self.reply.finish(&Event::Lost { cause: "closed", renewal_error: None });
                     return drop(Box::pin(grant.release(JobResult::Failed)).await);
@@ -92,7 +103,7 @@ impl GrantedRequest<'_> {
         match lease.downgrade().await {
             Ok(lease) => {
                 let grant = Grant::Lock(lease);
-                let granted = grant.describe(self.key, self.ttl, &self.server.store);
+                let granted = grant.describe(self.key, self.ttl, self.held_until, &self.server.store);
                 reply.finish(&Event::Done(Outcome::Downgraded(granted)));
                 Some(grant)
             }
@@ -116,6 +127,30 @@ impl GrantedRequest<'_> {
             Err(error) => Event::Released { error: Some(error.into()) },
         };
         self.reply.finish(&event);
+    }
+
+    fn time_until_max_hold(&self) -> Option<Duration> {
+        self.held_until.map(|held_until| held_until.since(Moment::now()))
+    }
+
+    /// Reports a loss, but keeps the lock until the holder has stopped. Without a program, nothing can stop the holder,
+    /// so it gets only `grace`.
+    async fn end_at_max_hold(mut self, grant: Grant, program: Option<Program>, grace: Duration) {
+        self.reply.finish_but_keep_id(&Event::Lost { cause: "max_hold", renewal_error: None });
+        let stopped = async {
+            match program {
+                Some(program) => program.stop(grant.valid_until_on_boot_clock(&self.server.store)).await,
+                None => time::sleep(grace).await,
+            }
+        };
+        let result = tokio::select! {
+            biased;
+            result = release(&mut self.commands) => result,
+            () = stopped => None,
+        };
+        drop(self.reply);
+        let result = result.filter(|result| matches!(result, JobResult::NotStarted));
+        drop(grant.release(result.unwrap_or(JobResult::Failed)).await);
     }
 
     /// Reports a loss. Dropping the grant releases whatever the store still has, so this returns only when the client
@@ -146,6 +181,10 @@ impl CommandHandler<'_, '_> {
             Command::Release { result } => return Step::Ended(End::Release { result }),
             Command::Act(request) => *request,
         };
+        // A stream of actions must not delay the end.
+        if self.request.time_until_max_hold() == Some(Duration::ZERO) {
+            return Step::Ended(End::MaxHold);
+        }
         match self.request.admit(self.grant, &action) {
             Err(problem) => reply.fail(problem),
             Ok(()) if matches!(action, LeaseAction::Downgrade) => return Step::Ended(End::Downgrade(reply)),
@@ -176,12 +215,14 @@ impl Protocol for CommandHandler<'_, '_> {
 
     async fn serve_next(&mut self, has_renewal: bool) -> Step<End> {
         let server = self.request.server;
+        let max_hold = OptionFuture::from(self.request.time_until_max_hold().map(time::sleep));
         tokio::select! {
             biased;
             command = self.request.commands.recv() => match command {
                 Some(command) => self.handle(command),
                 None => Step::Ended(End::InputEnded),
             },
+            Some(()) = max_hold => Step::Ended(End::MaxHold),
             Some(()) = self.actions.next(), if !self.actions.is_empty() => Step::Served,
             () = server.output.until_flowing(), if has_renewal => {
                 // This is read first, so that a renewal during the report is not taken as reported.

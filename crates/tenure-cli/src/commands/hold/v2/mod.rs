@@ -8,7 +8,7 @@
 //! # Invariants
 //!
 //! - Each request is one task, which owns a [`Reply`]. Finishing or dropping the reply writes the only final event.
-//! - An id is free again when its final event is written. A lost lock with a program keeps it until it is released.
+//! - An id is free again when its final event is written. A lost lock keeps it while its holder has time to stop.
 //! - A client that does not read delays neither renewal nor the signals to its program. Only `waiting` and `log` events
 //!   are dropped. `renewed` and `leader` events wait for room, and then report the newest state.
 //!
@@ -67,6 +67,7 @@ const FEATURES: &[&str] = &[
     "prune",
     "ping",
     "program",
+    "max_hold",
     "retry",
     "policy",
     "test_store",

@@ -128,12 +128,19 @@ impl Drop for Reply {
 
 /// Waits until a request that holds no lease is ended, and returns its final event.
 pub(super) async fn interruption(commands: &mut Commands) -> Event<'static> {
+    match release(commands).await {
+        Some(_) => Event::Cancelled,
+        None => Event::Failed(Problem::closed()),
+    }
+}
+
+/// Waits for the release of a request that holds no lease. Returns `None` if the input ends first.
+pub(super) async fn release(commands: &mut Commands) -> Option<JobResult> {
     loop {
-        match commands.recv().await {
-            Some(Command::Release { .. }) => return Event::Cancelled,
+        match commands.recv().await? {
+            Command::Release { result } => return Some(result),
             // The dropped reply reports that no lease is held.
-            Some(Command::Act(_)) => {}
-            None => return Event::Failed(Problem::closed()),
+            Command::Act(_) => {}
         }
     }
 }

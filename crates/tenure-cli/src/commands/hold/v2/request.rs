@@ -43,6 +43,7 @@ pub(super) struct Acquire {
     pub(super) key: String,
     pub(super) ttl: Option<Duration>,
     pub(super) wait: Option<Duration>,
+    pub(super) max_hold: Option<Duration>,
     pub(super) program: Option<ProgramFields>,
     pub(super) primitive: Primitive,
 }
@@ -188,9 +189,13 @@ fn acquire(primitive: Primitive, fields: &mut Fields) -> Result<Operation, Strin
         key: fields.required("key")?,
         ttl: fields.optional("ttl_ms")?,
         wait: fields.optional("wait_ms")?,
+        max_hold: fields.optional("max_hold_ms")?,
         program: nested(fields, "program", program)?,
         primitive,
     };
+    if request.max_hold == Some(Duration::ZERO) {
+        return Err("the field \"max_hold_ms\" must be greater than zero".to_owned());
+    }
     if let Primitive::Lock(LockFields { retry: Some(_), other_keys, slot, .. }) = &request.primitive
         && (request.wait.is_some() || *slot || !other_keys.is_empty())
     {

@@ -16,6 +16,11 @@ fi
 scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
 tar -C "$scratch" -xzf "$archive"
+# The table in README.md lists the exempt tests. A renamed method is not discovered.
+awk -F ' *[|] *`?|` *[|]' -v commit="$1" '$2 == commit && $3 ~ /^test_/ { print $3 }' "$root/released/README.md" |
+    while read -r test; do
+        sed -i "s/def $test(/def exempt_$test(/" "$scratch"/python/tests/test_*.py
+    done
 # One test compares the package's Lua scripts with those of the library. Both must come from this tree.
 ln -s "$root/crates" "$scratch/crates"
 TENURE_COMMAND=$(command -v "${TENURE:-tenure}") PYTHONPATH=$root/python/src PYTHONDONTWRITEBYTECODE=1 \

@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 # A timeout for hangs only: no test asserts on elapsed time.
 HANG = 60
 HOUR = 3600
+GEVENT = "from gevent import monkey; monkey.patch_all(); import gevent"
+EVENTLET = "import warnings; warnings.filterwarnings('ignore', '(?s).*Eventlet'); import eventlet; eventlet.monkey_patch()"
 
 Result = TypeVar("Result")
 
@@ -126,6 +128,11 @@ class Case(unittest.TestCase):
 
     def setUp(self) -> None:
         self.key = f"python/{uuid.uuid4()}"
+
+    def worker(self) -> Worker:
+        worker = Worker()
+        self.addCleanup(worker.stop)
+        return worker
 
     def is_locked(self) -> bool:
         return self.other.lock(self.key).locked()

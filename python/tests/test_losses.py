@@ -55,6 +55,20 @@ class Signals(Case):
     def test_the_process_is_killed_after_max_hold(self) -> None:
         self.assert_is_killed("pass", "ttl=3600, grace=0.3, max_hold=0.1")
 
+    def test_the_process_is_killed_after_max_hold_while_it_keeps_the_gil(self) -> None:
+        self.assert_is_killed("import itertools; sum(itertools.repeat(0))", "max_hold=1")
+        until(lambda: not self.is_locked())
+
+    def test_max_hold_signals_once_and_keeps_the_lock_until_the_release(self) -> None:
+        text = f"""{STUBBORN}
+            lease = locks.lock(key, on_lost="TERM", ttl=3600, grace=600, max_hold=0.1).acquire()
+            while lease.is_held:
+                pass
+            assert tenure.Client().lock(key).try_acquire(0.5) is None and not lease.release()
+            tenure.Client().lock(key).acquire()
+        """
+        self.assertEqual(self.assert_program_passes(text), "TERM")
+
     def test_the_process_is_killed_while_the_helper_is_stalled(self) -> None:
         # The shell resumes the helper when the program has died, so that the helper exits.
         resume = "os.popen(f'cat; kill -CONT {helper}', 'w')"

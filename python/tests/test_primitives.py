@@ -76,7 +76,7 @@ class Decorators(Case):
         for field, order in (("{order}", Named()), ("{order:03}", 7), ("{order!r}", "<a at 0x1>"), ("{order[0]}", [1.5])):
             self.assertEqual(key_of(field, order), self.key + field.format(order=order))
 
-    def test_a_result_must_not_run_after_the_release(self) -> None:
+    def test_a_result_that_runs_after_the_release_causes_a_warning(self) -> None:
         def rows() -> Iterator[None]:
             yield
 
@@ -88,8 +88,8 @@ class Decorators(Case):
 
         lock = self.locks.lock(self.key)
         for make in (rows, async_rows, contextlib.contextmanager(rows), contextlib.asynccontextmanager(async_rows)):
-            self.assertRaisesRegex(TypeError, "generator", lock(lambda make=make: make()))
-            self.assertRaisesRegex(TypeError, "generator", asyncio.run, lock(awaited)(make))
+            self.assertWarnsRegex(RuntimeWarning, "generator", lock(lambda make=make: make()))
+            self.assertWarnsRegex(RuntimeWarning, "generator", asyncio.run, lock(awaited)(make))
         self.assertEqual(lock(lambda: io.StringIO("a file"))().read(), "a file")
 
     def test_a_wrapper_names_only_globals_that_cloudpickle_can_import(self) -> None:

@@ -80,6 +80,26 @@ class Protocol(Case):
             self.assertTrue(ready["features"] and ready["version"])
             self.assertTrue(before - 1 <= ready["boot_ms"] <= boot_ms())
 
+    def test_max_hold_ends_a_lock_that_its_client_never_releases(self) -> None:
+        helper = Helper(self)
+        self.assertEqual(helper.ask(1, "acquire", key=self.key, max_hold_ms=0)["kind"], "invalid")
+        before = boot_ms()
+        granted = helper.ask(1, "acquire", key=self.key, ttl_ms=3_600_000, max_hold_ms=100)
+        self.assertTrue(before + 99 <= granted["held_until_boot_ms"] <= boot_ms() + 100)
+        self.assertEqual(helper.next(), {"v": 1, "id": 1, "event": "lost", "cause": "max_hold"})
+        self.other.lock(self.key).acquire(HANG).release()
+        self.assertGreaterEqual(boot_ms(), granted["held_until_boot_ms"] + 2000)
+
+    def test_max_hold_keeps_the_lock_until_the_program_has_died(self) -> None:
+        helper = Helper(self)
+        with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as program:
+            stop = {"pid": program.pid, "signal": "WINCH", "grace_ms": 600_000}
+            helper.ask(1, "once", key=self.key, tick="1", ttl_ms=3_600_000, max_hold_ms=1, program=stop)
+            self.assertEqual(helper.next()["cause"], "max_hold")
+            self.assertIsNone(self.other.lock(self.key).try_acquire(0.3))
+        until(lambda: not self.is_locked())
+        self.assertEqual(self.other.inspect(self.key).last_run.state, "failed")
+
     def test_each_end_of_a_request_has_its_own_event(self) -> None:
         helper = Helper(self)
         self.assertEqual(helper.ask(1, "acquire", key=self.key, ttl_ms=3_600_000.5)["ttl_ms"], 3_600_001)

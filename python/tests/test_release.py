@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import queue
-import threading
 import warnings
 from concurrent.futures import ThreadPoolExecutor
 from multiprocessing.pool import ThreadPool
 
-from support import HANG, HOUR, Case, Worker, on_a_thread, until
+from support import HANG, HOUR, Case, on_a_thread, until
 
 import tenure
 
@@ -19,11 +18,6 @@ class ReleaseCase(Case):
     def setUp(self) -> None:
         super().setUp()
         self.lock = self.locks.lock(self.key, ttl=HOUR)
-
-    def worker(self) -> Worker:
-        worker = Worker()
-        self.addCleanup(worker.stop)
-        return worker
 
 
 class OfALease(ReleaseCase):
@@ -147,46 +141,10 @@ class Repeated(ReleaseCase):
             warnings.simplefilter("error")
             self.assertEqual((self.lock.release(), lease.is_held), (False, True))
 
-    def test_a_caller_whose_lease_another_has_released_is_notified(self) -> None:
-        told = threading.Event()
-        self.lock.acquire().on_lost(told.set)
+    def test_after_another_caller_has_released_the_lease(self) -> None:
+        self.lock.acquire()
         self.assertTrue(on_a_thread(self.lock.release).result(HANG))
         self.assert_frees_nothing(self.release)
-        self.assertTrue(told.wait(HANG))
-
-    def test_after_a_handoff(self) -> None:
-        consumer = self.worker()
-        self.lock.acquire()
-        self.assertEqual(consumer.call(self.release), (True, []))
-        self.assert_frees_nothing(lambda: consumer.call(self.release))
-
-    def test_a_worker_frees_one_permit_of_its_producer(self) -> None:
-        semaphore = self.locks.semaphore(self.key, 2)
-
-        def work() -> tuple[bool, bool]:
-            early = semaphore.release()
-            return early, semaphore.release()
-
-        semaphore.acquire()
-        semaphore.acquire()
-        self.assertEqual((on_a_thread(work).result(HANG), semaphore.available()), ((True, False), 1))
-
-    def test_through_wrappers(self) -> None:
-        semaphore = self.locks.semaphore(self.key, 2)
-
-        def unlock() -> bool:
-            return semaphore.release()
-
-        def close() -> bool:
-            return unlock()
-
-        def work() -> tuple[bool, bool]:
-            early = close()
-            return early, close()
-
-        semaphore.acquire()
-        semaphore.acquire()
-        self.assertEqual((on_a_thread(work).result(HANG), semaphore.available()), ((True, False), 1))
 
     def test_in_a_generator(self) -> None:
         def steps():
@@ -291,14 +249,32 @@ class HandOver(ReleaseCase):
         items.put(True)
         until(lambda: semaphore.available() == 3)
 
-    def test_it_takes_effect_once_the_lease_is_certain(self) -> None:
-        for lock in (self.locks.semaphore(self.key, 2), self.locks.rw_lock(self.key).read):
-            own = lock.acquire()
-            handed_over = self.worker().call(lock.acquire)
-            with self.assertWarnsRegex(RuntimeWarning, r"Lease\.release\(\)"):
-                on_a_thread(lock.release).result(HANG)
-            self.assertTrue(own.is_held and handed_over.is_held and lock.release())
-            self.assertFalse(handed_over.is_held or self.is_locked())
+    def test_a_displaced_caller_frees_one_other_lease(self) -> None:
+        for by_lease in (False, True):
+            semaphore = self.locks.semaphore(f"{self.key}/{by_lease}", 3)
+            own = semaphore.acquire()
+            for _ in range(2):
+                self.worker().call(semaphore.acquire)
+            self.assertTrue(on_a_thread(semaphore.release).result(HANG))
+            self.assertTrue(own.release() if by_lease else semaphore.release())
+            self.assertEqual((own.release(), semaphore.release(), semaphore.available()), (False, False, 2))
+
+    def test_it_prefers_the_permit_of_a_caller_that_has_ended(self) -> None:
+        semaphore = self.locks.semaphore(self.key, 2)
+        own = semaphore.acquire()
+        with ThreadPoolExecutor(1) as pool:
+            handed_over = pool.submit(semaphore.acquire).result(HANG)
+        self.assertTrue(on_a_thread(semaphore.release).result(HANG))
+        self.assertEqual((own.is_held, handed_over.is_held), (True, False))
+
+    def test_a_displacement_ends_when_all_leases_are_released(self) -> None:
+        semaphore = self.locks.semaphore(self.key, 2)
+        first = semaphore.acquire()
+        self.worker().call(semaphore.acquire)
+        for _ in range(2):
+            on_a_thread(semaphore.release).result(HANG)
+        later = self.worker().call(semaphore.acquire)
+        self.assertEqual((semaphore.release(), first.release(), later.is_held), (False, False, True))
 
     def test_no_slot_is_freed_on_a_guess(self) -> None:
         semaphore = self.locks.semaphore(self.key, 2, slot=True)
@@ -388,6 +364,23 @@ class AfterAFailure(ReleaseCase):
 
         asyncio.run(main())
 
+    def test_a_task_whose_job_ran_under_a_timeout_or_a_shield_frees_nothing(self) -> None:
+        async def attempt() -> object:
+            return await asyncio.to_thread(self.lock.try_acquire)
+
+        async def fail(wrap) -> bool:
+            self.assertIsNone(await wrap(attempt()))
+            return await self.lock.release_async()
+
+        async def main() -> None:
+            for wrap in (asyncio.shield, lambda call: asyncio.wait_for(call, HANG)):
+                lease = await asyncio.to_thread(self.lock.acquire)
+                self.assertEqual((await asyncio.create_task(fail(wrap)), lease.release()), (False, True))
+                async with self.lock:
+                    self.assertFalse(await asyncio.create_task(fail(wrap)))
+
+        asyncio.run(main())
+
     def test_a_task_that_has_given_up_its_job_ends_only_that_wait(self) -> None:
         async def give_up() -> bool:
             acquiring = asyncio.create_task(asyncio.to_thread(self.lock.acquire))
@@ -401,9 +394,13 @@ class AfterAFailure(ReleaseCase):
         self.assertEqual((asyncio.run(give_up()), lease.is_held), (False, True))
 
     def test_the_last_release_frees_the_lease_if_no_caller_is_known(self) -> None:
-        with ThreadPoolExecutor(1) as acquiring, ThreadPoolExecutor(1) as releasing:
-            lease = self.lock.acquire()
-            self.assertIsNone(acquiring.submit(self.lock.try_acquire).result(HANG))
+        def release_in_vain() -> None:
+            # Free-threaded Python catches only the warnings of the current thread.
             with self.assertWarnsRegex(RuntimeWarning, r"Lease\.release\(\)"):
-                self.assertFalse(releasing.submit(self.lock.release).result(HANG))
-            self.assertTrue(lease.is_held and releasing.submit(self.lock.release).result(HANG))
+                self.assertFalse(self.lock.release())
+
+        with ThreadPoolExecutor(2) as pool:
+            lease = self.lock.acquire()
+            self.assertIsNone(pool.submit(self.lock.try_acquire).result(HANG))
+            pool.submit(release_in_vain).result(HANG)
+            self.assertTrue(lease.is_held and pool.submit(self.lock.release).result(HANG))

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import contextvars
 import threading
+import warnings
 from concurrent.futures import ThreadPoolExecutor
 
 from support import HANG, HOUR, Case, on_a_thread, until
@@ -303,6 +304,37 @@ class Nesting(Case):
 
 
 class SilentMistakes(Case):
+    def test_a_deadlock_without_a_block_does_not_advise_reentrancy(self) -> None:
+        lock = self.locks.lock(self.key)
+        lock.acquire()
+        with self.assertRaisesRegex(tenure.Deadlock, "a new lock object for each acquire") as raised:
+            lock.acquire(20)
+        self.assertNotIn("reentrant", str(raised.exception))
+
+    def test_a_literal_key_that_names_a_parameter_causes_a_warning(self) -> None:
+        def invoice(customer: str) -> str:
+            return tenure.current_lease().key
+
+        for decorator in (
+            self.locks.once("invoice/{customer}", every=HOUR),
+            self.locks.lock("k", "{{tag}/{customer.id}"),
+            self.locks.semaphore("{customer!r:>9}", 2).attempt(),
+            self.locks.election("{customer[0]}").campaign(),
+        ):
+            self.assertWarnsRegex(RuntimeWarning, "{customer}.*f-string", decorator, invoice)
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            self.locks.lock("{tag}/{customers}/{customer")(invoice)
+        self.assertEqual(caught, [])
+        self.assertEqual(self.locks.lock(self.key + "{customer}")(invoice)("ada"), self.key + "{customer}")
+
+    def test_no_permits_are_counted_with_another_total(self) -> None:
+        with self.locks.semaphore(self.key, 3):
+            self.assertRaisesRegex(tenure.Invalid, "total of 3", self.other.semaphore(self.key, 5).available)
+
+    def test_the_submodules_need_no_import(self) -> None:
+        self.assert_program_passes("assert tenure.testing.Store and tenure.fence.Stale")
+
     def test_a_callback_must_not_be_a_coroutine_function(self) -> None:
         async def callback(*_: object) -> None:
             pass

@@ -128,6 +128,14 @@ class Generators(WaitingCase):
             for rows in (lambda lock=lock: with_a_block(lock), lambda lock=lock: with_a_release(lock), lock(numbers)):
                 asyncio.run(main(rows))
 
+    def test_an_unlimited_wait_for_the_callers_own_generator_is_logged(self) -> None:
+        lock = self.locks.lock(self.key)
+        steps = lock(lambda: (yield))()
+        next(steps)
+        on_a_thread(lambda: until(self.is_awaited) or steps.close())
+        with self.assertLogs("tenure", "WARNING") as logs, lock:
+            self.assertIn("which this caller has acquired", logs.output[0])
+
     def test_a_generator_encloses_only_what_it_calls(self) -> None:
         lock = self.locks.lock(self.key, reentrant=True)
 
@@ -139,8 +147,7 @@ class Generators(WaitingCase):
                 self.assertRaises(tenure.Deadlock, self.locks.lock(self.key).acquire)
 
         for _ in rows():
-            self.assert_waits(lock)
-            self.assertFalse(lock.release())
+            self.assert_waits(self.locks.lock(self.key))
 
     def test_a_context_manager_encloses_its_block(self) -> None:
         lock = self.locks.lock(self.key, reentrant=True, wait=HANG)

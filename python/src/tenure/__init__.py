@@ -13,6 +13,8 @@ Example::
 Each method that waits has a counterpart for asyncio, whose name ends in ``_async``.
 """
 
+from . import fence as fence
+from . import testing as testing
 from ._client import Client
 from ._decorator import current_lease
 from ._election import Campaign, Election, Leadership

@@ -6,6 +6,7 @@ A wrong type raises :class:`WrongType`, and a wrong value raises :class:`Invalid
 from __future__ import annotations
 
 import base64
+import contextlib
 import inspect
 import math
 import operator
@@ -15,10 +16,21 @@ import sys
 import uuid
 import warnings
 from datetime import timedelta
-from typing import Any, Callable, SupportsFloat, Union
+from typing import Any, Callable, Protocol, SupportsFloat, Union
 
-from ._errors import Invalid, WrongType
+from ._errors import Invalid, WrongType, log
 
+
+class _SqlAlchemyUrl(Protocol):
+    def render_as_string(self, hide_password: bool) -> str: ...
+
+
+class _UrlObject(Protocol):
+    @property
+    def scheme(self) -> object: ...
+
+
+Url = Union[str, bytes, "os.PathLike[str]", _SqlAlchemyUrl, _UrlObject]
 Key = Union[str, bytes, uuid.UUID, "os.PathLike[str]"]
 #: Seconds, or a ``timedelta``.
 Duration = Union[float, timedelta]
@@ -41,6 +53,14 @@ def warn(message: str) -> None:
         frame = frame.f_back
         level += 1
     warnings.warn(message, RuntimeWarning, stacklevel=level)
+
+
+def warn_and_continue(message: str) -> None:
+    """Warns about a call that may be correct, so this never raises, even if warnings are errors."""
+    # The logger alone would not do, because it is silent by default.
+    log.warning("%s", message)
+    with contextlib.suppress(RuntimeWarning):
+        warn(message)
 
 
 def text(name: str, given: object) -> str:

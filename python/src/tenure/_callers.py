@@ -1,7 +1,8 @@
 """Identifies the caller of an acquire or a release: a task, a job of a thread pool, or else a thread.
 
-Under gevent, each greenlet counts as a thread. No API returns the job that a pool thread is running, or the task that awaits
-it, so both are read from the internals of the pool. An unknown pool's thread is one caller, and an unknown task is ``None``.
+Under gevent and eventlet, each greenlet counts as a thread. No API returns the job that a pool thread is running, or the task
+that awaits it, so both are read from the internals of the pool. Nothing else tells the release of a task that has acquired
+through a pool from that of a task that has failed to. An unknown pool's thread is one caller, and an unknown task is ``None``.
 """
 
 from __future__ import annotations
@@ -36,19 +37,25 @@ _last_acquire: ContextVar[tuple[weakref.ref[asyncio.Task[Any]], int] | None] = C
 class Job:
     """One job of a thread pool. It keeps neither its result nor its task alive."""
 
-    def __init__(self, identity: object) -> None:
+    def __init__(self, identity: object, pool: object) -> None:
         self.identity = identity
-        self.is_superseded = False
+        self._pool = pool
+        #: Whether an event loop has submitted the job for a task that a timeout or a shield hides.
+        self._has_hidden_task = False
         self._task: Callable[[], asyncio.Task[Any] | None] | None = None
 
     @property
     def _future(self) -> Any:  # noqa: ANN401
         return self.identity() if isinstance(self.identity, weakref.ref) else None
 
-    def is_running(self) -> bool | None:
-        """Returns ``None`` if the pool does not tell."""
-        if not isinstance(self.identity, weakref.ref):
-            return False if self.is_superseded else None
+    def may_continue_in(self, caller: Caller) -> bool:
+        """Whether the code that has submitted this job may now be running as another caller."""
+        if isinstance(caller, Job):
+            return caller._pool == self._pool or (self._has_hidden_task and caller.has_live_task())
+        return isinstance(caller, asyncio.Task) and (self._has_hidden_task or self.is_given_up() or is_shielded())
+
+    def is_running(self) -> bool:
+        """Returns false if the pool does not tell."""
         future = self._future
         return future is not None and not future.done()
 
@@ -69,6 +76,7 @@ class Job:
         if self._task is None:
             task = self._find_task(loops)
             self._task = (lambda: None) if task is None else weakref.ref(task)
+            self._has_hidden_task = self._asyncio_future() is not None and (task is None or _is_wrapper(task))
         return self._task()
 
     def _find_task(self, loops: Iterable[asyncio.AbstractEventLoop]) -> asyncio.Task[Any] | None:
@@ -118,7 +126,7 @@ def current_scope(thread: threading.Thread) -> Job | threading.Thread:
         find = _POOLS.get((frame.f_globals.get("__name__"), name)) if name in ("run", "worker") else None
         found = None if find is None else _read_variables(frame, find)
         if found is not None:
-            return _job_of(found if isinstance(found, tuple) else weakref.ref(found))
+            return _job_of(found if isinstance(found, tuple) else weakref.ref(found), thread)
         frame = frame.f_back
     return thread
 
@@ -127,13 +135,10 @@ def current_caller() -> Caller:
     return current_task() or current_scope(threading.current_thread())
 
 
-def has_ended(caller: Caller) -> bool:
+def is_running(caller: Caller) -> bool:
     if isinstance(caller, Job):
-        return caller.is_running() is False
-    if isinstance(caller, threading.Thread):
-        # The object for a greenlet, or for a thread that Python has not started, does not know.
-        return type(caller).__name__ != "_DummyThread" and not caller.is_alive()
-    return caller.done()
+        return caller.is_running()
+    return not caller.done() if asyncio.isfuture(caller) else caller in threading.enumerate()
 
 
 def note_acquiring_task(requested: int) -> None:
@@ -149,8 +154,18 @@ def acquire_of_context() -> tuple[asyncio.Task[Any] | None, int]:
 
 def is_shielded() -> bool:
     """Whether ``asyncio.shield`` is waiting for the current task."""
-    callbacks = getattr(current_task(), "_callbacks", None) or ()
-    return any(getattr(callback, "__qualname__", "").startswith("shield.") for callback, _ in callbacks)
+    return _has_callback(current_task(), "shield.")
+
+
+def _is_wrapper(task: asyncio.Task[Any]) -> bool:
+    """Whether a task only makes a call for another, as those of ``asyncio.shield`` and ``asyncio.wait_for`` do."""
+    is_one_call = getattr(task.get_coro(), "cr_code", None) is asyncio.to_thread.__code__
+    return is_one_call or _has_callback(task, "shield.", "_release_waiter")
+
+
+def _has_callback(task: object, *names: str) -> bool:
+    functions = [getattr(callback, "func", callback) for callback, _ in getattr(task, "_callbacks", None) or ()]
+    return any(getattr(function, "__qualname__", "").startswith(names) for function in functions)
 
 
 def task_of_context() -> asyncio.Task[Any] | None:
@@ -167,12 +182,11 @@ def _read_variables(frame: FrameType, find: Callable[[Any], object]) -> object:
     return found
 
 
-def _job_of(identity: object) -> Job:
+def _job_of(identity: object, thread: threading.Thread) -> Job:
     job = _latest.job
     if job is None or job.identity != identity:
-        if job is not None:
-            job.is_superseded = True
-        job = _latest.job = Job(identity)
+        # The standard pools pass themselves or their queues to their threads. anyio has one pool, and passes nothing.
+        job = _latest.job = Job(identity, pool=getattr(thread, "_args", ())[:1])
     return job
 
 

@@ -10,7 +10,8 @@ middle of any of its functions. The channel must lose and repeat no byte in eith
   No other ``try`` may be nested in that one, because its first bytecode would be outside both.
 
 Both pipes are non-blocking, so a turn is short. Only the holder of a turn touches the bytes of its buffer, because a
-``bytearray`` is not thread-safe without the GIL.
+``bytearray`` is not thread-safe without the GIL. The pipes are used through ``posix``, because eventlet makes the functions of
+``os`` wait.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ import collections
 import contextlib
 import json
 import os
+import posix
 import select
 import subprocess
 import sys
@@ -48,12 +50,22 @@ _decode = json.JSONDecoder().raw_decode
 def wait_until_readable(descriptors: Sequence[int], timeout: float | None) -> list[int]:
     """Returns the descriptors that are readable. The functions are looked up late, because gevent replaces them."""
     if not hasattr(select, "poll"):
-        # eventlet removes poll.
-        return select.select(descriptors, (), (), timeout)[0]
+        return _wait_under_eventlet(descriptors, timeout)
     poll = select.poll()
     for descriptor in descriptors:
         poll.register(descriptor, select.POLLIN)
     return [descriptor for descriptor, _ in poll.poll(None if timeout is None else timeout * 1000)]
+
+
+def _wait_under_eventlet(descriptors: Sequence[int], timeout: float | None) -> list[int]:
+    """eventlet removes ``poll``, and allows only one waiter per descriptor, so each waiter has its own duplicates."""
+    with contextlib.ExitStack() as stack:
+        originals = {}
+        for descriptor in descriptors:
+            duplicate = os.dup(descriptor)
+            stack.callback(os.close, duplicate)
+            originals[duplicate] = descriptor
+        return [originals[duplicate] for duplicate in select.select(list(originals), (), (), timeout)[0]]
 
 
 def working_directory() -> str | None:
@@ -172,8 +184,8 @@ class Channel:
         except IndexError:
             pass
         try:
-            # This is `del unwritten[: os.write(self.input, bytes(unwritten))]` as one step.
-            any(map(unwritten.__delitem__, map(slice, map(os.write, (self.input,), map(bytes, (unwritten,))))))
+            # This is `del unwritten[: posix.write(self.input, bytes(unwritten))]` as one step.
+            any(map(unwritten.__delitem__, map(slice, map(posix.write, (self.input,), map(bytes, (unwritten,))))))
         except BlockingIOError:
             return False
         except BrokenPipeError:
@@ -211,8 +223,8 @@ class Channel:
         inbox = self._inbox
         length = len(inbox)
         try:
-            # This is `inbox += os.read(...)` as one step.
-            any(map(inbox.extend, map(os.read, (self.output,), _READ_BYTES)))
+            # This is `inbox += posix.read(...)` as one step.
+            any(map(inbox.extend, map(posix.read, (self.output,), _READ_BYTES)))
         except BlockingIOError:
             return
         if len(inbox) == length:

@@ -45,7 +45,6 @@ class Terms:
     loss_callback: Callable[[], object] | None = None
     wait_callback: Callable[[Waiting], object] | None = None
     grace: float | None = None
-    max_hold: float | None = None
     fields = b""
     problem: str | None = None
 
@@ -64,8 +63,8 @@ class Terms:
         if ttl is not None:
             fields["ttl_ms"] = _arguments.milliseconds("ttl", ttl)
         if max_hold is not None:
-            self.max_hold = _arguments.milliseconds("max_hold", max_hold)
-            if not self.max_hold:
+            fields["max_hold_ms"] = _arguments.milliseconds("max_hold", max_hold)
+            if not fields["max_hold_ms"]:
                 raise Invalid("max_hold must be greater than zero")
         if callable(on_lost):
             self.loss_callback = _arguments.callback("on_lost", on_lost)

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from typing_extensions import Unpack
 
-    from ._arguments import Duration, Key, Value
+    from ._arguments import Duration, Key, Url, Value
     from ._channel import Event
     from ._claim import OnLost
     from ._inspection import Waiting
@@ -57,7 +57,7 @@ class Client:
     #: The test store that has created this client.
     _own_store: Store | None = None
 
-    def __init__(self, url: str | None = _FROM_ENVIRONMENT) -> None:
+    def __init__(self, url: Url | None = _FROM_ENVIRONMENT) -> None:
         if url is None:
             _arguments.warn(
                 "the URL is None, so the client uses TENURE_URL, TENURE_URL_FILE or else a local file, which does not exclude "

@@ -22,6 +22,7 @@ import contextlib
 import itertools
 import json
 import os
+import posix
 import sys
 import threading
 import time
@@ -198,14 +199,14 @@ class Connection:
         while request.stage < stage:
             if self._leader_wakeups in wait_until_readable(descriptors, None):
                 with contextlib.suppress(BlockingIOError):
-                    os.read(self._leader_wakeups, 4096)
+                    posix.read(self._leader_wakeups, 4096)
             self._receive(ticket)
         request.waiters.remove(self._wake_leader)
 
     def _wake_leader(self) -> None:
         if not self._channel.is_read_by(self._leader.get(None)):
             with contextlib.suppress(BlockingIOError):
-                os.write(self._leader_waker, b"!")
+                posix.write(self._leader_waker, b"!")
 
     def _park(self, request: Request, stage: int) -> None:
         if threading.Lock is not self._lock_factory:
@@ -380,7 +381,8 @@ class Connection:
                 self._handle_general(event)
             elif event["event"] in _FINAL_EVENTS:
                 request.finish(self._without_origin(event) if "message" in event else event)
-                self._requests.pop(request.id, None)
+                if request.stage == FINISHED:
+                    self._requests.pop(request.id, None)
             else:
                 request.update(event)
         if self._channel.is_at_end:

@@ -10,7 +10,8 @@ import types
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Callable
 
-from . import _arguments, _stack
+from . import _arguments, _generators
+from ._errors import quoted
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Generator
@@ -85,7 +86,13 @@ def _run(call: Callable[[], object], lease: Lease, wraps_generator: bool) -> obj
             "the decorated function returned a coroutine, which would run after the lock is released; "
             "decorate the `async def` itself"
         )
-    return _unless_lazy(result, _WRAPPED_GENERATOR_TYPES if wraps_generator else _GENERATOR_TYPES)
+    if wraps_generator and isinstance(result, _WRAPPED_GENERATOR_TYPES):
+        raise TypeError(
+            "the decorated function wraps a generator, which would run after the lock is released; "
+            "put the lock's decorator directly above the generator's `def`"
+        )
+    _warn_if_lazy(result, lease)
+    return result
 
 
 def _wrap_coroutine(function: Function, section_of: SectionOfCall) -> Function:
@@ -99,18 +106,19 @@ def _wrap_coroutine(function: Function, section_of: SectionOfCall) -> Function:
 async def _run_async(call: Callable[[], Awaitable[object]], lease: Lease) -> object:
     token = _current.set(lease)
     try:
-        return _unless_lazy(await call(), _GENERATOR_TYPES)
+        result = await call()
     finally:
         _current.reset(token)
-
-
-def _unless_lazy(result: object, lazy_types: tuple[type, ...]) -> object:
-    if isinstance(result, lazy_types):
-        raise TypeError(
-            "the decorated function returned a generator, or a context manager made of one, which would run after the lock is "
-            "released; put the lock's decorator directly above the generator's `def`, or return a list"
-        )
+    _warn_if_lazy(result, lease)
     return result
+
+
+def _warn_if_lazy(result: object, lease: Lease) -> None:
+    if isinstance(result, _GENERATOR_TYPES):
+        _arguments.warn_and_continue(
+            "the decorated function returned a generator, or a context manager made of one, which runs after the lock is "
+            f"released; if it needs {quoted(lease.key)}, put the decorator directly above the generator's `def`, or return a list"
+        )
 
 
 def _wrap_generator(function: Function, section_of: SectionOfCall) -> Function:
@@ -153,7 +161,7 @@ def _wrap_async_generator(function: Function, section_of: SectionOfCall) -> Func
 
 def _is_stepped(entry: Entry) -> bool:
     """Whether the calling generator has a consumer. If it implements a context manager, it is a block like any other."""
-    return entry.generator == _stack.running_generators()[0]
+    return entry.generator == _generators.running_generators()[0]
 
 
 class _CheckedSteps:

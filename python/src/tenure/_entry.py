@@ -9,7 +9,7 @@ import threading
 import warnings
 from typing import TYPE_CHECKING, Any, Callable
 
-from . import _callers, _nesting, _stack
+from . import _callers, _generators, _nesting
 from ._connection import boot_clock_ms
 from ._errors import Lost, quoted
 
@@ -48,8 +48,8 @@ class Entry:
     context_token: Token[tuple[int, ...]] | None = None
     #: A number that is greater than 0 once the caller has received its lease.
     serial = 0
-    #: The line that has called ``acquire``. A block has none.
-    site: _stack.CallSite = ()
+    #: Whether a hand-over has freed this entry, but may have meant another caller's.
+    is_displaced = False
 
     def __init__(self, claim: Claim, registry: dict[Entry, None], ledger: Ledger, is_block: bool) -> None:
         self.claim = claim
@@ -65,7 +65,7 @@ class Entry:
         self.caller: Caller = self.owner
         #: The caller, or the task that awaits it if it is a job.
         self.acquirer: Caller = self.owner
-        self.generator = _stack.holding_generator(None if task is None else getattr(task.get_coro(), "cr_frame", None))
+        self.generator = _generators.holding_generator(None if task is None else getattr(task.get_coro(), "cr_frame", None))
         self.callbacks: list[Callable[[], object]] = []
 
     def set_owner(self) -> asyncio.Task[Any] | None:
@@ -93,7 +93,7 @@ class Entry:
                 return "forked"
             now = boot_clock_ms()
             if now >= hold.held_until:
-                hold.revoke("max_hold")
+                hold.lose("max_hold")
             elif hold.is_overdue(now):
                 hold.connection.confirm([hold])
             return hold.loss
@@ -208,7 +208,7 @@ class Entry:
 
     def end_with_loop(self) -> None:
         """Abandons an entry whose event loop is closed. A task that has ended may have left its block to other code."""
-        is_passed_on = self.serial and not self.has_statement and _callers.has_ended(self.owner)
+        is_passed_on = self.serial and not self.has_statement and isinstance(self.owner, asyncio.Task) and self.owner.done()
         if not is_passed_on and not self.has_left:
             if self.serial:
                 self.lose("loop_closed")

@@ -18,7 +18,7 @@ from ._connection import boot_clock_ms
 from ._entry import Entry, call_on_a_thread
 from ._errors import log, quoted
 from ._inspection import waiting_of
-from ._request import ANSWERED, STALL_TIMEOUT, STALLED, Request
+from ._request import ANSWERED, FINISHED, STALL_TIMEOUT, STALLED, Request
 
 if TYPE_CHECKING:
     import signal
@@ -84,8 +84,7 @@ class Hold(Request):
             self.valid_until = event["valid_until_boot_ms"]
         if name == "granted":
             if self.grant is None:
-                if self.claim.terms.max_hold is not None:
-                    self.held_until = boot_clock_ms() + self.claim.terms.max_hold
+                self.held_until = event.get("held_until_boot_ms", math.inf)
                 self.grant = event
             self.advance(ANSWERED)
         elif name == "waiting" and self.claim.terms.wait_callback is not None:
@@ -98,6 +97,10 @@ class Hold(Request):
                 self.lose(event["cause"])
                 # The helper may die during the grace period.
                 _supervision.demand_release(self, is_signalled=True)
+                self.final = event
+                if event["cause"] == "max_hold" and not self.is_released:
+                    # The helper keeps the lock for a grace period, so the request stays open until its release.
+                    return
             elif event["event"] == "failed" and not self.is_released:
                 self.revoke("helper_exited")
         Request.finish(self, event)
@@ -130,6 +133,11 @@ class Hold(Request):
         self.refuse(_CLOSED)
         if self.grant is None or self.is_released:
             return
+        if self.claim.terms.loss_signal is not None and boot_clock_ms() >= self.held_until:
+            # This answers the helper's signal, which can arrive before its event.
+            self.release(False, None)
+            self.connection.flush()
+            return
         # Closing is the usual way to end a lock without a block. Only a block of another caller is still working.
         caller = _callers.current_task() or threading.current_thread()
         if not any(
@@ -151,7 +159,7 @@ class Hold(Request):
         if self.loss_signal is None:
             return False
         # A helper that answers sends the signal itself. The ping begins early enough to know that when the signal is due.
-        remaining = self.valid_until - now_ms
+        remaining = 0 if now_ms >= self.held_until else self.valid_until - now_ms
         if remaining <= max(self.grace, self.ttl / 10) and silence_ms >= min(STALL_TIMEOUT, self.ttl / 8):
             self.expire()
         return remaining <= self.ttl / 2
@@ -169,7 +177,7 @@ class Hold(Request):
         self.finish({"event": "released", "error": STALLED})
 
     def _end_at_max_hold(self, now_ms: float) -> None:
-        self.revoke("max_hold")
+        self.lose("max_hold")
         # Code that can be stopped keeps the lock until it has stopped. A task has the grace period for that.
         is_cancelled = any(entry.task or entry.cancelled_task for entry in self.entries[:])
         if self.loss_signal is None and not (is_cancelled and now_ms < self.held_until + self.grace):
@@ -209,6 +217,9 @@ class Hold(Request):
         else:
             self.connection.send(b'{"id":%d,"op":"release"}\n' % self.id, loop)
         self.is_released = True
+        if self.final is not None:
+            self.advance(FINISHED)
+            self.entries = []
 
     def _result(self, succeeded: bool) -> bytes:
         # A caller that was cancelled before it received the grant must not use up the job's period.

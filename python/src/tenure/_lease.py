@@ -123,6 +123,7 @@ class Lease:
         """Releases exactly this lease, from any thread or task, and waits for the result. A second call does nothing.
 
         If the store does not reply, the lock expires after its TTL. For a block that another caller is running, this is a loss.
+        If :meth:`Lock.release` has freed this permit or read lock in place of another, that other one is released.
 
         :return: False if the lease had been lost or released.
         """
@@ -133,7 +134,7 @@ class Lease:
         return self._new_release().run_async()
 
     def _new_release(self) -> Release:
-        return Release(lambda release: release.take_lease(self._entry), [self._entry])
+        return Release(lambda release: self._entry.ledger.choose_lease(release, self._entry), [self._entry])
 
     def extend(self, ttl: Duration) -> None:
         """Renews the lease now with a new TTL, which later renewals also use. Validity is never shortened."""

@@ -2,10 +2,12 @@
 
 1. A caller frees its own lease. An acquire that has raised ``Deadlock`` has an empty release first.
 2. A caller that has ever acquired this object frees nothing else, whether that acquire failed or its lease has ended.
-3. Any other caller has received a *hand-over*, and frees another caller's lease if it is certain which one.
+3. Any other caller has received a *hand-over*, and frees the oldest lease, preferring those of callers that have ended. A job
+   of a pool first pairs with a failed acquire of the same pool.
+4. If that was a choice among several callers' permits or read locks, the caller that was *displaced* may free another of them.
 
-A job of a pool also acts for the task that awaits it. The first two rules take no mutex, because only the caller changes its
-record, and :meth:`Release.take` is atomic. Hand-overs are counted under a mutex, which is never held during a wait.
+A job of a pool also acts for the task that awaits it. Freeing one's own lease takes no mutex, because only the caller changes
+its record, and :meth:`Release.take` is atomic. The other rules are applied under a mutex, which is never held during a wait.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ import threading
 import weakref
 from typing import TYPE_CHECKING, NamedTuple
 
-from . import _callers, _nesting, _stack
+from . import _callers, _nesting
 from ._callers import Job
 from ._errors import Deadlock, quoted
 
@@ -27,7 +29,6 @@ if TYPE_CHECKING:
     from ._callers import Caller
     from ._entry import Entry
     from ._release import Release
-    from ._stack import CallSite
 
 #: This bounds the memory for jobs that fail and never release.
 _MAX_FAILED_JOBS = 10_000
@@ -45,11 +46,6 @@ class _Record:
     requested = 0
     #: The serial numbers of the acquires that have raised ``Deadlock``, and have not had their releases.
     deadlocks: tuple[int, ...] = ()
-    #: Where the caller has released a lease that was handed over, and who had acquired the possible leases, and where.
-    site: CallSite | None = None
-    producers: frozenset[_Record] = frozenset()
-    producer_sites: frozenset[CallSite] = frozenset()
-    has_served_orphan = False
 
 
 class _FailedJob(NamedTuple):
@@ -60,9 +56,13 @@ class _FailedJob(NamedTuple):
 class Ledger:
     """The entries and the callers of one lock object."""
 
-    #: The hand-overs whose leases are not known yet, and the entries among which they are.
-    undecided = 0
+    #: The hand-overs of slots that are not known yet, and the entries among which they are.
+    _undecided = 0
     _suspects: tuple[Entry, ...] = ()
+    #: How many leases of each caller were freed by hand-overs that may have meant another.
+    _displaced: weakref.WeakKeyDictionary[Caller, int] | None = None
+    #: The serial number of the newest lease that such a hand-over may have meant.
+    _newest_choice = 0
     #: The event loop that has last used this object through a pool.
     _loops: tuple[asyncio.AbstractEventLoop, ...] = ()
     #: The code of the generators that have called an acquire. Any other generator releases for the caller that runs it.
@@ -89,8 +89,6 @@ class Ledger:
         """Notes an acquire. It counts as failed until it is admitted, because a task can be cancelled before it starts."""
         if isinstance(entry.caller, Job) and not entry.is_block:
             entry.acquirer = self._awaiting_task(entry.caller) or entry.caller
-        if not entry.is_block:
-            entry.site = _stack.call_site(max_lines=1)
         if entry.generator is not None and entry.generator[1] not in self._acquiring_code:
             with _mutex():
                 self._acquiring_code |= {entry.generator[1]}
@@ -123,26 +121,23 @@ class Ledger:
         """Lets a release take the entries that it ends."""
         caller = release.caller
         task = self._awaiting_task(caller) if isinstance(caller, Job) else None
-        record = self._record(task or caller)
-        if self._take_own(release, caller) or (task is not None and self._take_own(release, task)):
-            self._failed_jobs.pop(record, None)
+        acquirer = task or caller
+        if self._take_own(release, caller, acquirer) or (task is not None and self._take_own(release, task, acquirer)):
+            self._failed_jobs.pop(self._record(acquirer), None)
         else:
             with _mutex():
-                self._take_handed_over(release, record)
-        self.settle(release)
+                self._take_handed_over(release)
+        self._settle_slots(release)
 
-    def settle(self, release: Release) -> None:
-        """Takes the entries for the hand-overs that have been counted, as far as no lease that may be in use is among them."""
-        if not self.undecided:
-            return
-        with _mutex():
-            suspects = [entry for entry in self._suspects if not entry.is_ending()]
-            count = min(self.undecided, len(suspects))
-            certain = _certain(suspects, count, {entry.acquirer for entry in list(self.waiting)})
-            self.undecided = count - len(certain)
-            self._suspects = tuple(suspects) if self.undecided else ()
-            for entry in certain:
-                release.take(entry, is_loss=not _is_orphan(entry), is_meant=release.is_hand_over)
+    def choose_lease(self, release: Release, entry: Entry) -> None:
+        """Lets a release take the entry that it names. That is a loss only for a block that another caller is running."""
+        is_own = entry.generator in release.generators or _nesting.is_called_by(entry, release.caller)
+        if not release.take(entry, is_loss=entry.is_block and not is_own):
+            with _mutex():
+                if entry.is_displaced:
+                    entry.is_displaced = False
+                    self._take_substitute(release, entry.acquirer)
+        self._settle_slots(release)
 
     def _record(self, caller: Caller) -> _Record:
         return self._records.get(caller) or self._records.setdefault(caller, _Record())
@@ -153,7 +148,7 @@ class Ledger:
             self._loops = (task.get_loop(),)
         return task
 
-    def _take_own(self, release: Release, caller: Caller) -> bool:
+    def _take_own(self, release: Release, caller: Caller, acquirer: Caller) -> bool:
         """Applies the first two rules. Returns false if neither applies."""
         record = self._record(caller)
         held = self.held()
@@ -170,7 +165,7 @@ class Ledger:
             record.deadlocks = record.deadlocks[:-1]
             return True
         record.has_acquired = True
-        if any(map(release.take, reversed(own))):
+        if any(map(release.take, reversed(own))) or self._take_substitute(release, acquirer):
             return True
         if record.has_failed:
             any(release.take(entry) for entry in self._waits() if entry.belongs_to(caller))
@@ -178,66 +173,91 @@ class Ledger:
             _refuse(release, held, "this caller's own lease has already been released")
         return True
 
-    def _take_handed_over(self, release: Release, record: _Record) -> None:
+    def _take_handed_over(self, release: Release) -> None:
         release.is_counted = True
         held = self.held()
         leases = [entry for entry in held if not entry.is_block] or held
         if self._is_for_a_failed_job(release, leases):
-            record.site = record.site or release.site
             _refuse(release, held, "it may belong to an acquire that has failed in another job of the pool")
+        elif self._is_for_an_empty_parent(release, held) or self._take_by_context(release, held, leases):
             return
-        if record.site is None and self._is_for_an_empty_parent(release, held):
-            return
-        if record.site is not None:
-            # A consumer repeats its release in a loop. For a mutex, it must also be a known producer that hands over.
-            leases = [entry for entry in leases if not entry.is_block and record.site == release.site]
-            leases = [entry for entry in leases if entry.claim.terms.mode == "permits" or self._has_served(record, entry)]
-            if not leases:
-                _refuse(release, held, "this caller has already released a lease")
-                return
-        is_first = record.site is None
-        if leases or self._waits():
-            record.site = release.site
-            record.producers = frozenset(self._record(entry.acquirer) for entry in leases)
-            record.producer_sites |= {entry.site for entry in leases if entry.site}
-            record.has_served_orphan = any(map(_is_orphan, leases))
-        if self._take_by_context(release, held if is_first else leases, leases):
-            return
-        if not leases:
+        elif not leases:
             any(map(release.take, self._waits()))
-        elif not leases[0].is_block:
-            release.is_hand_over = True
-            self._suspects = tuple(dict.fromkeys((*self._suspects, *leases)))
-            self.undecided += 1
-            self.settle(release)
-            if not release.has_taken():
-                _refuse(release, held, "several callers have leases, so it takes effect only when it is certain which is meant")
-        elif len({entry.hold for entry in leases}) == 1:
-            release.take(leases[0], is_loss=True)
-        else:
+        elif leases[0].is_block and len({entry.hold for entry in leases}) > 1:
             _refuse(release, held, "several blocks hold it")
+        elif leases[0].is_block:
+            release.take(leases[0], is_loss=True)
+        elif leases[0].claim.terms.has_slot:
+            self._count_slot(release, leases)
+        else:
+            if not self._substitutes():
+                self._displaced = None
+            self._take_oldest(release, leases)
 
-    def _has_served(self, record: _Record, entry: Entry) -> bool:
-        """Whether a consumer has released for an entry's acquirer or line before. Acquirers that have ended count as one."""
-        if entry.site in record.producer_sites:
-            return True
-        return self._record(entry.acquirer) in record.producers or (record.has_served_orphan and _is_orphan(entry))
+    def _take_oldest(self, release: Release, leases: list[Entry]) -> bool:
+        # A caller that is still running may be working under its lease.
+        running = set(filter(_callers.is_running, {entry.acquirer for entry in leases}))
+        taken = next(filter(release.take, sorted(leases, key=lambda entry: entry.acquirer in running)), None)
+        if taken is None:
+            return False
+        if taken.claim.terms.mode != "exclusive" and any(entry.acquirer is not taken.acquirer for entry in leases):
+            taken.is_displaced = True
+            self._newest_choice = max(self._newest_choice, *(entry.serial for entry in leases))
+            displaced = self._displaced = self._displaced or weakref.WeakKeyDictionary()
+            displaced[taken.acquirer] = displaced.get(taken.acquirer, 0) + 1
+        return True
+
+    def _substitutes(self) -> list[Entry]:
+        return [entry for entry in self.held() if not entry.is_block and entry.serial <= self._newest_choice]
+
+    def _take_substitute(self, release: Release, acquirer: Caller) -> bool:
+        """Applies the fourth rule."""
+        with _mutex():
+            displaced = self._displaced
+            if not displaced or not displaced.get(acquirer):
+                return False
+            release.is_counted = True
+            displaced[acquirer] -= 1
+            return self._take_oldest(release, self._substitutes())
+
+    def _count_slot(self, release: Release, leases: list[Entry]) -> None:
+        """Slots are not interchangeable, so none is freed while it may be in use."""
+        self._suspects = tuple(dict.fromkeys((*self._suspects, *leases)))
+        self._undecided += 1
+        self._settle_slots(release, is_meant=True)
+        if not release.has_taken():
+            _refuse(release, leases, "several slots are held, so it takes effect only when it is certain which is meant")
+
+    def _settle_slots(self, release: Release, is_meant: bool = False) -> None:
+        if not self._undecided:
+            return
+        with _mutex():
+            suspects = self._suspects = tuple(entry for entry in self._suspects if not entry.is_ending())
+            if self._undecided >= len(suspects):
+                self._undecided = 0
+                self._suspects = ()
+                for entry in suspects:
+                    release.take(entry, is_meant=is_meant)
 
     def _is_for_a_failed_job(self, release: Release, leases: list[Entry]) -> bool:
         """Counts a release against a failure that no known caller has released for. The last release then frees the lease."""
-        is_from_job = isinstance(release.caller, Job)
-        leases = [entry for entry in leases if is_from_job or isinstance(entry.caller, Job)]
-        if leases or is_from_job:
+        caller = release.caller
+        leases = [entry for entry in leases if entry.is_block or isinstance(caller, Job) or isinstance(entry.caller, Job)]
+        if leases or isinstance(caller, Job):
             for entry in self._waits():
-                if isinstance(entry.caller, Job) and entry.caller.is_given_up() and release.take(entry):
+                job = entry.caller
+                if isinstance(job, Job) and job.is_given_up() and job.may_continue_in(caller) and release.take(entry):
                     return True
         # A lease that was requested after the failure is not affected, or jobs that never release would block all hand-overs.
         earliest = min((entry.requested for entry in leases), default=math.inf)
-        failed = [item for item in list(self._failed_jobs.items()) if item[1].serial > earliest and not item[1].job.is_running()]
+        failed = {
+            record: job
+            for record, (serial, job) in list(self._failed_jobs.items())
+            if serial > earliest and job.may_continue_in(caller) and not job.is_running()
+        }
         if failed:
             # A task that is known and still running can release for its own failure.
-            record, _ = min(failed, key=lambda item: item[1].job.has_live_task())
-            self._failed_jobs.pop(record, None)
+            self._failed_jobs.pop(min(failed, key=lambda record: failed[record].has_live_task()), None)
         return bool(failed)
 
     def _is_for_an_empty_parent(self, release: Release, held: list[Entry]) -> bool:
@@ -262,9 +282,9 @@ class Ledger:
             return True
         # That task may also be an ancestor of the real caller, which has acquired through a job.
         record = None if task is None else self._records.get(task)
-        if record is None or not record.has_acquired or any(isinstance(entry.caller, Job) for entry in leases):
+        if task is None or record is None or not record.has_acquired or any(isinstance(entry.caller, Job) for entry in leases):
             return False
-        if not record.has_failed:
+        if not self._take_substitute(release, task) and not record.has_failed:
             _refuse(release, held, "the lease of this caller's task has already been released")
         return True
 
@@ -274,26 +294,6 @@ class Ledger:
 
 def _mutex() -> threading.RLock:
     return _mutexes.setdefault(os.getpid(), threading.RLock())
-
-
-def _is_orphan(entry: Entry) -> bool:
-    """Whether the acquirer has ended, and therefore cannot be working under the lease."""
-    return _callers.has_ended(entry.acquirer)
-
-
-def _certain(suspects: list[Entry], count: int, waiting: set[Caller]) -> list[Entry]:
-    """Returns the entries that ``count`` hand-overs free. One acquirer's leases are interchangeable, except for slots."""
-    if suspects and suspects[0].claim.terms.has_slot:
-        return suspects if count == len(suspects) else []
-    # An acquirer that has ended, or that is waiting for another lease, is not working under its leases.
-    certain = [entry for entry in suspects if entry.acquirer in waiting or _is_orphan(entry)][:count]
-    by_acquirer: dict[Caller, list[Entry]] = {}
-    for entry in suspects:
-        if entry not in certain:
-            by_acquirer.setdefault(entry.acquirer, []).append(entry)
-    # Only so many leases remain in use. An acquirer that has more than that must have handed over the rest.
-    in_use = len(suspects) - count
-    return certain + [entry for own in by_acquirer.values() for entry in own[: max(0, len(own) - in_use)]]
 
 
 def _refuse(release: Release, held: list[Entry], reason: str) -> None:

@@ -5,15 +5,16 @@ from __future__ import annotations
 import functools
 from typing import TYPE_CHECKING, Any, Callable, NamedTuple, Optional, TypeVar, cast, overload
 
-from . import _arguments, _callers, _stack
+from . import _arguments, _callers
 from ._claim import Terms
 from ._decorator import decorate
 from ._entry import Entry
-from ._errors import Invalid
+from ._errors import Invalid, quoted
 from ._lease import Lease
 from ._policy import policy_fields, retry_fields
 from ._release import Release
 from ._section import Section
+from ._template import warn_of_fields
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
@@ -50,6 +51,8 @@ LeaseType = TypeVar("LeaseType", bound=Lease)
 
 #: Stands for the ``wait`` with which the lock was created.
 _OWN_WAIT: Any = object()
+#: PostgreSQL stores this in place of a larger total.
+_PORTABLE_PERMITS = 2**31 - 1
 
 
 class LockArguments(NamedTuple):
@@ -130,6 +133,7 @@ class Attempt(Section[Optional[Lease]]):
     def __call__(self, function: Callable[Parameters, Result]) -> Callable[Parameters, Result | None]: ...
 
     def __call__(self, function: Callable[..., Any]) -> Any:
+        warn_of_fields(self._claim.keys, function)
         return decorate(function, lambda _args, _kwargs: self)
 
 
@@ -138,6 +142,7 @@ class Acquirable(Section[LeaseType]):
 
     def __call__(self, function: Decorated) -> Decorated:
         """Holds the lock during each call of a function. :func:`current_lease` returns the lease."""
+        warn_of_fields(self._claim.keys, function)
         return cast("Decorated", decorate(function, lambda _args, _kwargs: self))
 
     def acquire(self, wait: Duration | None = _OWN_WAIT) -> LeaseType:
@@ -162,8 +167,7 @@ class Acquirable(Section[LeaseType]):
     def release(self) -> bool:
         """Releases the caller's lease and waits for the result. Prefer :meth:`Lease.release`, which names the lease.
 
-        A caller that has never acquired this object releases the lease that another has handed over. If it is not certain which
-        lease is meant, nothing is released, and a warning says so.
+        A caller that has never acquired this object releases the oldest lease, which another is taken to have handed over.
 
         :return: False if the lock had been lost, or if nothing was released.
         """
@@ -174,7 +178,7 @@ class Acquirable(Section[LeaseType]):
         return self._new_release().run_async()
 
     def _new_release(self) -> Release:
-        return Release(self._ledger.choose, list(self._ledger.granted), _stack.call_site())
+        return Release(self._ledger.choose, list(self._ledger.granted))
 
     def _wait_of(self, wait: object) -> float | None:
         return self._wait if wait is _OWN_WAIT else _arguments.wait(wait)
@@ -183,7 +187,7 @@ class Acquirable(Section[LeaseType]):
         entry = Entry(self._claim, self._entries, self._ledger, is_block=False)
         try:
             self._ledger.begin(entry)
-            self._note_wait(entry)
+            self._ledger.waiting[entry] = None
             return cast("LeaseType | None", self._acquire(entry, self._wait_of(wait), is_optional))
         except BaseException as error:
             self._fail(entry, error)
@@ -199,16 +203,11 @@ class Acquirable(Section[LeaseType]):
     async def _acquire_unguarded_async(self, entry: Entry, wait: object, is_optional: bool) -> LeaseType | None:
         try:
             entry.set_owner()
-            self._note_wait(entry)
+            self._ledger.waiting[entry] = None
             return cast("LeaseType | None", await self._acquire_async(entry, self._wait_of(wait), is_optional))
         except BaseException as error:
             self._fail(entry, error)
             raise
-
-    def _note_wait(self, entry: Entry) -> None:
-        self._ledger.waiting[entry] = None
-        if self._ledger.undecided:
-            Release(self._ledger.settle, []).run_without_waiting()
 
     def _fail(self, entry: Entry, error: BaseException) -> None:
         self._ledger.fail(entry, error)
@@ -268,13 +267,21 @@ class Semaphore(Lock):
         return Lock(self._claim.with_permits(_arguments.count("count", count)), self._wait)
 
     def available(self) -> int:
-        """Returns the number of permits that are not held."""
-        return self._free_permits(self.holders())
+        """Returns the number of permits that are not held. Raises :class:`Invalid` if the holders use another total."""
+        return self._free_permits(self._claim.client._call(self._inspection())["holders"])
 
     async def available_async(self) -> int:
         """Like :meth:`available`."""
-        return self._free_permits(await self.holders_async())
+        return self._free_permits((await self._claim.client._call_async(self._inspection()))["holders"])
 
-    def _free_permits(self, holders: list[Holder]) -> int:
+    def _inspection(self) -> dict[str, str]:
+        self._claim.check()
+        return {"op": "inspect", "key": self._claim.keys[0]}
+
+    def _free_permits(self, holders: list[dict[str, Any]]) -> int:
         total = self._claim.terms.total_permits
-        return max(0, total - sum(holder.permits or total for holder in holders))
+        stored = holders[0].get("of") if holders else None
+        if stored not in (None, total, min(total, _PORTABLE_PERMITS)):
+            key = quoted(self._claim.keys[0])
+            raise Invalid(f"{key} has a total of {stored} permits, not {total}; all clients of a key must use the same total")
+        return max(0, total - sum(int(holder.get("take") or total) for holder in holders))

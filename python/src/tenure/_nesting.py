@@ -3,8 +3,8 @@
 The *owner* of an entry is the task that acquired it, or else the job of a pool, or else the thread. A nested acquire runs on
 the same thread as the enclosing one, so entries are indexed by key and thread.
 
-Two kinds of entries enclose nothing, because they can end while their owner waits: permits that were taken without a block,
-and the entries of a suspended generator.
+Two kinds of entries cause no deadlock, because they can end while their owner waits: permits that were taken without a block,
+and the entries of a suspended generator. A reentrant acquire enters the latter, unless the generator has been abandoned.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import itertools
 from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
-from . import _callers, _stack
+from . import _callers, _generators
 from ._errors import AsyncDeadlock, Deadlock, log, quoted
 
 if TYPE_CHECKING:
@@ -83,8 +83,10 @@ def may_be_nested(entry: Entry) -> bool:
 
 def entry_to_reenter(entry: Entry) -> Entry | None:
     """Returns an entry of the same owner that covers the entry's claim. Raises :class:`Lost` if its lock is lost."""
-    for outer in _enclosing(_own_entries(entry, entry.claim.keys[0])):
+    for outer in _own_entries(entry, entry.claim.keys[0]):
         if outer.hold is None or not _covers(outer.hold, entry.claim):
+            continue
+        if _generators.is_abandoned(outer.generator) and not _enclosing([outer]):
             continue
         # Each permit without a block may go to a worker of its own, so two of them never share a hold.
         if _is_bare_permit(entry) and any(_is_bare_permit(other) and not other.has_left for other in outer.hold.entries[:]):
@@ -111,7 +113,7 @@ def check(entry: Entry, wait: float | None, blocks_thread: bool) -> Deadlock | N
         certain = [outer for outer in stalled if _is_certain(outer, entry, is_unbounded)]
         if _conflict(certain, claim):
             raise _deadlock(key, entry, certain[0], blocks_thread)
-        if is_unbounded and _conflict(stalled, claim):
+        if is_unbounded and _conflict(stalled + [outer for outer in _own_entries(entry, key) if outer.loss is None], claim):
             log.warning("waiting for %s, which this caller has acquired and not released", quoted(key))
         elif is_unbounded and claim.terms.mode == "shared" and any(set(claim.keys) <= set(outer.claim.keys) for outer in certain):
             error_if_busy = _deadlock(key, entry, certain[0], blocks_thread)
@@ -147,7 +149,7 @@ def _own_entries(entry: Entry, key: str) -> list[Entry]:
 
 def _enclosing(entries: list[Entry]) -> list[Entry]:
     """Omits the entries of suspended generators."""
-    running = _stack.running_generators() if any(outer.generator for outer in entries) else []
+    running = _generators.running_generators() if any(outer.generator for outer in entries) else []
     return [outer for outer in entries if outer.generator is None or outer.generator in running]
 
 
@@ -219,9 +221,13 @@ def _conflict(entries: list[Entry], claim: Claim) -> bool:
 
 def _deadlock(key: str, entry: Entry, outer: Entry, blocks_thread: bool) -> Deadlock:
     if outer.owner is entry.owner:
-        advice = (
-            "this mode cannot be entered again" if entry.claim.terms.is_reentrant else "pass reentrant=True to enter it again"
-        )
+        if entry.claim.terms.is_reentrant:
+            advice = "this mode cannot be entered again"
+        elif outer.is_block:
+            advice = "pass reentrant=True to enter it again"
+        else:
+            # With reentrant=True, all workers to which the leases are handed would hold the lock together.
+            advice = "release it first, or, if another thread or task will, create a new lock object for each acquire"
         reason = f"is already held by this {'task' if entry.is_of_task else 'thread'}"
     elif not outer.is_of_task:
         advice = "acquire it either outside the event loop or inside"

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import sys
 from typing import TYPE_CHECKING, Callable
 
-from . import _arguments, _callers, _nesting, _stack
+from . import _arguments, _callers, _generators, _nesting
 from ._errors import log, quoted
 from ._request import FINISHED
 
@@ -26,17 +25,14 @@ class Release:
 
     #: Whether the ledger has counted this call, which it must do only once.
     is_counted = False
-    #: Whether the caller means another caller's lease, without knowing which.
-    is_hand_over = False
     warning: str | None = None
     #: The entry that the caller meant.
     _meant: Entry | None = None
 
-    def __init__(self, choose: Callable[[Release], object], entries: list[Entry], site: _stack.CallSite = ()) -> None:
+    def __init__(self, choose: Callable[[Release], object], entries: list[Entry]) -> None:
         self._choose = choose
         self.caller = _callers.current_caller()
-        self.generators = _stack.running_generators() if any(entry.generator for entry in entries) else []
-        self.site = site
+        self.generators = _generators.running_generators() if any(entry.generator for entry in entries) else []
         self._exception_id = id(sys.exc_info()[1])
         self._serial = _nesting.new_serial()
         self._taken: dict[Entry, bool] = {}
@@ -56,12 +52,6 @@ class Release:
     def has_taken(self) -> bool:
         return bool(self._taken)
 
-    def take_lease(self, entry: Entry) -> None:
-        """Takes an entry that the caller has named. That is a loss only for a block that another caller is running."""
-        is_own = entry.generator in self.generators or _nesting.is_called_by(entry, self.caller)
-        self.take(entry, is_loss=entry.is_block and not is_own)
-        entry.ledger.settle(self)
-
     def run(self) -> bool:
         try:
             self._choose(self)
@@ -70,7 +60,7 @@ class Release:
                 log_release(hold)
             return self._report()
         except BaseException:
-            self.run_without_waiting()
+            self._complete()
             raise
 
     async def run_async(self) -> bool:
@@ -81,7 +71,7 @@ class Release:
                 log_release(hold)
             return self._report()
         except BaseException:
-            self.run_without_waiting()
+            self._complete()
             raise
 
     def _send(self, loop: asyncio.AbstractEventLoop | None) -> list[Hold]:
@@ -99,8 +89,8 @@ class Release:
                 holds.append(hold)
         return holds
 
-    def run_without_waiting(self) -> None:
-        """This also completes a call that was interrupted."""
+    def _complete(self) -> None:
+        """Completes a call that was interrupted, without waiting."""
         if not self._taken and not self.is_counted:
             self._choose(self)
         for hold in self._send(None):
@@ -108,11 +98,7 @@ class Release:
 
     def _report(self) -> bool:
         if self.warning is not None:
-            # The logger is silent by default, and a lock that stays held must not go unnoticed.
-            log.warning("%s", self.warning)
-            # A release never raises, even if warnings are errors.
-            with contextlib.suppress(RuntimeWarning):
-                _arguments.warn(self.warning)
+            _arguments.warn_and_continue(self.warning)
         hold = None if self._meant is None else self._meant.hold
         return hold is not None and hold.grant is not None and hold.loss is None and not hold.is_inherited()
 

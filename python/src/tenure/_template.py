@@ -7,15 +7,41 @@ import re
 import string
 from typing import Any, Callable
 
-from ._errors import Invalid, WrongType
+from . import _arguments
+from ._errors import Invalid, WrongType, quoted
 
 #: The end of the default text of an object, a function or a generator.
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+>")
+#: The name with which a field begins. Unlike a template, a literal key need not have balanced braces.
+_FIELD_NAME = re.compile(r"\{(\w+)(?:[.\[!:][^}]*)?\}")
+
+
+def warn_of_fields(keys: tuple[str, ...], function: Callable[..., Any]) -> None:
+    """Warns if a literal key looks like a template for the function's arguments. It may also be a Redis hash tag."""
+    for key in keys:
+        for name in _FIELD_NAME.findall(key):
+            if _has_parameter(function, name):
+                _arguments.warn_and_continue(
+                    f"{{{name}}} in the key {quoted(key)} is not replaced by the argument, so all calls share one key; "
+                    "use a block with an f-string inside the function, or Client.synchronized for a lock"
+                )
+                return
+
+
+def _has_parameter(function: Callable[..., Any], name: str) -> bool:
+    try:
+        return name in _signature(function).parameters
+    except (TypeError, ValueError):
+        return False
+
+
+def _signature(function: Callable[..., Any]) -> inspect.Signature:
+    return inspect.signature(getattr(function, "__func__", function))
 
 
 def key_of_call(template: str, function: Callable[..., Any]) -> Callable[[tuple[Any, ...], dict[str, Any]], str]:
     """Returns a function that fills a template such as ``"orders/{order.id}"`` with the arguments of a call."""
-    signature = inspect.signature(getattr(function, "__func__", function))
+    signature = _signature(function)
     for _, field, _, _ in string.Formatter().parse(template):
         name = None if field is None else re.split(r"[.\[]", field)[0]
         if name is not None and name not in signature.parameters:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import threading
 import time
 from pathlib import Path
 from typing import Callable
@@ -44,12 +45,37 @@ def web(request: dict[str, str], respond: Callable[[str, list[tuple[str, str]]],
     return [answer.encode()]
 
 
+exporting = locks.lock("export")
+
+
+def export() -> None:
+    while not Path("finish").exists():
+        time.sleep(0.01)
+    exporting.release()
+
+
+def start_export() -> int:
+    """Starts the export unless it is running, and returns the HTTP status."""
+    if not exporting.try_acquire():
+        return 409
+    threading.Thread(target=export, daemon=True).start()
+    return 202
+
+
 settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], SECRET_KEY="test", DEBUG_PROPAGATE_EXCEPTIONS=True)
-urlpatterns = [urls.re_path("", lambda request: http.HttpResponse(sell(request.path)))]
+urlpatterns = [
+    urls.path("export", lambda _: http.HttpResponse(status=start_export())),
+    urls.re_path("", lambda request: http.HttpResponse(sell(request.path))),
+]
 django_web = get_wsgi_application()
 
 api = FastAPI()
 stock = locks.lock("stock", ttl=3600)
+
+
+@api.get("/export")
+def export_view() -> Response:
+    return Response(status_code=start_export())
 
 
 @api.get("/{how:path}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import socket
@@ -57,6 +58,22 @@ class Beside(unittest.TestCase):
             self.assertRaises(ConnectionError, ask, "/die")
             self.assertEqual(list(buyers.map(ask, ["/"] * SALES)), [b"sold"] * SALES)
         self.assert_one_sold_at_a_time()
+
+    def test_a_view_hands_its_lock_to_a_thread(self) -> None:
+        def start_export(door: socket.socket) -> int:
+            with contextlib.closing(HTTPConnection(*door.getsockname(), timeout=HANG)) as connection:
+                connection.request("GET", "/export")
+                return connection.getresponse().status
+
+        for words in (
+            f"{GUNICORN} --workers 1 --threads 2 shop:django_web",
+            f"{sys.executable} -m uvicorn --fd {{fd}} shop:api",
+        ):
+            with socket.create_server(("127.0.0.1", 0)) as door, tenure.Client() as locks:
+                self.start(words.format(fd=door.fileno()), door.fileno())
+                self.assertEqual([start_export(door) for _ in range(3)], [202, 409, 409])
+                self.sold.with_name("finish").touch()
+                self.assertTrue(locks.lock("export").acquire(HANG).release())
 
     def test_under_gunicorn_with_preload(self) -> None:
         self.assert_server_sells(f"{GUNICORN} shop:web")

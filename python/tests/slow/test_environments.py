@@ -1,4 +1,4 @@
-"""The package with gevent, uvloop and pytest, and under load. These tests need those packages, and ``tests`` in the path."""
+"""The package with gevent, eventlet, uvloop and pytest, and under load. These tests need ``tests`` in the path."""
 
 from __future__ import annotations
 
@@ -17,11 +17,9 @@ import warnings
 from pathlib import Path
 
 import test_lifecycle
-from support import HANG, HOUR, Case, on_a_thread
+from support import EVENTLET, GEVENT, HANG, HOUR, Case, on_a_thread
 
 import tenure
-
-GEVENT = "from gevent import monkey; monkey.patch_all(); import gevent"
 
 
 class Gevent(Case):
@@ -71,6 +69,43 @@ class Gevent(Case):
                 assert os.waitpid(child, 0)[1] == 0 and lease.is_held
         """
         self.assert_program_passes(text, before=GEVENT)
+
+
+class Eventlet(Case):
+    def test_green_threads_wait_give_up_hand_over_and_learn_of_a_loss(self) -> None:
+        text = """
+            lock = locks.lock(key, ttl=3600)
+            inside = []
+            def work():
+                for _ in range(10):
+                    with lock:
+                        inside.append(None)
+                        eventlet.sleep(0.001)
+                        assert len(inside) == 1
+                        inside.pop()
+            def gives_up():
+                with eventlet.Timeout(0.1, False), lock:
+                    return "entered"
+            for thread in [eventlet.spawn(work) for _ in range(10)]:
+                thread.wait()
+            lock.acquire()
+            assert eventlet.spawn(gives_up).wait() is None
+            assert eventlet.spawn(lock.release).wait() and not lock.locked()
+            told = eventlet.Event()
+            locks.lock(key, max_hold=0.1, on_lost=told.send).acquire()
+            told.wait()
+            locks.close()
+        """
+        self.assert_program_passes(text, before=EVENTLET)
+
+    def test_a_call_that_does_not_yield_causes_no_false_loss(self) -> None:
+        text = """
+            with locks.lock(key, ttl=3) as lease:
+                eventlet.sleep(0.1)
+                eventlet.patcher.original("time").sleep(4)
+                lease.check()
+        """
+        self.assert_program_passes(text, before=EVENTLET)
 
 
 class Pytest(Case):

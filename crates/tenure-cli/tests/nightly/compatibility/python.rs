@@ -31,6 +31,23 @@ done"#;
 }
 
 #[test]
+fn the_restored_programs_pass_with_this_package_and_with_their_own_release() {
+    let script = r#"
+/usr/bin/python3 -m venv venv
+venv/bin/pip install --quiet eventlet gevent pytest
+export TENURE_URL=$1
+run() {
+    source=$1; shift
+    PYTHONPATH=$source/python/src:$root/python/tests:$root/python/tests/earlier venv/bin/python -m unittest "$@"
+}
+run "$root" test_libraries
+run "$("$root/scripts/released.sh" source ec28f570)" test_earlier_programs test_libraries.OfVersion011
+run "$("$root/scripts/released.sh" source bd52f63)" test_libraries.OfVersion010"#;
+    let bench = Bench::new();
+    passes(&bench, script, &[bench.url()]);
+}
+
+#[test]
 fn its_primitives_work_on_the_other_stores() {
     let script = r#"
 for url in "$@"; do

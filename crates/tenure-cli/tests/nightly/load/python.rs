@@ -4,10 +4,10 @@ use crate::compatibility::python::passes;
 use crate::support::Bench;
 
 #[test]
-fn it_works_with_gevent_uvloop_and_pytest_and_under_load() {
+fn it_works_with_green_threads_uvloop_and_pytest_and_under_load() {
     let script = r#"
 /usr/bin/python3 -m venv venv
-venv/bin/pip install --quiet fastapi gevent uvloop pytest
+venv/bin/pip install --quiet eventlet fastapi gevent uvloop pytest
 PYTHONPATH=$root/python/src:$root/python/tests TENURE_URL=$1 \
     venv/bin/python -W error -m unittest discover -s "$root/python/tests/slow""#;
     let bench = Bench::new();

@@ -1,24 +1,21 @@
-"""What the call stack tells about an acquire or a release.
+"""Finds the generators that are running.
 
-A lock that a generator holds across a ``yield`` belongs to that generator, and not to the thread or task that took the step.
+A lock that a generator holds across a ``yield`` can end while the thread or task that took the step is waiting.
 A generator is identified without a reference to its frame, which would keep the garbage collector from closing it.
 """
 
 from __future__ import annotations
 
+import asyncio
 import inspect
-import math
 import sys
 from types import CodeType, FrameType
 
 GeneratorId = tuple[int, CodeType]
-CallSite = tuple[tuple[CodeType, int], ...]
 
 _GENERATOR_FLAGS = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 #: These generators only pass a lock on to their consumers.
 _TRANSPARENT = ("<genexpr>", "__await__")
-#: These modules call a function once for each event, from lines that depend on the event.
-_DISPATCHERS = ("asyncio.events", "concurrent.futures._base", "multiprocessing.pool")
 
 
 def holding_generator(outermost: FrameType | None) -> GeneratorId | None:
@@ -51,12 +48,9 @@ def running_generators() -> list[GeneratorId]:
     return running
 
 
-def call_site(max_lines: float = math.inf) -> CallSite:
-    """Returns the lines that have led to this package, innermost first. Only a loop or a dispatcher repeats all of them."""
-    lines: list[tuple[CodeType, int]] = []
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None and len(lines) < max_lines and frame.f_globals.get("__name__") not in _DISPATCHERS:
-        if frame.f_globals.get("__package__") != __package__:
-            lines.append((frame.f_code, frame.f_lineno))
-        frame = frame.f_back
-    return tuple(lines)
+def is_abandoned(generator: GeneratorId | None) -> bool:
+    """Whether an asynchronous generator has lost its consumer, so that its event loop closes it in another task."""
+    if generator is None or not generator[1].co_flags & inspect.CO_ASYNC_GENERATOR:
+        return False
+    in_use = getattr(asyncio._get_running_loop(), "_asyncgens", None)
+    return in_use is not None and all(id(other.ag_frame) != generator[0] for other in list(in_use))

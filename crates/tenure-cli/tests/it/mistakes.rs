@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::symlink;
 
-use crate::support::{Bench, Launch, tenure};
+use crate::support::{Bench, Launch, shell, tenure};
 
 #[test]
 fn a_store_that_was_named_in_the_wrong_way_never_silently_becomes_a_local_lock() {
@@ -23,17 +23,24 @@ fn a_store_that_was_named_in_the_wrong_way_never_silently_becomes_a_local_lock()
 }
 
 #[test]
-fn a_metrics_file_replaces_neither_a_link_nor_other_content() {
+fn a_metrics_file_keeps_the_link_or_the_content_that_it_replaces() {
     let bench = Bench::new();
     bench.write("real.prom", "");
     bench.write("other.prom", "backup_size_bytes 7\n");
     for (link, target) in [("link.prom", "real.prom"), ("dangling.prom", "missing.prom")] {
         symlink(target, bench.file(link)).unwrap();
         bench.sh(&["--metrics-file", link, "k"], "true").exits(0).says("symbolic link");
-        assert!(bench.file(link).is_symlink());
+        assert!(bench.file(&format!("{link}.replaced")).is_symlink());
     }
+    assert_eq!(bench.read("real.prom"), "");
     bench.sh(&["--metrics-file=other.prom", "k"], "true").exits(0).says("other content");
-    assert_eq!(bench.read("other.prom"), "backup_size_bytes 7\n");
+    assert_eq!(bench.read("other.prom.replaced"), "backup_size_bytes 7\n");
+}
+
+#[test]
+fn scripts_of_an_earlier_release_get_their_metrics() {
+    let bench = Bench::new();
+    shell(include_str!("../support/earlier_metrics.sh")).current_dir(bench.file("")).exits(0);
 }
 
 #[test]

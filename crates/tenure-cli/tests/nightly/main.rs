@@ -30,5 +30,6 @@ mod load {
 }
 
 mod release {
+    mod earlier_scripts;
     mod maintenance;
 }

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::fmt::Write as _;
 use std::fs::File;
 use std::io::{self, Write as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tenure::Moment;
@@ -57,10 +57,22 @@ impl RunMetrics {
         let report = |problem: &str| log::message(&format!("--metrics-file {}: {problem}", path.display()));
         let written = previous_text(path).and_then(|mut previous| {
             let label = format!("{{key=\"{}\"}} ", metric_label(key));
-            if !previous.is_empty() && !previous.contains(&label) {
-                report(
-                    "the file had the metrics of another key, which are now lost; give each key its own file",
-                );
+            let is_foreign = !previous.is_empty() && !previous.contains(&label);
+            if is_foreign || path.is_symlink() {
+                let what = if is_foreign {
+                    "other content, or the metrics of another key"
+                } else {
+                    "a symbolic link"
+                };
+                let backup = path.with_added_extension("replaced");
+                // An earlier backup is kept, because it is more likely to have what the user misses.
+                let kept = match std::fs::hard_link(path, &backup) {
+                    Ok(()) => format!(", now in {}", backup.display()),
+                    Err(_) => String::new(),
+                };
+                report(&format!("replacing {what}{kept}; give each key its own regular file"));
+            }
+            if is_foreign {
                 previous.clear();
             }
             replace(path, &self.text(&previous, key, exit, SystemTime::now()))
@@ -97,14 +109,13 @@ impl RunMetrics {
     }
 }
 
-/// Reads the file that an earlier invocation wrote. Fails for anything else, which must not be replaced.
+/// Reads the existing file. Fails for anything that must not be replaced.
 fn previous_text(path: &Path) -> io::Result<String> {
     let reject = |reason| Err(io::Error::other(reason));
-    match path.symlink_metadata() {
-        Ok(metadata) if metadata.is_symlink() => {
-            return reject("it must be a regular file, but is a symbolic link");
-        }
-        Ok(metadata) if !metadata.is_file() => return reject("it must be a regular file"),
+    // A link such as /dev/stdout leads to a regular file if the output is redirected.
+    let is_descriptor = path.read_link().is_ok_and(|target| target.starts_with("/proc"));
+    match path.metadata() {
+        Ok(metadata) if is_descriptor || !metadata.is_file() => return reject("it must be a regular file"),
         Ok(metadata) if metadata.len() > MAX_FILE_BYTES => {
             return reject("the existing file exceeds the limit of 1 MiB, so it was not replaced");
         }
@@ -112,17 +123,7 @@ fn previous_text(path: &Path) -> io::Result<String> {
         // If the path is unusable, writing reports why.
         Err(_) => return Ok(String::new()),
     }
-    let text = String::from_utf8_lossy(&std::fs::read(path)?).trim().to_owned();
-    let is_ours = |line: &str| {
-        ["tenure_run_", "# HELP tenure_run_", "# TYPE tenure_run_"]
-            .iter()
-            .any(|start| line.starts_with(start))
-    };
-    if text.lines().all(is_ours) {
-        Ok(text)
-    } else {
-        reject("the existing file has other content, so it was not replaced")
-    }
+    Ok(String::from_utf8_lossy(&std::fs::read(path)?).trim().to_owned())
 }
 
 /// Reads the value of a metric from the file that an earlier invocation wrote.
@@ -133,9 +134,7 @@ fn value_in(text: &str, name: &str) -> Option<f64> {
 
 /// Replaces the file atomically, so that the collector never reads a partial file.
 fn replace(path: &Path, text: &str) -> io::Result<()> {
-    let mut name = path.as_os_str().to_owned();
-    name.push(format!(".{}", std::process::id()));
-    let new = PathBuf::from(name);
+    let new = path.with_added_extension(std::process::id().to_string());
     // Writing to a link that has this name would change the link's target.
     let _ = std::fs::remove_file(&new);
     let replaced =

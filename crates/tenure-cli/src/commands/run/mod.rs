@@ -108,7 +108,7 @@ pub(crate) struct Run {
     /// Write the outcome to PATH for the textfile collector of the Prometheus node exporter.
     ///
     /// The file is written even if the command was not run. Each key needs its own file. A symbolic link, or a file
-    /// with other content, is reported and not replaced.
+    /// without this key's metrics, is replaced too. The first of them is kept as PATH.replaced.
     #[arg(long, value_name = "PATH", help_heading = heading::OUTPUT)]
     pub(crate) metrics_file: Option<PathBuf>,
 

@@ -58,14 +58,16 @@ def wait_until_readable(descriptors: Sequence[int], timeout: float | None) -> li
 
 
 def _wait_under_eventlet(descriptors: Sequence[int], timeout: float | None) -> list[int]:
-    """eventlet removes ``poll``, and allows only one waiter per descriptor, so each waiter has its own duplicates."""
-    with contextlib.ExitStack() as stack:
-        originals = {}
+    """eventlet removes ``poll``, so each waiter selects on one descriptor of its own, which stands for all the others.
+
+    eventlet allows only one waiter per descriptor. Its ``select`` also resumes a thread once for each descriptor that is ready,
+    and a second time would end whatever the application waits for next.
+    """
+    with sys.modules["eventlet.patcher"].original("select").epoll() as group:
         for descriptor in descriptors:
-            duplicate = os.dup(descriptor)
-            stack.callback(os.close, duplicate)
-            originals[duplicate] = descriptor
-        return [originals[duplicate] for duplicate in select.select(list(originals), (), (), timeout)[0]]
+            group.register(descriptor, select.POLLIN)
+        select.select((group.fileno(),), (), (), timeout)
+        return [descriptor for descriptor, _ in group.poll(0)]
 
 
 def working_directory() -> str | None:

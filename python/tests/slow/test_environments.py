@@ -98,6 +98,17 @@ class Eventlet(Case):
         """
         self.assert_program_passes(text, before=EVENTLET)
 
+    def test_a_wait_for_two_ready_pipes_does_not_end_the_next_wait_of_its_thread(self) -> None:
+        text = """
+            pipes = dict(os.pipe() for _ in range(2))
+            for writer in pipes.values():
+                os.write(writer, b"!")
+            ready = tenure._channel.wait_until_readable(list(pipes), None)
+            assert eventlet.spawn(lambda: "its own result").wait() == "its own result"
+            assert sorted(ready) == sorted(pipes)
+        """
+        self.assert_program_passes(text, before=EVENTLET)
+
     def test_a_call_that_does_not_yield_causes_no_false_loss(self) -> None:
         text = """
             with locks.lock(key, ttl=3) as lease:

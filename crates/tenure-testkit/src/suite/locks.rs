@@ -386,10 +386,18 @@ async fn one_client_holds_a_thousand_keys(h) needs [Processors] {
     for lease in &leases {
         assert_eq!(h.truth(lease.key()).await, [lease.owner().to_string()]);
     }
+    let last_key = leases.last().expect("there are leases").key().clone();
     drop(leases);
     let dropped = Instant::now();
-    eventually(HANG, "the leftovers", Vec::<String>::new(), || h.leftovers()).await;
-    check_bound(dropped.elapsed(), Duration::from_secs(2) + unbatched);
+    // Reading all keys takes seconds on S3, which must not count as the time of the releases.
+    eventually(HANG, "the last lock", Vec::<String>::new(), || h.truth(&last_key)).await;
+    let mut took = Duration::ZERO;
+    let read_leftovers = || {
+        took = dropped.elapsed();
+        h.leftovers()
+    };
+    eventually(HANG, "the leftovers", Vec::<String>::new(), read_leftovers).await;
+    check_bound(took, Duration::from_secs(2) + unbatched);
 }
 
 }

@@ -485,6 +485,7 @@ async fn check_around_an_extension(h: &dyn Harness, lease: &Lease, rounds: u32, 
 async fn assert_not_taken(lease: &Lease) {
     if !lease.is_held() {
         assert_eq!(lease.lost().await, LossCause::Expired);
-        end_after_miss("a lease was not renewed in time");
+        // The error names the key, and why its last renewal failed.
+        end_after_miss(lease.run(async {}).await.expect_err("the lease is lost"));
     }
 }

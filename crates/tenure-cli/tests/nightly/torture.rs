@@ -192,7 +192,7 @@ fn mistakes_are_found_on_redis() {
     let bench = Bench::new();
     for together in MISTAKES.chunks(7) {
         let begin = |(name, _, seed): &(&str, u32, u32)| {
-            let url = bench.bare_url();
+            let url = bench.url();
             let seed = seed.to_string();
             // Timing varies on a real server, so the run may need further seeds.
             let words = ["torture", &url, "--json", "--broken", name, "--seed", &seed, "--for", "5m"];

@@ -66,6 +66,10 @@ impl Connection {
         state.paused_until = None;
     }
 
+    pub(crate) fn set_timeout(&self, timeout: Duration) {
+        self.lock().faults.limit = timeout;
+    }
+
     pub(crate) fn cut_off(&self, span: Duration) {
         self.lock().partitioned_until = Some(Instant::now() + span);
     }

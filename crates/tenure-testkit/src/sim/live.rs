@@ -17,8 +17,9 @@ use super::phases::run;
 use super::world::{Store, World};
 use super::{Report, Setup};
 use crate::broken::Broken;
-use crate::chaos::Faults;
+use crate::chaos::{Connection, Faults};
 use crate::judge::{Expectations, judge, judge_only};
+use crate::patience::HANG;
 
 /// The durations are shorter than in virtual time, where waiting costs nothing.
 const TTL: Duration = Duration::from_secs(1);
@@ -37,10 +38,18 @@ struct Server {
     redis: Redis,
     /// The prefix of the run's keys.
     prefix: String,
+    /// The connections whose requests stop timing out when the faults end.
+    patient_connections: Vec<Arc<Connection>>,
 }
 
 #[async_trait]
 impl Store for Server {
+    fn calm(&self) {
+        for connection in &self.patient_connections {
+            connection.set_timeout(HANG);
+        }
+    }
+
     async fn holders(&self, key: &Key) -> Vec<Owner> {
         let view = self.redis.look(key).await;
         view.map(|view| view.holders.iter().filter_map(|holder| holder.owner).collect()).unwrap_or_default()
@@ -121,7 +130,10 @@ pub async fn on_redis(url: &str, seed: u64, setup: Setup, broken: Option<Broken>
         world.add_behind_chaos(engine, background);
     }
     let redis = options.connect(&Background::on_this_runtime(rand::random())).await?;
-    let history = run(world, Arc::new(Server { redis, prefix })).await;
+    // On a busy machine, a request can time out without any fault. That breaks `served`, and would pass for a mistake.
+    let patient_clients = if broken.is_some() { &world.clients[..] } else { &[] };
+    let patient_connections = patient_clients.iter().flat_map(|client| client.connections.clone()).collect();
+    let history = run(world, Arc::new(Server { redis, prefix, patient_connections })).await;
     // A notification that is lost, or that arrives after its grant has expired, acts like one without a
     // listener. The client releases the grant and the next waiter receives it, so FIFO order cannot be
     // expected.

@@ -176,7 +176,15 @@ async fn r3_an_entry_whose_queue_was_not_read_is_undone() {
     let server = ZookeeperServer::start(options).unwrap();
     let mut raw = server.raw().unwrap();
     let background = Background::threads().unwrap();
-    let mut entries = || (0..1000).find_map(|_| raw.children("/locks/a").ok()).unwrap();
+    let mut entries = || {
+        let began = Instant::now();
+        loop {
+            match raw.children("/locks/a") {
+                Ok(entries) => return entries,
+                Err(error) => assert!(began.elapsed() < HANG, "the server rejects every read: {error}"),
+            }
+        }
+    };
     let url = format!("zk://{}/locks?timeout=60s", server.address());
     until("a claim fails after its write", HANG, async || {
         let Ok(engine) = zookeeper::open(&url, &background).await else { return false };

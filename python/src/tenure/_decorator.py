@@ -40,7 +40,9 @@ def current_lease() -> Lease:
     try:
         return _current.get()
     except LookupError:
-        raise LookupError("current_lease() must be called inside a function that a lock or a job decorates") from None
+        raise LookupError(
+            "current_lease() must be called inside a function that a lock or a job decorates, and not in a generator"
+        ) from None
 
 
 def decorate(function: Function, section_of: SectionOfCall) -> Any:  # noqa: ANN401

@@ -1,6 +1,7 @@
 //! The connections and permissions that commands need on a database, and the errors when those are missing.
 
 mod demotion;
+mod durability;
 mod maintenance;
 mod mysql;
 mod revisions;

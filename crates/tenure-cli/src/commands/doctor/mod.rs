@@ -11,6 +11,7 @@ mod finding;
 mod latency;
 mod neighbors;
 mod redis;
+mod replication;
 mod server;
 mod settings;
 mod show;

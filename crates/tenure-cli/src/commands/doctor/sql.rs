@@ -11,7 +11,7 @@ use super::check::Check;
 use super::clock::Reading;
 use super::finding::{Finding, Level};
 use super::settings::Settings;
-use super::{REQUEST_TIMEOUT, Result};
+use super::{REQUEST_TIMEOUT, Result, replication};
 use crate::client::database::{Database, DatabaseConnection};
 
 /// The query for PostgreSQL's settings and state.
@@ -27,10 +27,11 @@ const POSTGRES: &str =
 const MYSQL: &str =
     "show global variables where variable_name in ('version', 'innodb_flush_log_at_trx_commit',
     'sync_binlog', 'log_bin', 'read_only', 'innodb_read_only',
-    'max_connections', 'wait_timeout', 'rpl_semi_sync_master_enabled',
-    'rpl_semi_sync_source_enabled', 'wsrep_on', 'tx_isolation', 'transaction_isolation')";
+    'max_connections', 'wait_timeout', 'wsrep_on', 'tx_isolation', 'transaction_isolation')
+    or variable_name like 'rpl_semi_sync%'";
 const MYSQL_STATUS: &str =
-    "show global status where variable_name in ('Threads_connected', 'Slaves_connected')";
+    "show global status where variable_name in ('Threads_connected', 'Slaves_connected')
+    or variable_name like 'Rpl_semi_sync%'";
 
 const POSTGRES_CLOCK: &str = "select (extract(epoch from clock_timestamp()) * 1000000)::bigint";
 const MYSQL_CLOCK: &str =
@@ -106,13 +107,7 @@ async fn postgres(connection: &mut PgConnection, url: &str, guarantees: &Guarant
     if settings.text("in_recovery") == "true" {
         findings.push(Finding::replica("Connect to the primary."));
     }
-    if settings.number("replicas") > 0.0 {
-        let replication = match settings.text("synchronous_standby_names") {
-            "" => Replication::Asynchronous,
-            _ => Replication::Synchronous,
-        };
-        findings.push(replicas(replication));
-    }
+    findings.extend(replication::of_postgres(&settings, is_current));
     findings.push(match guarantees.wakes {
         Wakes::Poll => Level::Note.finding(
             Check::Pooler,
@@ -192,7 +187,7 @@ async fn mysql(connection: &mut MySqlConnection) -> Result<Vec<Finding>> {
     if ["read_only", "innodb_read_only"].iter().any(|name| !["", "OFF"].contains(&settings.text(name))) {
         findings.push(Finding::replica("Connect to the primary."));
     }
-    findings.extend(mysql_replicas(connection, &settings).await);
+    findings.extend(replication::of_mysql(connection, &settings).await);
     if settings.text("wsrep_on") == "ON" {
         findings.push(Level::Warning.finding(
             Check::Replicas,
@@ -212,31 +207,6 @@ async fn mysql(connection: &mut MySqlConnection) -> Result<Vec<Finding>> {
         ));
     }
     Ok(findings)
-}
-
-/// `None` if the server has no replicas.
-async fn mysql_replicas(connection: &mut MySqlConnection, settings: &Settings) -> Option<Finding> {
-    let semi_sync = ["rpl_semi_sync_master_enabled", "rpl_semi_sync_source_enabled"];
-    let semi_sync = semi_sync.into_iter().any(|name| settings.text(name) == "ON");
-    let replication = if semi_sync { Replication::Synchronous } else { Replication::Asynchronous };
-    // MariaDB shows this count to every user.
-    if !settings.text("Slaves_connected").is_empty() {
-        return (settings.number("Slaves_connected") > 0.0).then(|| replicas(replication));
-    }
-    // MySQL added the first statement in 8.0.22, and removed the second in 8.4.
-    for query in ["show replicas", "show slave hosts"] {
-        if let Ok(rows) = sqlx::raw_sql(query).fetch_all(&mut *connection).await {
-            return (!rows.is_empty()).then(|| replicas(replication));
-        }
-    }
-    (settings.text("log_bin") == "ON" && !semi_sync).then(|| {
-        Level::Note.finding(
-            Check::Replicas,
-            "this user may not list the replicas, and commits do not wait for replication",
-            "If a replica exists and is promoted, it may lack the latest acquisitions.",
-            "Run doctor as a user with the REPLICATION SLAVE privilege.",
-        )
-    })
 }
 
 /// Reports who can write to a primary that was demoted.
@@ -291,6 +261,16 @@ fn mysql_commits(settings: &Settings) -> Finding {
             "Set innodb_flush_log_at_trx_commit to 1.",
         );
     }
+    // After a crash, the server rolls back the commits that its binary log lacks.
+    let sync = settings.text("sync_binlog");
+    if settings.text("log_bin") == "ON" && sync != "1" {
+        return Level::Warning.finding(
+            Check::Durability,
+            format!("the binary log is on, and sync_binlog is {sync}"),
+            LOST_COMMITS,
+            "Set sync_binlog to 1.",
+        );
+    }
     Finding::ok(Check::Durability, "every commit is flushed to disk")
 }
 
@@ -309,23 +289,4 @@ fn isolation(level: &str) -> Finding {
         "In a fenced transaction, enter the fence before the first read.",
     )
     .unless(level.starts_with("read committed"))
-}
-
-/// Whether a commit waits until a replica has it.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Replication {
-    Synchronous,
-    Asynchronous,
-}
-
-fn replicas(replication: Replication) -> Finding {
-    if replication == Replication::Synchronous {
-        return Finding::ok(Check::Replicas, "commits wait for replication");
-    }
-    Level::Warning.finding(
-        Check::Replicas,
-        "commits do not wait for replication",
-        "A promoted replica may lack the latest acquisitions, so two clients may hold the same lock.",
-        "Use synchronous replication, and check the fencing token at the resource.",
-    )
 }

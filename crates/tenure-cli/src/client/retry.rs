@@ -78,8 +78,13 @@ impl RetryBudget {
         // Once the wait is used up, the outage budget is what allows the retry, so the wait does not limit the delay.
         let delay = if self.wait.is_zero() { delay } else { delay.min(self.wait) };
         time::sleep(delay).await;
+        self.deduct(delay);
+    }
+
+    /// Deducts time from the wait, unless that is unlimited.
+    pub(crate) fn deduct(&mut self, spent: Duration) {
         if self.wait != FOREVER {
-            self.wait = self.wait.saturating_sub(delay);
+            self.wait = self.wait.saturating_sub(spent);
         }
     }
 }

@@ -107,7 +107,7 @@ async fn campaign_and_run(args: &Elect, session: &mut Session) -> Result<Exit, F
         match job.run(Held::Leadership(leadership), Standby::default(), session).await {
             End::Exit(exit) => return Ok(exit),
             End::LostAndInterrupted(signal) => return Err(signal.into()),
-            End::Lost => {}
+            End::LostBeforeStart | End::Lost => {}
         }
     }
 }

@@ -98,6 +98,8 @@ pub(crate) struct Job<'a> {
 pub(crate) enum End {
     /// `tenure` should exit with this status.
     Exit(Exit),
+    /// The lock was lost before the command had started.
+    LostBeforeStart,
     /// The lock was lost, and no process of the command is left.
     Lost,
     /// The lock was lost, and `tenure` also received a stop signal, so it must not try to acquire the lock again.
@@ -132,7 +134,7 @@ impl<'a> Job<'a> {
         let acquired_at = Moment::now();
         match self.prepare(&held, session).await {
             Ok(()) => {}
-            Err(Abort::Lost) => return End::Lost,
+            Err(Abort::Lost) => return End::LostBeforeStart,
             Err(Abort::Signal(signal)) => {
                 self.release_unused(held).await;
                 return End::Exit(Exit::of_signal(signal.as_raw()));

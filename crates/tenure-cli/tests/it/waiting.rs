@@ -166,6 +166,23 @@ fn a_lease_lost_before_its_full_ttl_starts_no_command() {
     assert!(!bench.file("started").exists());
 }
 
+/// The store stalls for longer than the first TTL of a handoff.
+#[test]
+fn a_lease_lost_before_its_command_is_waited_for_again() {
+    let bench = Bench::new();
+    let holder = bench.holder(&["k"]);
+    let (proxy, url) = proxy(&bench);
+    let waiter = bench.run_on(&url, &["--outlast", "1m", "k", "--", "touch", "started"]);
+    until("it waits", || bench.stored_keys().len() > 1);
+
+    proxy.hold(Direction::Request, true);
+    holder.end_by(Signal::TERM).exits(143);
+    until("the handoff has expired", || bench.stored_keys().is_empty());
+    proxy.hold(Direction::Request, false);
+    waiter.exits(0);
+    assert!(bench.file("started").exists());
+}
+
 /// An engine may require only a timer from its caller, and that timer does not outlive a call.
 #[test]
 fn a_program_without_tokio_holds_the_locks_of_the_command() {

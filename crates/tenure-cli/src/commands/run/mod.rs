@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use tenure::{Once, Tenure};
+use tenure::{Moment, Once, Tenure};
 
 use crate::args::engine_url::EngineArgs;
 use crate::args::lock::LockArgs;
@@ -28,6 +28,10 @@ mod once;
 
 use metrics::RunMetrics;
 use once::OnceArgs;
+
+/// How often the lock is acquired again because it was lost before the command had started. A TTL that is too short for
+/// the store would otherwise cause an endless loop.
+const MAX_RESTARTS: u32 = 3;
 
 /// The end of `--help`.
 pub(crate) const HELP: &str = "\
@@ -161,7 +165,7 @@ async fn connect_and_run(args: &Run, metrics: &RunMetrics) -> Result<Exit, Failu
 /// Acquires the locks, runs the command, and releases them. Fails only before the command has started.
 async fn run_under_lock(
     args: &Run,
-    standby: Standby,
+    mut standby: Standby,
     session: &mut Session,
     metrics: &RunMetrics,
 ) -> Result<Exit, Failure> {
@@ -181,14 +185,33 @@ async fn run_under_lock(
     {
         return Ok(job.could_not_start(&error));
     }
-    // A signal drops the acquisition, which leaves the queue.
-    let acquired = session.signals.interrupt(acquire(args, once, &session.tenure, session.retries)).await??;
-    let Some(held) = acquired else { return Ok(Exit::OK) };
-    metrics.granted();
-    Ok(match job.run(held, standby, session).await {
-        End::Exit(exit) => exit,
-        End::Lost | End::LostAndInterrupted(_) => Exit::Lost,
-    })
+    let mut retries = session.retries;
+    let mut restarts = 0;
+    loop {
+        let began = Moment::now();
+        // A signal drops the acquisition, which leaves the queue.
+        let acquired =
+            match session.signals.interrupt(acquire(args, once.clone(), &session.tenure, retries)).await? {
+                // Scripts expect the status of the loss if the store stays unavailable.
+                Err(failure) if restarts > 0 && failure.exit == Exit::Unavailable => {
+                    return Err(Failure { exit: Exit::Lost, ..failure });
+                }
+                acquired => acquired?,
+            };
+        let Some(held) = acquired else { return Ok(Exit::OK) };
+        metrics.granted();
+        match job.run(held, std::mem::take(&mut standby), session).await {
+            End::Exit(exit) => return Ok(exit),
+            // A run-once job has recorded its start, so it would take its own record for a failed run.
+            End::LostBeforeStart if once.is_none() => retries.deduct(Moment::now().since(began)),
+            End::LostBeforeStart | End::Lost | End::LostAndInterrupted(_) => return Ok(Exit::Lost),
+        }
+        if retries.wait.is_zero() || restarts == MAX_RESTARTS {
+            return Ok(Exit::Lost);
+        }
+        restarts += 1;
+        log::message("waiting for the lock again");
+    }
 }
 
 /// Returns `None` if a run-once job has already run.

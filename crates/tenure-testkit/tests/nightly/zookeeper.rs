@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use tenure::{ErrorKind, Tenure};
 use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::server::{Data, ZookeeperOptions, ZookeeperServer};
+use tenure_testkit::server::{Data, ZookeeperEnsemble, ZookeeperOptions, ZookeeperServer};
 
 use crate::support::*;
 
@@ -88,6 +88,31 @@ async fn a_local_session_is_upgraded_when_it_holds_a_lock() {
         assert!(lease.is_held());
         let _ = lease.release().await.unwrap();
     }
+}
+
+async fn slow_commits_cost_no_lease(has_local_sessions: bool) {
+    let mut options = ZookeeperOptions::default();
+    options.extra.push(format!("localSessionsEnabled={has_local_sessions}"));
+    options.extra.push(format!("localSessionsUpgradingEnabled={has_local_sessions}"));
+    let ensemble = ZookeeperEnsemble::start(2, &options).unwrap();
+    let follower = 1 - ensemble.leader().unwrap();
+    let tenure = client(&ensemble.members()[follower..=follower]).await;
+    let ttl = Duration::from_secs(30);
+    let lease = tenure.mutex("a").ttl(ttl).acquire().await.unwrap();
+    ensemble.delay_member(follower, Duration::from_secs(3));
+    tokio::time::sleep(ttl * 5 / 4).await;
+    assert!(lease.is_held(), "{:?}", lease.renewal_error());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn r22_slow_commits_cost_no_lease() {
+    slow_commits_cost_no_lease(false).await;
+}
+
+/// A follower opens a local session without its leader, however slow the link between them is.
+#[tokio::test(flavor = "multi_thread")]
+async fn r22_slow_commits_cost_no_lease_with_local_sessions() {
+    slow_commits_cost_no_lease(true).await;
 }
 
 /// The server's tick determines the minimum TTL.

@@ -1,22 +1,25 @@
 //! Finds out whether a silent connection is hung, or the ensemble is slow (slow stores, R22 in `DESIGN.md`).
 //!
 //! A session has one connection at a time, so moving it discards the replies in flight. A slow ensemble would then
-//! never confirm a renewal. The probe opens a separate session instead, which is a write that needs a quorum. If that
-//! overtakes the requests on the silent connection, the session is better off on the probe's server.
+//! never confirm a renewal. The probe sends a transaction in a separate session instead. If that overtakes the requests
+//! on the silent connection, the session is better off on the probe's server.
+//!
+//! Opening the session proves nothing, because a server with `localSessionsEnabled` does that without a quorum.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::AsyncWriteExt as _;
 
-use crate::engine::zookeeper::client::proto::{Encoder, SessionParams};
-use crate::engine::zookeeper::client::{Connector, Handshake};
+use crate::engine::zookeeper::client::proto::{Decoder, Encoder, SessionParams, Write, code};
+use crate::engine::zookeeper::client::{Connection, Connector, Handshake, framing};
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The timeout of the probe's session. It matters only if the probe is dropped before it has closed that session.
 const SESSION_TIMEOUT_MS: i32 = 4000;
 
-/// Tries the hosts after `host` in turn, and returns the first that opens a session within `timeout`.
+/// Tries the hosts after `host` in turn, and returns the first that opens a session and commits a transaction, each
+/// within `timeout`.
 pub(super) async fn find_responsive_host(
     connector: Arc<Connector>,
     mut host: usize,
@@ -27,15 +30,28 @@ pub(super) async fn find_responsive_host(
         host += 1;
         if let Ok(Handshake::Established(mut connection, _)) =
             connector.connect_to(host, &params, timeout).await
+            && let Ok(Some(())) = tokio::time::timeout(timeout, commit(&connector, &mut connection)).await
         {
-            let mut close = Encoder::default();
-            close.close(1);
-            // If this fails, the session expires.
-            let _ = connection.writer.write_all(&close.0).await;
             // After a stall, the server answers its connections in any order.
             tokio::time::sleep(RETRY_DELAY).await;
             return connection.host;
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }
+}
+
+/// Sends a transaction that changes nothing, and closes the session. Returns `None` unless a quorum has decided it.
+async fn commit(connector: &Connector, connection: &mut Connection) -> Option<()> {
+    let options = &connector.options;
+    let mut requests = Encoder::default();
+    requests.writes(1, options.acl, [Write::Check(options.names.home())].iter());
+    connection.writer.write_all(&requests.0).await.ok()?;
+    connection.writer.flush().await.ok()?;
+    let reply = framing::read_one(&mut connection.reader).await.ok()??;
+    let mut close = Encoder::default();
+    close.close(2);
+    // If this fails, the session expires.
+    let _ = connection.writer.write_all(&close.0).await;
+    // A transaction that fails is committed by a quorum too, unless the server has throttled it.
+    (Decoder(&reply).header()?.code != code::THROTTLED).then_some(())
 }

@@ -91,7 +91,7 @@ impl Store {
         Ok(RecordPage { records, next })
     }
 
-    /// Reads the records of `keys`. It omits those that have been deleted, and those that this user may not read.
+    /// Reads the records of `keys`. It omits those that have been deleted. One that this user may not read is an error.
     async fn read_records<'a>(
         &self,
         session: &Session,
@@ -100,7 +100,8 @@ impl Store {
         let names = &self.options().names;
         let results = session.read(keys.iter().map(|key| Read::Data(names.record(key))).collect()).await?;
         let found = keys.iter().zip(results).filter_map(|(key, result)| {
-            Some(result.data().transpose()?.map(|(data, stat)| (key, Record(data), stat)))
+            let stored = result.data().map_err(|error| error.key(key)).transpose()?;
+            Some(stored.map(|(data, stat)| (key, Record(data), stat)))
         });
         Ok(found.collect())
     }

@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use super::Core;
 use super::hold::{Hold, Settings};
+use super::pause::watch_for_pause;
 use super::queue_entry::{Blocker, EntryEvent, QueueEntry};
 use super::renewer::{Renewal, Ticket};
 use super::undo::undo;
@@ -93,6 +94,8 @@ enum Step {
     LateGrant,
     /// A single attempt found the key busy while this client was still undoing another request for it.
     BusyDuringUndo(Blocker),
+    /// The request has failed while this process was paused, which says nothing about the store.
+    FailedDuringPause(Error),
 }
 
 impl<W: Waiters> Acquisition<'_, W> {
@@ -100,6 +103,7 @@ impl<W: Waiters> Acquisition<'_, W> {
     pub(super) async fn run(&self) -> Result<Outcome> {
         let mut retried_broken_connection = false;
         let mut last_grant_was_late = false;
+        let mut retried_after_pause = false;
         let mut undo_waits = 0;
         let mut backoff = Duration::ZERO;
         // When the store last replied that the key is busy or contended.
@@ -110,17 +114,21 @@ impl<W: Waiters> Acquisition<'_, W> {
             let probe = self.settings.gate.as_ref().map_or(Ok(None), |gate| gate.admit())?;
             match self.attempt(probe).await {
                 Ok(Step::Done(outcome)) => return Ok(outcome),
-                Ok(Step::Restart | Step::Woken | Step::LateGrant) if self.waiters.is_empty() => {
+                Ok(Step::Restart | Step::Woken | Step::LateGrant | Step::FailedDuringPause(_))
+                    if self.waiters.is_empty() =>
+                {
                     return Ok(Outcome::Abandoned);
                 }
                 Ok(Step::Restart) => {
                     last_grant_was_late = false;
+                    retried_after_pause = false;
                     last_busy_at = Some(self.now());
                     backoff = next_backoff(backoff, self.now().since(began));
                     self.core.background.sleep_until(self.now() + backoff).await;
                 }
                 Ok(Step::Woken) => {
                     last_grant_was_late = false;
+                    retried_after_pause = false;
                     last_busy_at = Some(self.now());
                     backoff = Duration::ZERO;
                 }
@@ -137,6 +145,8 @@ impl<W: Waiters> Acquisition<'_, W> {
                 // A paused process explains one late grant, but not two in a row.
                 Ok(Step::LateGrant) if last_grant_was_late => return Err(late_grant_error()),
                 Ok(Step::LateGrant) => last_grant_was_late = true,
+                Ok(Step::FailedDuringPause(error)) if retried_after_pause => return Err(error.inconclusive()),
+                Ok(Step::FailedDuringPause(_)) => retried_after_pause = true,
                 // A waiter without a queue entry tolerates an outage as long as one with an entry does.
                 Err(error) if self.keeps_waiting(&error, last_busy_at) => {
                     tracing::debug!(key = %self.key, %error, "a waiter's acquire request failed; retrying");
@@ -179,7 +189,12 @@ impl<W: Waiters> Acquisition<'_, W> {
         let may_meet_leftover = !claim.join && self.core.undos.has_any(&claim.key);
         let sent = self.now();
         self.waiters.report(Report::Sent(claim.owner, sent));
-        let answer = self.core.engine.claim(&claim).await;
+        let request = self.core.engine.claim(&claim);
+        // Only a policy draws conclusions from an outage, so other locks save the timer.
+        let (answer, was_paused) = match &self.settings.gate {
+            Some(_) => Box::pin(watch_for_pause(&self.core.background, request)).await,
+            None => (request.await, false),
+        };
         if store_replied(&answer) {
             self.waiters.report(Report::Answered { sent, error: answer.as_ref().err() });
         }
@@ -221,7 +236,7 @@ impl<W: Waiters> Acquisition<'_, W> {
                 if error.may_have_taken_effect() {
                     undo(self.core, claim.stake(), sent);
                 }
-                Err(error)
+                if was_paused && error.is_outage() { Ok(Step::FailedDuringPause(error)) } else { Err(error) }
             }
         }
     }

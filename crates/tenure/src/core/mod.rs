@@ -27,6 +27,7 @@ pub(crate) mod acquire;
 pub(crate) mod hold;
 pub(crate) mod jobs;
 pub(crate) mod local_queue;
+mod pause;
 mod queue_entry;
 mod release_limit;
 mod releases;

@@ -282,3 +282,38 @@ async fn a_loss_hint_during_the_extension_of_a_handoff_is_not_forgotten() {
     sleep(ms(10)).await;
     assert!(!lease.is_held());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_timeout_degrades_a_lease_unless_the_process_was_paused() {
+    let (other, memory) = client();
+    let (tenure, engine) = Scripted::client(&memory);
+    let _held = other.mutex("k").acquire().await.unwrap();
+    let lock = tenure.mutex("k").policy(RUN_WITHOUT_LOCK);
+
+    engine.next(Call::Acquire, Fault::TimedOut(2 * SECOND));
+    let attempt = tokio::spawn(lock.try_acquire());
+    settle().await;
+    pause_process(ms(2600));
+    assert!(attempt.await.unwrap().unwrap().is_none(), "the second request finds the key busy");
+
+    engine.next(Call::Acquire, Fault::TimedOut(2 * SECOND));
+    assert!(lock.try_acquire().await.unwrap().unwrap().is_degraded());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refresh_that_times_out_during_a_pause_degrades_no_lease() {
+    let (other, memory) = client();
+    let (tenure, engine) = Scripted::client(&memory);
+    let held = other.mutex("k").acquire().await.unwrap();
+    engine.next(Call::Renew, Fault::TimedOut(2 * SECOND));
+    let waiter = tokio::spawn(tenure.mutex("k").policy(RUN_WITHOUT_LOCK).acquire());
+    sleep(ms(1100)).await;
+    pause_process(6 * SECOND);
+    engine.next(Call::Renew, Fault::Distance(ms(100)));
+    sleep(ms(10)).await;
+    let attempt = tenure.mutex("k").policy(RUN_WITHOUT_LOCK).try_acquire().await;
+    assert!(!matches!(attempt, Ok(Some(_))), "another client holds the key");
+    sleep(2 * SECOND).await;
+    drop(held);
+    assert!(!waiter.await.unwrap().unwrap().is_degraded());
+}

@@ -30,6 +30,8 @@ pub(crate) enum Fault {
     LostReply,
     /// The connection cannot be opened, so the request is not sent.
     NotSent,
+    /// The request is not sent, and fails after this long.
+    TimedOut(Duration),
 }
 
 #[derive(Debug)]
@@ -103,6 +105,10 @@ impl Scripted {
                 Err(Error::new(ErrorKind::Unavailable, "the connection broke").maybe())
             }
             Some(Fault::NotSent) => Err(Error::new(ErrorKind::Unavailable, "the connection was refused")),
+            Some(Fault::TimedOut(timeout)) => {
+                tokio::time::sleep(timeout).await;
+                Err(Error::new(ErrorKind::Unavailable, "the request timed out"))
+            }
         }
     }
 }

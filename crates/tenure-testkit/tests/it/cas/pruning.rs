@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
+use super::script::ReadFault;
 use super::{Client, Fixture, HOUR, KEY, release, seconds};
 
 const IDLE: Duration = seconds(600);
@@ -71,4 +72,16 @@ async fn pruning_covers_all_pages_and_only_its_own_prefix() {
     sleep(IDLE * 2).await;
     assert_eq!(client.tenure.prune(IDLE).await.unwrap().keys, 120);
     assert_eq!(fixture.memory.names(), [KEY]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_listing_survives_transient_failures_but_not_an_outage() {
+    let fixture = Fixture::new();
+    let holder = fixture.client();
+    let _lease = holder.acquire().await;
+    let operator = fixture.client();
+    operator.script.reads(vec![ReadFault::Throttled; 2]);
+    assert_eq!(operator.tenure.list_held("", 10).await.unwrap().keys.len(), 1);
+    operator.script.reads(vec![ReadFault::Throttled; 3]);
+    assert!(operator.tenure.list_held("", 10).await.unwrap_err().is_unavailable());
 }

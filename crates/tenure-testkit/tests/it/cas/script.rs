@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use tenure::Result;
 use tenure::engine::Cursor;
 use tenure::engine::cas::{Cell, CellStore, Profile, Reading, Version, Write, Written};
+use tenure::{Error, ErrorKind, Result};
 use tenure_testkit::cas::FaultyStore;
 use tokio::time::sleep;
 
@@ -18,6 +18,8 @@ pub(super) enum ReadFault {
     Stale(Option<Cell>),
     /// The request takes this long to reach the store.
     Slow(Duration),
+    /// The store rejects the request with a transient error.
+    Throttled,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -102,6 +104,7 @@ impl CellStore for Script {
         match fault {
             Some(ReadFault::Stale(cell)) => return Ok(Reading::new(cell, self.store.read(name).await?.time)),
             Some(ReadFault::Slow(delay)) => sleep(delay).await,
+            Some(ReadFault::Throttled) => return Err(Error::new(ErrorKind::Unavailable, "slow down")),
             None => {}
         }
         self.store.read(name).await

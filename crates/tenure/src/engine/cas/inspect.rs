@@ -15,6 +15,8 @@ use crate::contract::{Cursor, Page, PrunePage, RecordPage, View, Wake, Woken};
 
 /// How many cells of a page are read concurrently. It leaves most of the lane to the client's other calls.
 const CONCURRENT_READS: usize = 16;
+/// The delays before a request of a listing is repeated. Together they outlast the second for which stores throttle.
+const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(1)];
 
 impl Client {
     pub(super) async fn look(&self, key: &Key) -> Result<View> {
@@ -105,11 +107,13 @@ impl Client {
     /// Reads the cells of one page, and skips those that are not locks. A name does not reveal its key, so every cell
     /// must be read.
     async fn read_page(&self, after: Option<Cursor>) -> Result<(Vec<Arc<KnownCell>>, Option<Cursor>)> {
-        let (names, next) = self.request(Lane::Others, self.store.list(after), |error| error).await?;
+        let list = || self.request(Lane::Others, self.store.list(after.clone()), |error| error);
+        let (names, next) = self.with_retries(list).await?;
         let listed: Vec<_> = names.into_iter().map(|name| self.cell(name)).collect();
         let mut cells = Vec::new();
         for chunk in listed.chunks(CONCURRENT_READS) {
-            let results = join_all(chunk.iter().map(|cell| self.read(cell, Lane::Others))).await;
+            let reads = chunk.iter().map(|cell| self.with_retries(|| self.read(cell, Lane::Others)));
+            let results = join_all(reads).await;
             for (cell, result) in chunk.iter().zip(results) {
                 match result {
                     Ok(()) => cells.push(cell.clone()),
@@ -119,6 +123,21 @@ impl Client {
             }
         }
         Ok((cells, next))
+    }
+
+    /// Repeats a request after a transient failure. A listing reads every cell, so it is likely to meet one. A timeout
+    /// is final, because the caller would otherwise wait for several.
+    async fn with_retries<T, F: Future<Output = Result<T>>>(&self, request: impl Fn() -> F) -> Result<T> {
+        for delay in RETRY_DELAYS {
+            let sent = self.background.now();
+            let reply = request().await;
+            let has_timed_out = self.background.now().since(sent) >= self.options.timeout;
+            if has_timed_out || !reply.as_ref().is_err_and(Error::is_unavailable) {
+                return reply;
+            }
+            tokio::time::sleep(delay).await;
+        }
+        request().await
     }
 
     /// Applies `question` to a listed cell. Returns `None` if the cell belongs to no key of this client.

@@ -19,6 +19,7 @@ use crate::contract::Cursor;
 ///
 /// - A write is atomic. If it is answered with [`Written::Done`], it is also durable.
 /// - A version identifies one state of one cell. It may be a hash of the body, because the engine never repeats a body.
+/// - A read returns only durable writes. The engine accepts a read that shows its own write as proof of that write.
 /// - A read may be stale, although that causes needless retries.
 /// - Times are durations since the Unix epoch, by the store's clock. The store must have read its clock between the
 ///   request and the reply. It may round down by up to [`Profile::tick`].

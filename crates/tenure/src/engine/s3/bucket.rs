@@ -193,7 +193,8 @@ impl Bucket {
         let names = (page.result.objects.iter())
             .filter(|object| object.size <= MAX_REPLY_BYTES as u64)
             .filter_map(|object| object.location.as_ref().strip_prefix(&self.prefix).map(str::to_owned));
-        Ok((names.collect(), page.page_token))
+        // Some stores end their last page with an empty token.
+        Ok((names.collect(), page.page_token.filter(|token| !token.is_empty())))
     }
 
     pub(super) async fn delete(&self, name: &str) -> Result<()> {
@@ -219,9 +220,13 @@ impl Bucket {
     fn explain(&self, action: Action, object: &str, reply: &Reply, error: &object_store::Error) -> Error {
         if reply.status.is_success() {
             let what = format!("the server's reply cannot be understood: {}", describe(error));
-            return Error::new(ErrorKind::Unavailable, what)
-                .advice("check that the endpoint is an S3 API")
-                .maybe();
+            let advice = if matches!(action, Action::List) {
+                // The library rejects a whole page for one name that is not a valid path.
+                "check that the endpoint is an S3 API, and use a prefix under which only Tenure stores objects"
+            } else {
+                "check that the endpoint is an S3 API"
+            };
+            return Error::new(ErrorKind::Unavailable, what).advice(advice).maybe();
         }
         let wall_clock = self.background.since_1970();
         let error =

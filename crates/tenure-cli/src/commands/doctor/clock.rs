@@ -95,7 +95,7 @@ pub(super) fn check_skew(readings: &[(String, Reading)]) -> Option<Finding> {
         return Some(Level::Warning.finding(
             Check::ClockSkew,
             format!("the clock of {ahead} is at least {at_least:.3} s ahead of the clock of {behind}"),
-            "If a slot migrates to a primary whose clock is ahead, its shared locks and permits end early, \
+            "If a slot migrates to a primary whose clock is ahead, its locks can end early, \
              and its jobs can run too early.",
             "Synchronize the primaries' clocks with NTP before you move slots. Do not step a clock while \
              its server has locks.",

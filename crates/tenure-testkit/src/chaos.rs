@@ -131,6 +131,11 @@ impl Engine for Chaos {
         self.send(Copies::Late, key.clone(), |inner, key| async move { inner.look(&key).await }).await?
     }
 
+    async fn inspect_holders(&self, key: &Key) -> Result<View> {
+        self.send(Copies::Late, key.clone(), |inner, key| async move { inner.inspect_holders(&key).await })
+            .await?
+    }
+
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
         let request = (starts_with.to_owned(), after);
         self.send(

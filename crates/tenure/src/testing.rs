@@ -160,6 +160,10 @@ impl Engine for Connection {
         self.if_available()?.look(key).await
     }
 
+    async fn inspect_holders(&self, key: &Key) -> Result<View> {
+        self.if_available()?.inspect_holders(key).await
+    }
+
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
         self.if_available()?.list(starts_with, after).await
     }

@@ -51,7 +51,7 @@ pub(crate) async fn with_holder(tenure: &Tenure, error: Error) -> Failure {
     let key = error.context().key.clone();
     let mut failure = Failure::from(error);
     if let (Exit::NotAcquired, Some(key), Some(message)) = (failure.exit, key, &mut failure.reason)
-        && let Ok(Ok(view)) = timeout(LOOKUP_TIMEOUT, tenure.inspect(&key)).await
+        && let Ok(Ok(view)) = timeout(LOOKUP_TIMEOUT, tenure.engine().inspect_holders(&key)).await
         // The store's reply may have named any of several holders.
         && let Some(shown) = view.holders.iter().find(|held| is_named_in(message, held)).or(view.holders.first())
         && let Some(host) = Host::parse(shown.host.as_deref()).describe()

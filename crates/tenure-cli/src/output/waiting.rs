@@ -44,7 +44,8 @@ pub(crate) async fn reporting<T>(
             time::sleep(delay).await;
             delay = if is_terminal { REDRAW_INTERVAL } else { LOG_INTERVAL };
             let Some((key, ahead)) = awaited() else { continue };
-            let holders = tenure.engine().look(&key).await.map(|view| view.holders).unwrap_or_default();
+            let holders =
+                tenure.engine().inspect_holders(&key).await.map(|view| view.holders).unwrap_or_default();
             let text = text(&key, tenure.guarantees().engine, &holders, ahead, progress.elapsed());
             if is_terminal { progress.draw(&format!("tenure: {text}")) } else { log::message(&text) }
         }

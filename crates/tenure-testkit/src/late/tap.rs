@@ -248,6 +248,10 @@ impl Engine for Tap {
         self.inner.look(key).await
     }
 
+    async fn inspect_holders(&self, key: &Key) -> Result<View> {
+        self.inner.inspect_holders(key).await
+    }
+
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
         self.inner.list(starts_with, after).await
     }

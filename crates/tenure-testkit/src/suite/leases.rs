@@ -12,8 +12,8 @@ use tenure::{Ends, ErrorKind, Key, Lease, LossCause, Moment, Released, Tenure};
 use tokio::sync::oneshot;
 
 use super::tools::assertions::{
-    assert_free, assert_no_leftovers, assert_still_valid, assert_validity_ends_before_expiry,
-    release_and_assert_empty,
+    assert_free, assert_no_leftovers, assert_not_taken, assert_still_valid,
+    assert_validity_ends_before_expiry, release_and_assert_empty,
 };
 use super::tools::clients::{pass_on, within};
 use super::tools::keys::{LONG_TTL, SHORT_TTL, at_least_min_ttl, key, short_ttl};
@@ -478,14 +478,5 @@ async fn check_around_an_extension(h: &dyn Harness, lease: &Lease, rounds: u32, 
             lease.extend(short_ttl(h) * 2).await.expect("extended");
         }
         tokio::time::sleep(short_ttl(h) / 30).await;
-    }
-}
-
-/// Asserts that a lease is held. An expiry under load is only a missed time bound.
-async fn assert_not_taken(lease: &Lease) {
-    if !lease.is_held() {
-        assert_eq!(lease.lost().await, LossCause::Expired);
-        // The error names the key, and why its last renewal failed.
-        end_after_miss(lease.run(async {}).await.expect_err("the lease is lost"));
     }
 }

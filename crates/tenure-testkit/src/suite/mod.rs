@@ -71,6 +71,8 @@ pub mod admission;
 pub mod bursts;
 pub mod cancel;
 pub mod claims;
+#[doc(hidden)]
+pub mod crowds;
 pub mod elections;
 pub mod faults;
 #[doc(hidden)]
@@ -116,6 +118,7 @@ const GROUPS: &[&[Case]] = &[
     faults::CASES,
     slow_stores::CASES,
     bursts::CASES,
+    crowds::CASES,
     outages::CASES,
     owners::CASES,
     waiters::CASES,

@@ -34,6 +34,7 @@ mod sim;
 mod simulator;
 mod sql_contention;
 mod sql_pruning;
+mod sql_sessions;
 mod sqlite;
 mod stale_handoff;
 #[path = "../support/mod.rs"]

@@ -298,3 +298,59 @@ async fn init_can_be_repeated_and_run_concurrently() {
     let error = tenure::engine::mysql::init(&url).await.unwrap_err();
     assert!(error.to_string().contains("but this release of Tenure supports version"), "{error}");
 }
+
+/// Counts the rows that the session reads for some calls.
+async fn rows_read(connection: &mut MySqlConnection, calls: impl AsyncFnOnce(&mut MySqlConnection)) -> u64 {
+    async fn total(connection: &mut MySqlConnection) -> u64 {
+        let status = "show session status where variable_name in ('Handler_read_next', 'Handler_read_prev')";
+        let rows = connection.fetch_all(status).await.unwrap();
+        rows.iter().map(|row| row.get_unchecked::<String, _>(1).parse::<u64>().unwrap()).sum()
+    }
+    let before = total(connection).await;
+    calls(connection).await;
+    total(connection).await - before
+}
+
+fn numbers(count: u32) -> String {
+    (1..=count).map(|number| format!("select {number} as n")).collect::<Vec<_>>().join(" union all ")
+}
+
+#[tokio::test]
+async fn r28_a_waiter_does_not_read_the_whole_queue() {
+    let (server, mut one) = prepared().await;
+    let mut counts = Vec::new();
+    for (name, waiters) in [("a", 50), ("b", 500)] {
+        assert_eq!(
+            verdicts(&mut one, &[claim(name, 1, ALONE, true), claim(name, 2, ALONE, true)]).await,
+            ["1", "3"]
+        );
+        server.sql(&format!("delete from tenure_places where name = '{name}'"));
+        server.sql(&format!(
+            "insert into tenure_places select '{name}', n, lpad(n, 16, '0'), 1, 0, 0, 1000, 1 << 60, '', '' from ({}) x",
+            numbers(waiters)
+        ));
+        let stake = format!("concat('{:010}{:019}', x'{:032x}', '0001{name}')", 1, 3600 * SECOND, 3);
+        let calls = async |one: &mut MySqlConnection| {
+            assert_eq!(send(one, &[claim(name, 3, ALONE, true)]).await.unwrap()[0][4], waiters.to_string());
+            let inspect = format!("tenure_inspect('{name}', false)");
+            for call in [format!("tenure_renew({stake})"), format!("tenure_poll({stake})"), inspect] {
+                one.execute(sqlx::raw_sql(AssertSqlSafe(format!("call {call}")))).await.unwrap();
+            }
+        };
+        counts.push(rows_read(&mut one, calls).await);
+    }
+    assert!(counts[0] > 0 && counts[1] <= counts[0] * 3 / 2, "{counts:?} rows behind 50 and 500 waiters");
+}
+
+#[tokio::test]
+async fn a_listing_reads_no_row_beyond_its_prefix() {
+    let (server, mut one) = prepared().await;
+    let keys = format!("select concat('order/', n), 1, 1 from ({}) x", numbers(500));
+    server.sql(&format!("insert into tenure_keys (name, raw, used_us) {keys}"));
+    assert_eq!(verdicts(&mut one, &[claim("jobs/a", 1, ALONE, false)]).await, ["1"]);
+    let list = async |one: &mut MySqlConnection| {
+        assert_eq!(one.fetch_all("call tenure_list('jobs/', '', 1000)").await.unwrap().len(), 1);
+    };
+    let rows = rows_read(&mut one, list).await;
+    assert!(rows < 10, "{rows} rows were read");
+}

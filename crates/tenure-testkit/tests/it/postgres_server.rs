@@ -207,6 +207,16 @@ async fn the_writable_one_of_several_hosts_is_found() {
     }
 }
 
+/// Two hosts that never reply use up the timeout of a whole attempt to connect.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_primary_is_found_behind_two_silent_hosts() {
+    let server = with_schema().await;
+    let silent = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let [first, second] = silent.each_ref().map(|listener| listener.local_addr().unwrap());
+    let url = server.url().replacen("@", &format!("@{first},{second},"), 1) + "?timeout=6s";
+    take_a_turn(connect(url).await.mutex("k")).await;
+}
+
 /// Aurora does not allow querying the position in the write-ahead log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn session_locks_work_without_the_log_position() {

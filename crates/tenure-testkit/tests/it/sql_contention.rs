@@ -1,13 +1,15 @@
 //! The locks of other transactions on PostgreSQL and MySQL are neither a busy lock nor an outage.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use sqlx::{Connection as _, Executor as _, MySqlConnection, PgConnection};
-use tenure::{ErrorKind, Outage, Policy};
+use tenure::engine::{Claim, Mode, Renewed, Stake};
+use tenure::{ErrorKind, Key, Outage, Owner, Policy};
 use tenure_testkit::harness::{MysqlHarness, PostgresHarness};
+use tenure_testkit::patience::{HANG, check_bound, until};
 
-use crate::support::{acquiring, assert_refused, connect, in_time, take_a_turn};
+use crate::support::{acquiring, assert_refused, connect, grant_of, in_time, take_a_turn};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -135,4 +137,98 @@ async fn the_timeout_decides_how_long_postgres_and_mysql_wait_for_a_table() {
     ])
     .await;
     assert!(results.iter().all(Result::is_ok), "{results:#?}");
+}
+
+/// `lock` locks the row of the key `blocked`, and `is_row_awaited` asks the server whether a call waits for a row.
+async fn a_renewal_waits_for_its_row(url: String, lock: &'static str, is_row_awaited: impl Fn() -> bool) {
+    let tenure = connect(&url).await;
+    let engine = tenure.engine();
+    let acquire = async |key: &str, id: u128| {
+        let claim = Claim {
+            key: Key::new(key).unwrap(),
+            owner: Owner::from_id(id),
+            mode: Mode::Permits { take: 1, of: 200 },
+            term: HOUR,
+            value: Vec::new(),
+            join: false,
+        };
+        Stake { raw: Some(grant_of(engine.claim(&claim).await).raw), ..claim.stake() }
+    };
+    let blocked = join_all((1..=200).map(|id| acquire("blocked", id))).await;
+    let free = acquire("free", 1000).await;
+    let mut other = Session::open(url.split('?').next().unwrap()).await;
+    other.execute(lock).await;
+
+    let began = Instant::now();
+    let replies = engine.renew(&[&blocked[..], std::slice::from_ref(&free)].concat()).await;
+    check_bound(began.elapsed(), Duration::from_secs(1));
+    assert!(matches!(&replies[199..], [Renewed::Unknown(error), Renewed::Kept(_)] if error.is_contended()));
+    assert_ne!(engine.renewal_group(&blocked[0]), engine.renewal_group(&free));
+
+    let renewed = async {
+        while !engine.renew(&blocked).await.iter().all(|reply| matches!(reply, Renewed::Kept(_))) {}
+    };
+    let unblocked = async {
+        until("the renewal waits for its row", HANG, async || is_row_awaited()).await;
+        let began = Instant::now();
+        assert!(matches!(engine.renew(std::slice::from_ref(&free)).await[..], [Renewed::Kept(_)]));
+        check_bound(began.elapsed(), Duration::from_millis(700));
+        other.execute("commit").await;
+    };
+    in_time(async { tokio::join!(renewed, unblocked) }).await;
+    for stake in blocked.iter().chain([&free]) {
+        let _ = engine.release(stake).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r27_a_renewal_on_postgres_or_mysql_queues_for_its_row_and_delays_no_other_key() {
+    let postgres = PostgresHarness::plain();
+    let mysql = MysqlHarness::plain();
+    for parameters in ["?timeout=60s", "?timeout=60s&connections=1"] {
+        let waiting =
+            "select 1 from pg_stat_activity where wait_event_type = 'Lock' and datname = current_database()";
+        a_renewal_waits_for_its_row(
+            postgres.server().url() + parameters,
+            "begin; select from tenure.keys where key = 'blocked' for update",
+            || !postgres.sql(waiting).is_empty(),
+        )
+        .await;
+        let waiting = "select 1 from information_schema.processlist where db = database() and id <> connection_id() \
+                       and info like '%name = %for update'";
+        a_renewal_waits_for_its_row(
+            mysql.server().url() + parameters,
+            "begin; select 1 from tenure_keys where name = 'blocked' for update",
+            || !mysql.server().sql(waiting).is_empty(),
+        )
+        .await;
+    }
+}
+
+/// The wait for the row outlasts the client's timeout.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_retried_renewal_that_times_out_on_postgres_is_no_outage() {
+    let postgres = PostgresHarness::plain();
+    let url = postgres.server().url();
+    let holder = connect(format!("{url}?timeout=60s")).await;
+    let lease = holder.mutex("blocked").ttl(HOUR).acquire().await.unwrap();
+    let stake = Stake {
+        key: lease.key().clone(),
+        owner: lease.owner(),
+        mode: Mode::Exclusive,
+        term: HOUR,
+        raw: Some(1),
+    };
+    let impatient =
+        tenure::Tenure::builder().url(format!("{url}?timeout=1s")).retry(tenure::Retry::default());
+    let impatient = impatient.connect().await.unwrap();
+    let mut other = Session::open(&url).await;
+    other.execute("begin; select from tenure.keys for update").await;
+    // On a busy machine, the batch can time out too.
+    let times_out_as_contention = async || {
+        let replies = impatient.engine().renew(std::slice::from_ref(&stake)).await;
+        matches!(&replies[..], [Renewed::Unknown(error)] if error.may_have_taken_effect() && error.is_contended())
+    };
+    until("the retry times out", HANG, times_out_as_contention).await;
+    other.execute("commit").await;
 }

@@ -60,6 +60,13 @@ impl Tenure {
         self.core().engine.look(&key).await.map_err(|error| with_context(error).key(&key))
     }
 
+    /// Like [`inspect`](Tenure::inspect), but may omit the waiters.
+    pub(crate) async fn inspect_holders(&self, key: &Key) -> Result<View> {
+        let with_context = |error: Error| self.with_context("inspect", error).key(key);
+        self.core().check_open().map_err(with_context)?;
+        self.core().engine.inspect_holders(key).await.map_err(with_context)
+    }
+
     /// Lists up to `limit` held keys that start with a prefix, with one request per page.
     ///
     /// This is meant for operators, not for hot paths: on Redis it scans all keys of the database. A key that is

@@ -125,6 +125,10 @@ impl Engine for Lazy {
         self.engine()?.look(key).await
     }
 
+    async fn inspect_holders(&self, key: &Key) -> Result<View> {
+        self.engine()?.inspect_holders(key).await
+    }
+
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
         self.engine()?.list(starts_with, after).await
     }

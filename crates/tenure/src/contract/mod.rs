@@ -36,7 +36,9 @@ pub const MAX_LEADER_VALUE_BYTES: usize = 65_536;
 ///
 /// # Contract
 ///
-/// - Every request has a timeout that the engine enforces.
+/// - Every request has a timeout that the engine enforces. The built-in engines also wait beyond it for an automatic
+///   renewal, for as long as its lease is valid. An engine in another crate cannot learn how long that is, so its
+///   leases do not survive a store whose replies take longer than its timeout.
 /// - Every error says whether the request [may have taken effect](Error::may_have_taken_effect).
 /// - Dropping a returned future must not cancel a request that was already sent.
 /// - The store's clock decides when a lock expires. An engine replies with durations, and Tenure counts them from
@@ -115,8 +117,7 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
     }
 
     /// Returns the same number for all stakes whose renewals are answered together. Tenure renews each group in a
-    /// separate call, so that a slow reply delays no other group.
-    #[doc(hidden)]
+    /// separate call, so that a slow reply delays no other group. The default puts all stakes into one group.
     fn renewal_group(&self, stake: &Stake) -> u64 {
         let _ = stake;
         0
@@ -139,6 +140,12 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
     /// Returns the holders, the waiters and the run record of a key.
     #[doc(alias = "inspect")]
     async fn look(&self, key: &Key) -> Result<View>;
+
+    /// Like [`look`](Engine::look), but may omit the waiters. Waiters and observers repeat this request, so its cost
+    /// should not grow with the queue. The default calls `look`.
+    async fn inspect_holders(&self, key: &Key) -> Result<View> {
+        self.look(key).await
+    }
 
     /// Returns one page of the held keys that start with a prefix. It may scan the store, so it is not meant for hot
     /// paths.

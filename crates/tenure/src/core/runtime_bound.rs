@@ -108,6 +108,10 @@ impl Engine for RuntimeBound {
         self.read(self.engine.look(key)).await
     }
 
+    async fn inspect_holders(&self, key: &Key) -> Result<View> {
+        self.read(self.engine.inspect_holders(key)).await
+    }
+
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
         self.read(self.engine.list(starts_with, after)).await
     }

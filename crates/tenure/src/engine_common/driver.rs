@@ -49,6 +49,11 @@ pub(crate) trait Driver: Debug + Any + Send + Sync {
 
     fn look(&self, key: &Key) -> impl Future<Output = Result<View>> + Send;
 
+    /// Calls `look` by default, which suits a store that has no queue, or cannot read its holders alone.
+    fn inspect_holders(&self, key: &Key) -> impl Future<Output = Result<View>> + Send {
+        Driver::look(self, key)
+    }
+
     fn list(&self, starts_with: &str, after: Option<Cursor>) -> impl Future<Output = Result<Page>> + Send;
 
     fn list_records(
@@ -129,6 +134,10 @@ impl<D: Driver> Engine for D {
         Driver::look(self, key).await.map_err(with_context(self, "look", key))
     }
 
+    async fn inspect_holders(&self, key: &Key) -> Result<View> {
+        Driver::inspect_holders(self, key).await.map_err(with_context(self, "look", key))
+    }
+
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
         let page = Driver::list(self, starts_with, after).await;
         page.map_err(|error| error.operation("list").within(Driver::promises(self).engine))
@@ -157,6 +166,13 @@ impl<D: Driver> Engine for D {
     }
 }
 
+/// Whether an inspection reads the queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Waiters {
+    Listed,
+    Omitted,
+}
+
 /// Returns the interest that applies to a batch of renewals.
 ///
 /// A batch has several groups if a wrapper does not forward `renewal_group`. It then gets the ordinary timeout, because
@@ -168,7 +184,13 @@ fn interest_in(driver: &impl Driver, stakes: &[Stake]) -> Interest {
 }
 
 /// Returns the renewal group for a server or a key. It is the same in every run, so that a simulation can be replayed.
-#[cfg(any(feature = "cas", feature = "redis-plain"))]
+#[cfg(any(
+    feature = "cas",
+    feature = "etcd",
+    feature = "mysql",
+    feature = "postgres",
+    feature = "redis-plain"
+))]
 pub(crate) fn group_of(subject: impl std::hash::Hash) -> u64 {
     std::hash::BuildHasher::hash_one(&foldhash::quality::FixedState::default(), subject)
 }

@@ -251,7 +251,7 @@ impl Election {
     }
 
     async fn read_leader(&self) -> Result<(Option<Leader>, NextRead)> {
-        let view = self.lock.inspect("leader").await?;
+        let view = self.lock.inspect_holders("leader").await?;
         let holder = view.holders.into_iter().next();
         // The store sends no notification when a TTL expires.
         let expires_in = holder.as_ref().map_or(MAX_POLL_INTERVAL, |holder| holder.remaining + EXPIRY_MARGIN);
@@ -370,7 +370,8 @@ impl Leadership {
     ///
     /// # Errors
     /// `Invalid` for a value that is too long. `Lost` if leadership is lost. `Unavailable` if the store did not reply,
-    /// in which case other clients may see either value. If the engine cannot [limit the request to the
+    /// in which case other clients may see either value. Such a request may even replace the value of a later call, if
+    /// it reaches the store after that one. If the engine cannot [limit the request to the
     /// holder](crate::engine::Engine::update_lock), a missing reply loses the leadership instead.
     #[doc(alias = "set_value")]
     pub async fn proclaim(&self, value: impl AsRef<[u8]>) -> Result<()> {

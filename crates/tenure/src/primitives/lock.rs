@@ -379,7 +379,8 @@ impl Lock {
     }
 
     /// Returns the number of waiters ahead of this lock in the store's queue, as of the store's last reply. Returns
-    /// `None` if this lock is not waiting, or if the engine keeps no queue.
+    /// `None` if this lock is not waiting, or if the engine keeps no queue. Far back in a queue, the number may
+    /// include waiters that have left.
     #[doc(alias = "queue_position")]
     #[must_use]
     pub fn ahead(&self) -> Option<usize> {
@@ -424,9 +425,9 @@ impl Lock {
         result.map_err(|error| self.with_context(operation, error))
     }
 
-    /// Inspects the key on behalf of `operation`.
-    pub(crate) async fn inspect(&self, operation: &'static str) -> Result<View> {
-        let view = async { self.tenure.inspect(self.key()?).await };
+    /// Reads the key's holders on behalf of `operation`.
+    pub(crate) async fn inspect_holders(&self, operation: &'static str) -> Result<View> {
+        let view = async { self.tenure.inspect_holders(self.key()?).await };
         view.await.map_err(|error| self.with_context(operation, error))
     }
 

@@ -131,7 +131,7 @@ impl Semaphore {
     /// This method only reads.
     #[doc(alias = "available_permits")]
     pub async fn available(&self) -> Result<u32> {
-        let view = self.template.inspect("available").await?;
+        let view = self.template.inspect_holders("available").await?;
         if let Some(Mode::Permits { of, .. }) = view.holders.first().map(|holder| holder.mode)
             && ![self.total, self.total.min(PORTABLE_PERMITS)].contains(&of)
         {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use serde::Serialize;
 use tenure::engine::Holder;
 use tenure::unpoisoned::Mutex;
-use tenure::{Lock, Moment, Tenure};
+use tenure::{Key, Lock, Moment, Tenure};
 use tokio::time;
 
 use crate::output::holder::Host;
@@ -105,7 +105,7 @@ impl Lookup {
     async fn holder(&self, tenure: &Tenure) -> Option<Holder> {
         let mut latest = self.latest.lock().await;
         if latest.as_ref().is_none_or(|seen| Moment::now() >= seen.at + LOOKUP_INTERVAL) {
-            let view = tenure.inspect(&self.key).await.ok();
+            let view = tenure.engine().inspect_holders(&Key::new(&self.key).ok()?).await.ok();
             let holder = view.and_then(|view| view.holders.into_iter().next());
             *latest = Some(Seen { at: Moment::now(), holder });
         }

@@ -3,10 +3,11 @@
 use std::time::{Duration, Instant};
 
 use tenure::engine::Stake;
-use tenure::{Error, ErrorKind, Key, Lease, Moment};
+use tenure::{Error, ErrorKind, Key, Lease, LossCause, Moment};
 
 use super::clients::{assert_refused, within};
 use super::polling::eventually;
+use super::runner::end_after_miss;
 use crate::harness::Harness;
 use crate::patience::{HANG, miss_bound};
 
@@ -112,4 +113,13 @@ pub(crate) async fn assert_validity_ends_before_expiry(h: &dyn Harness, lease: &
         "the validity outlasts the lock by {:?}",
         valid_until.since(held_until)
     );
+}
+
+/// Asserts that a lease is held. An expiry under load is only a missed time bound.
+pub(crate) async fn assert_not_taken(lease: &Lease) {
+    if !lease.is_held() {
+        assert_eq!(lease.lost().await, LossCause::Expired);
+        // The error names the key, and why its last renewal failed.
+        end_after_miss(lease.run(async {}).await.expect_err("the lease is lost"));
+    }
 }

@@ -149,3 +149,19 @@ async fn a_client_notifies_in_a_transaction_that_is_not_flushed() {
         assert_eq!(server.sql("delete from notifications returning setting"), [[Some("off".to_owned())]]);
     }
 }
+
+#[tokio::test]
+async fn a_retry_that_waits_for_its_row_is_flushed_unless_it_only_refreshes() {
+    let (to, server) = &mut recording().await;
+    one(to, claim("a", 1)).await;
+    one(to, join("a", 2)).await;
+    let retry = |owner: u8| {
+        let owner = format!("{owner:02x}").repeat(16);
+        format!("select from tenure.renew_alone('', '{{a}}', array[decode('{owner}', 'hex')], '{{{LONG}}}')")
+    };
+    assert!(!is_flushed(server, execute(to, &retry(2))).await);
+    assert!(is_flushed(server, execute(to, &retry(1))).await);
+    one(to, join("a", 3)).await;
+    server.sql("update tenure.keys set until = 0");
+    assert!(is_flushed(server, execute(to, &retry(3))).await, "a handoff to another waiter");
+}

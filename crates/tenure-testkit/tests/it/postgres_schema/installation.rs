@@ -107,3 +107,24 @@ async fn grants_that_predate_a_function_suffice_for_earlier_programs() {
     assert!(tenure.mutex("k").acquire().await.unwrap().downgrade().await.unwrap().is_held());
     assert_eq!(tenure.list_jobs("").next().await.unwrap_err().kind(), tenure::ErrorKind::Denied);
 }
+
+/// Newer functions are called by older ones, whose grants must suffice.
+#[tokio::test]
+async fn an_update_needs_no_further_grants() {
+    let server =
+        server_with(PostgresOptions { password: Some("secret".to_owned()), ..PostgresOptions::default() });
+    server.sql(
+        "grant usage on schema tenure to app;
+         grant select, insert, update, delete on all tables in schema tenure to app;
+         grant execute on all functions in schema tenure to app;
+         alter default privileges revoke execute on functions from public;
+         drop function tenure.send_deferred_notifications, tenure.execute_with_queue, tenure.inspect,
+            tenure.renew_alone",
+    );
+    server.sql(&script());
+    let to = &mut connect(&server).await;
+    assert_eq!(one(to, claim("a", 1)).await.verdict, GRANTED);
+    assert_eq!(one(to, join("a", 2)).await.verdict, BUSY);
+    assert_eq!(look(to, "a").await.0, [1]);
+    assert_eq!(send(to, &[]).await, []);
+}

@@ -82,8 +82,7 @@ async fn a_full_queue_and_exhausted_tokens_are_reported() {
     assert_eq!(one(to, join("a", 3)).await.verdict, FULL);
     assert_eq!(one(to, join("a", 2)).await.verdict, BUSY, "a queued waiter stays queued");
     server.sql("update tenure.places set deadline = 1 where seq > 1");
-    // There is room again. In a long queue expired entries count as well, up to a bound.
-    assert_eq!(one(to, join("a", 3)).await.ahead, Some(1_024));
+    assert_eq!(one(to, join("a", 3)).await.ahead, Some(1), "there is room again");
 
     one(to, claim("b", 1)).await;
     one(to, release("b", 1)).await;
@@ -107,4 +106,29 @@ async fn only_a_holder_can_store_a_run_record() {
     let age = Duration::from_micros(seen[0][0].as_ref().unwrap().parse().unwrap());
     assert!(age <= begun.elapsed(), "the note is {age:?} old");
     assert_eq!((seen.len(), seen[0][1].as_deref()), (1, Some("\\x646f6e65")));
+}
+
+/// Counts the queue entries that a join, a refresh and a read of the holders fetch at the end of a queue.
+async fn entries_read_behind(waiters: usize) -> i64 {
+    let (to, server) = &mut prepared().await;
+    one(to, claim("a", 1)).await;
+    server.sql(&format!(
+        "insert into tenure.places select 'a', n, decode(lpad(to_hex(n), 32, '0'), 'hex'), 1, 0, 0, '', 1000,
+         tenure.clock() + {LONG}, 'host', '' from generate_series(1, {waiters}) n;
+         update tenure.keys set crowd = true"
+    ));
+    let count = "select seq_tup_read + idx_tup_fetch from pg_stat_xact_user_tables where relname = 'places'";
+    execute(to, "begin").await;
+    let before: i64 = sqlx::query_scalar(count).fetch_one(&mut *to).await.unwrap();
+    assert_eq!(one(to, join("a", 2)).await.ahead, Some(waiters.try_into().unwrap()));
+    renew(to, &[("a", 2, LONG)]).await;
+    execute(to, "select from tenure.inspect('a', false)").await;
+    sqlx::query_scalar::<_, i64>(count).fetch_one(to).await.unwrap() - before
+}
+
+#[tokio::test]
+async fn r28_a_waiter_does_not_read_the_whole_queue() {
+    let short = entries_read_behind(50).await;
+    let long = entries_read_behind(250).await;
+    assert!(short > 0 && long <= short, "{short} entries behind 50 waiters, and {long} behind 250");
 }

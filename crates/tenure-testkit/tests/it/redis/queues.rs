@@ -199,3 +199,36 @@ async fn a_waiter_behind_the_head_reads_the_holders_of_permits_only_after_an_exp
     assert_eq!(redis.waiting(&next).await.ahead, Some(0));
     pushed(at_the_head).await;
 }
+
+/// Fills the queue of the key `a` with waiters whose entries expire at `deadline`.
+fn fill_queue(server: &RedisServer, length: u32, deadline: &str) {
+    const SCRIPT: &str = "
+        for position = 1, tonumber(ARGV[1]) do
+          redis.call('ZADD', KEYS[1], position, position)
+          redis.call('HSET', KEYS[2], position, (position == 1 and '9999999999999' or ARGV[2]) .. '|3000|x|v|c')
+        end";
+    let length = length.to_string();
+    command(server, &["EVAL", SCRIPT, "2", "tenure:{a}:queue", "tenure:{a}:entries", &length, deadline]);
+}
+
+fn entries_read(server: &RedisServer) -> u64 {
+    let stats = text(server, "INFO commandstats");
+    let calls = stats.split_once("cmdstat_hget:calls=").and_then(|(_, rest)| rest.split(',').next());
+    calls.map_or(0, |calls| calls.parse().unwrap())
+}
+
+#[tokio::test]
+async fn r28_neither_an_observer_nor_a_rejection_reads_a_full_queue() {
+    let (server, redis) = start().await;
+    redis.granted(&claim("a", 1, ALONE)).await;
+    fill_queue(&server, 4096, "9999999999999");
+    run(&server, "CONFIG RESETSTAT");
+    assert_eq!(redis.inspect_holders(&key("a")).await.unwrap().holders.len(), 1);
+    assert_refused(&redis.fails(&claim("a", 2, ALONE)).await, ErrorKind::Full, "");
+    let read = entries_read(&server);
+    assert!((1..20).contains(&read), "{read} entries were read");
+
+    // Dead waiters behind a live head must not keep the queue full.
+    fill_queue(&server, 4096, "1");
+    redis.busy(&claim("a", 3, ALONE)).await;
+}

@@ -28,6 +28,7 @@ use crate::contract::{
     Answer, Claim, Cursor, Engine, Grant, Holder, Page, PrunePage, Record, RecordPage, Released, Renewed,
     Stake, View, Wake, update,
 };
+use crate::engine_common::driver::Waiters;
 use crate::engine_common::{admission, driver};
 
 const NAME: &str = "memory";
@@ -132,6 +133,30 @@ impl Memory {
         keys.truncate(PAGE_SIZE);
         let next = if has_more { keys.last().map(|last| Cursor(last.as_str().to_owned())) } else { None };
         Page { keys, next }
+    }
+
+    fn view(&self, key: &Key, waiters: Waiters) -> Result<View> {
+        self.store.with_queue(key, |queue, _, now| {
+            let holder = |held: &Entry| Holder {
+                owner: Some(held.owner),
+                mode: held.mode,
+                remaining: held.expires_at.since(now),
+                raw: Some(held.raw),
+                host: Some(held.host.clone()),
+                since_unix_ms: None,
+                value: held.value.clone(),
+            };
+            Ok(View {
+                holders: queue.holders.iter().map(holder).collect(),
+                waiters: match waiters {
+                    Waiters::Listed => queue.waiters.iter().map(|waiter| waiter.owner).collect(),
+                    Waiters::Omitted => Vec::new(),
+                },
+                note: queue.note.as_ref().map(|(record, stored)| (record.clone(), now.since(*stored))),
+                physical: vec![key.as_str().to_owned()],
+                wake: queue.watch(),
+            })
+        })
     }
 }
 
@@ -244,24 +269,11 @@ impl driver::Driver for Memory {
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
-        self.store.with_queue(key, |queue, _, now| {
-            let holder = |held: &Entry| Holder {
-                owner: Some(held.owner),
-                mode: held.mode,
-                remaining: held.expires_at.since(now),
-                raw: Some(held.raw),
-                host: Some(held.host.clone()),
-                since_unix_ms: None,
-                value: held.value.clone(),
-            };
-            Ok(View {
-                holders: queue.holders.iter().map(holder).collect(),
-                waiters: queue.waiters.iter().map(|waiter| waiter.owner).collect(),
-                note: queue.note.as_ref().map(|(record, stored)| (record.clone(), now.since(*stored))),
-                physical: vec![key.as_str().to_owned()],
-                wake: queue.watch(),
-            })
-        })
+        self.view(key, Waiters::Listed)
+    }
+
+    async fn inspect_holders(&self, key: &Key) -> Result<View> {
+        self.view(key, Waiters::Omitted)
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {

@@ -1,5 +1,6 @@
 //! The pool's driver for MySQL, which sets up connections to a writable server and executes calls on them.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -13,13 +14,14 @@ use super::options::Options;
 use super::retry::MissingProcedureRetry;
 use super::revision::are_procedures_current;
 use super::schema::{Replacement, VERSION};
-use super::tables::{BATCH, NOTE, POLL, RENEW, UPDATE_LOCK};
+use super::tables::{BATCH, INSPECT_HOLDERS, NOTE, POLL, RENEW, RENEW_ALONE, UPDATE_LOCK};
 use super::writable::{self, is_off, was_demoted};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::unpoisoned::Mutex;
 use crate::engine_common::sql::codec;
 use crate::engine_common::sql::errors::{single_line, unavailable, warn_of_outdated_routines};
 use crate::engine_common::sql::identity::CurrentServer;
-use crate::engine_common::sql::pool::{CallError, Driver, Rows};
+use crate::engine_common::sql::pool::{CallError, Rows, SqlDriver};
 use crate::engine_common::sql::timeouts::lock_timeout;
 
 /// The settings of every session. With the server's defaults, a write might never commit, and a commit might begin the
@@ -73,14 +75,30 @@ pub(super) struct MysqlDriver {
     pub(super) is_revision_checked: Arc<AtomicBool>,
     /// All drivers of a client share this too.
     pub(super) server: Arc<CurrentServer>,
+    /// The sessions to which a call was sent that has not been answered.
+    pub(super) unanswered: Mutex<HashSet<SessionId>>,
+}
+
+/// Identifies the server's side of a connection.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(super) struct SessionId {
+    /// The `server_id`, which differs between a primary and its replicas.
+    server: Arc<str>,
+    thread: u64,
+}
+
+pub(super) struct PooledConnection {
+    connection: MySqlConnection,
+    session: SessionId,
 }
 
 impl MysqlDriver {
     /// Sets up a session. Rejects a server that is too old, does not accept writes or lacks the schema.
-    async fn set_up(&self, connection: &mut MySqlConnection) -> Result<()> {
+    async fn set_up(&self, connection: &mut MySqlConnection) -> Result<SessionId> {
         let settings = sqlx::raw_sql(AssertSqlSafe(request_settings(self.options.timeout)));
         connection.execute(settings).await.map_err(|error| failure(&error))?;
-        self.server.connected_to(&check_server(connection).await?.id);
+        let session = check_server(connection).await?.session;
+        self.server.connected_to(&session.server);
         let mut retry = MissingProcedureRetry::new(self.options.timeout);
         let version = loop {
             match connection.fetch_all("call tenure_version()").await {
@@ -99,34 +117,11 @@ impl MysqlDriver {
         while let Err(error) = connection.prepare(sqlx::SqlStr::from_static(self.statement)).await {
             retry.wait(connection, &error).await?;
         }
-        Ok(())
-    }
-}
-
-#[async_trait]
-impl Driver for MysqlDriver {
-    type Connection = MySqlConnection;
-    type Call = Call;
-    type Row = MySqlRow;
-
-    /// The driver does not notice a closed connection until it uses it.
-    const PING_AFTER_IDLE: Duration = Duration::from_millis(250);
-
-    fn address(&self) -> String {
-        self.options.address().to_owned()
+        Ok(session)
     }
 
-    async fn connect(&self) -> Result<MySqlConnection> {
-        let mut connection = self.options.log_in().await?;
-        self.set_up(&mut connection).await.map_err(|error| self.options.add_address(error.surely()))?;
-        Ok(connection)
-    }
-
-    async fn is_alive(&self, connection: &mut MySqlConnection, ping: bool) -> bool {
-        !ping || connection.ping().await.is_ok()
-    }
-
-    async fn execute(
+    /// Executes a call. Returns the connection if it can be reused.
+    async fn send(
         &self,
         mut connection: MySqlConnection,
         call: &Call,
@@ -143,14 +138,15 @@ impl Driver for MysqlDriver {
             };
             if let Err(failure) = retry.wait(&mut connection, &error).await {
                 let call_error = if is_conflict(&error) { CallError::Conflict } else { CallError::Failed };
-                // An account whose grants predate the procedure for polls still renews on this connection.
+                // An account whose grants predate a procedure still makes its other calls on this connection.
+                let is_optional = [POLL, RENEW_ALONE, INSPECT_HOLDERS].contains(&call.sql);
                 let is_reusable =
-                    keeps_connection(&error) || (call.sql == POLL && failure.kind() == ErrorKind::Denied);
+                    keeps_connection(&error) || (is_optional && failure.kind() == ErrorKind::Denied);
                 return (is_reusable.then_some(connection), Err(call_error(failure)));
             }
         };
         // A write that committed on a demoted primary may be missing on the new one, so its result cannot be trusted.
-        if [BATCH, UPDATE_LOCK, RENEW, NOTE].contains(&call.sql)
+        if [BATCH, UPDATE_LOCK, RENEW, RENEW_ALONE, NOTE].contains(&call.sql)
             && was_demoted(&rows, &mut connection).await.unwrap_or(true)
         {
             let error =
@@ -161,10 +157,58 @@ impl Driver for MysqlDriver {
     }
 }
 
+#[async_trait]
+impl SqlDriver for MysqlDriver {
+    type Connection = PooledConnection;
+    type Call = Call;
+    type Row = MySqlRow;
+
+    /// The driver does not notice a closed connection until it uses it.
+    const PING_AFTER_IDLE: Duration = Duration::from_millis(250);
+
+    fn address(&self) -> String {
+        self.options.address().to_owned()
+    }
+
+    async fn connect(&self) -> Result<PooledConnection> {
+        let mut connection = self.options.log_in().await?;
+        let session =
+            self.set_up(&mut connection).await.map_err(|error| self.options.add_address(error.surely()))?;
+        Ok(PooledConnection { connection, session })
+    }
+
+    async fn is_alive(&self, pooled: &mut PooledConnection, ping: bool) -> bool {
+        !ping || pooled.connection.ping().await.is_ok()
+    }
+
+    async fn count_running_calls(&self, pooled: &mut PooledConnection) -> usize {
+        // Every user may list its own sessions.
+        let Ok(rows) = pooled.connection.fetch_all("show processlist").await else { return 0 };
+        let running = |row: &MySqlRow| {
+            let thread = row.try_get_unchecked("Id").ok()?;
+            let command: String = row.try_get_unchecked("Command").ok()?;
+            (command != "Sleep").then(|| SessionId { server: pooled.session.server.clone(), thread })
+        };
+        let running: HashSet<SessionId> = rows.iter().filter_map(running).collect();
+        let mut unanswered = self.unanswered.lock();
+        // A new connection may have the number of one that a restart has ended.
+        unanswered.retain(|session| running.contains(session) && *session != pooled.session);
+        unanswered.len()
+    }
+
+    async fn execute(&self, pooled: PooledConnection, call: &Call) -> (Option<PooledConnection>, Rows<Self>) {
+        let PooledConnection { connection, session } = pooled;
+        self.unanswered.lock().insert(session.clone());
+        let (connection, rows) = self.send(connection, call).await;
+        self.unanswered.lock().remove(&session);
+        (connection.map(|connection| PooledConnection { connection, session }), rows)
+    }
+}
+
 /// A server that accepts writes.
 pub(super) struct Server {
-    /// The `server_id`, which differs between a primary and its replicas.
-    id: String,
+    /// The session in which the server was checked.
+    session: SessionId,
     /// How the server can replace a procedure.
     pub(super) replacement: Replacement,
 }
@@ -176,8 +220,9 @@ pub(super) async fn check_server(connection: &mut MySqlConnection) -> Result<Ser
     // reader sets only `innodb_read_only`.
     let query = |session: &str| {
         sqlx::raw_sql(AssertSqlSafe(format!(
-            "select version(), cast(@@global.server_id as char), cast(@@global.read_only as char), \
-             cast(@@global.innodb_read_only as char), cast(@@session.{session} as char)"
+            "select version(), cast(@@global.server_id as char), connection_id(), \
+             cast(@@global.read_only as char), cast(@@global.innodb_read_only as char), \
+             cast(@@session.{session} as char)"
         )))
     };
     let row = match connection.fetch_one(query("tx_read_only")).await {
@@ -190,13 +235,15 @@ pub(super) async fn check_server(connection: &mut MySqlConnection) -> Result<Ser
         return Err(Error::new(ErrorKind::Unsupported, what)
             .advice("MariaDB 10.6, MySQL 8.0.4 or a later version is required"));
     }
-    for column in 2..row.len() {
+    for column in 3..row.len() {
         if !is_off(&row.try_get_unchecked::<String, _>(column).map_err(failed)?) {
             return Err(writable::read_only());
         }
     }
     let replacement = if is_mariadb(&version) { Replacement::Atomic } else { Replacement::DropAndCreate };
-    Ok(Server { id: row.try_get_unchecked(1).map_err(failed)?, replacement })
+    let server: String = row.try_get_unchecked(1).map_err(failed)?;
+    let session = SessionId { server: server.into(), thread: row.try_get_unchecked(2).map_err(failed)? };
+    Ok(Server { session, replacement })
 }
 
 /// Checks the reply of `tenure_version`, and rejects tables with a different version.

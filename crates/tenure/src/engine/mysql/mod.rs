@@ -29,12 +29,13 @@ pub use self::maintenance::prune;
 pub use self::options::{DEFAULT_REQUEST_LIMIT, Options};
 #[doc(hidden)]
 pub use self::revision::Installation;
-use self::tables::{BATCH, RENEW, Tables};
+use self::tables::{BATCH, RENEW, RENEW_ALONE, Tables};
 #[doc(hidden)]
 pub use self::writable::check_writable;
 use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::{Guarantees, Wakes};
+use crate::base::unpoisoned::Mutex;
 use crate::contract::Engine;
 pub use crate::engine_common::batch::Batched;
 use crate::engine_common::batch::OptionalRoutine;
@@ -124,12 +125,17 @@ impl Options {
         let is_revision_checked = Arc::new(AtomicBool::new(false));
         let server = Arc::default();
         let driver = |role| {
-            let statement = if role == Role::Renewals { RENEW } else { BATCH };
+            let statement = match role {
+                Role::Requests | Role::Both => BATCH,
+                Role::Renewals => RENEW,
+                Role::RowWaits => RENEW_ALONE,
+            };
             MysqlDriver {
                 options: self.clone(),
                 statement,
                 is_revision_checked: is_revision_checked.clone(),
                 server: Arc::clone(&server),
+                unanswered: Mutex::default(),
             }
         };
         let sharing = if self.has_one_connection {
@@ -137,20 +143,18 @@ impl Options {
         } else {
             Sharing::Separate(tables::REQUEST_CONNECTIONS)
         };
-        let Pools { requests, renewals } = Pools::new(sharing, driver, self.timeout, background);
         let tables = Tables {
-            requests,
-            renewals,
+            pools: Pools::new(sharing, driver, self.timeout, background),
             host: crate::base::process::label(),
             prefix: self.prefix.clone(),
             max_ttl: self.max_ttl,
             renewal_check: RenewalCheck::default(),
             poll_routine: OptionalRoutine::new(background),
         };
-        tables.requests.open().await.map_err(with_context("connect"))?;
+        tables.pools.requests.open().await.map_err(with_context("connect"))?;
         if !self.has_one_connection {
             // Connect before the first renewal is due, because connecting to a distant server can outlast a short TTL.
-            match tables.renewals.open().await {
+            match tables.pools.renewals.open().await {
                 // MySQL checks the permission when it prepares the call. The check below finds that too.
                 Err(error) if error.kind() == ErrorKind::Denied => {}
                 opened => opened.map_err(with_context("connect"))?,
@@ -166,7 +170,8 @@ impl Options {
 pub(crate) fn guarantees() -> Guarantees {
     let exclusion = "a database clock that steps forward; the promotion of a replica or the restore of a \
                      backup that lacks the latest commits; a crash while innodb_flush_log_at_trx_commit is \
-                     not 1; clients using two servers that both accept writes; manual changes to the tables";
+                     not 1, or while the binary log is on and sync_binlog is not 1; clients using two servers \
+                     that both accept writes; manual changes to the tables";
     common::guarantees(ENGINE, Wakes::Poll, exclusion)
 }
 

@@ -1,6 +1,5 @@
 //! Row-based locks: implements the batch engine's [`Database`] with calls to the stored procedures.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -15,18 +14,18 @@ use crate::base::guarantees::Guarantees;
 use crate::base::key::Key;
 use crate::contract::{Claim, Cursor, Doubt, Mode, Page, PrunePage, Record, RecordPage, Stake};
 use crate::engine_common::batch::{
-    Capacity, Database, OptionalRoutine, RenewReply, Reply, Request, Snapshot, cannot_poll,
+    Capacity, Database, OptionalRoutine, RenewReply, Reply, Request, Snapshot, cannot_poll, optional,
 };
 use crate::engine_common::renewal_check::RenewalCheck;
 use crate::engine_common::sql::codec::{self, Arguments, Columns, Listing, micros, owner_bytes};
 use crate::engine_common::sql::errors::bad_reply;
-use crate::engine_common::sql::pool::{OnConflict, Pool};
+use crate::engine_common::sql::pool::{OnConflict, Pools};
 use crate::engine_common::sql::prune::run_batch;
 
 /// The maximum number of connections for requests. Each batch in flight occupies one.
 pub(super) const REQUEST_CONNECTIONS: usize = 4;
-/// The maximum number of requests for one key in a batch. The key's row stays locked until the commit, and a renewal
-/// waits for it only briefly.
+/// The maximum number of requests for one key in a batch. The key's row stays locked until the commit, which delays
+/// its renewals.
 const MAX_REQUESTS_PER_KEY: usize = 8;
 /// The maximum number of requests in one batch.
 const MAX_BATCH_REQUESTS: usize = 128;
@@ -36,8 +35,10 @@ const MODE_SHIFT: u32 = 32;
 pub(super) const BATCH: &str = guarded_call!("tenure_fly", ", ?, ?");
 pub(super) const UPDATE_LOCK: &str = guarded_call!("tenure_update_lock", ", ?, ?");
 pub(super) const RENEW: &str = guarded_call!("tenure_renew", "");
+pub(super) const RENEW_ALONE: &str = guarded_call!("tenure_renew_alone", "");
 pub(super) const NOTE: &str = guarded_call!("tenure_note", ", ?, ?");
 pub(super) const POLL: &str = guarded_call!("tenure_poll", "");
+pub(super) const INSPECT_HOLDERS: &str = guarded_call!("tenure_inspect", ", false");
 const LOOK: &str = guarded_call!("tenure_look", "");
 const LIST: &str = guarded_call!("tenure_list", ", ?, ?");
 const RECORD_PAGE: &str = guarded_call!("tenure_record_page", ", ?, ?");
@@ -45,9 +46,7 @@ const RECORD_PAGE: &str = guarded_call!("tenure_record_page", ", ?, ?");
 /// The tables of one database.
 #[derive(Debug)]
 pub(super) struct Tables {
-    pub(super) requests: Arc<Pool<MysqlDriver>>,
-    /// A separate pool, so that acquire requests that wait for a row cannot delay renewals.
-    pub(super) renewals: Arc<Pool<MysqlDriver>>,
+    pub(super) pools: Pools<MysqlDriver>,
     pub(super) host: String,
     pub(super) prefix: String,
     pub(super) max_ttl: Duration,
@@ -62,7 +61,7 @@ impl Tables {
     }
 
     async fn call(&self, sql: &'static str, values: Vec<Value>) -> Result<Vec<MySqlRow>> {
-        Ok(self.requests.call(Call { sql, values }, OnConflict::Retry).await?)
+        Ok(self.pools.requests.call(Call { sql, values }, OnConflict::Retry).await?)
     }
 
     /// Returns the name under which a key is stored in the tables.
@@ -101,6 +100,15 @@ impl Tables {
         Call { sql: RENEW, values: vec![Value::Bytes(text)] }
     }
 
+    /// Runs a query for the state of a key.
+    async fn snapshot(&self, query: &'static str, key: &Key) -> Result<Snapshot> {
+        let name = self.name(key);
+        let tables = ["tenure_holds", "tenure_keys", "tenure_places", "tenure_notes"];
+        let physical = tables.map(|table| format!("{table}.name = {name}"));
+        let rows = self.call(query, vec![Value::Bytes(name.into_bytes())]).await?;
+        codec::snapshot(&rows, physical.into())
+    }
+
     /// Runs the query for one page of a listing.
     async fn page(
         &self,
@@ -122,7 +130,7 @@ impl Database for Tables {
     }
 
     fn capacity(&self) -> Capacity {
-        let timeout = self.requests.timeout;
+        let timeout = self.pools.requests.timeout;
         Capacity {
             timeout,
             batches: REQUEST_CONNECTIONS,
@@ -139,7 +147,7 @@ impl Database for Tables {
             self.check_renewals().await?;
         }
         let on_conflict = if alone { OnConflict::Retry } else { OnConflict::Fail };
-        match self.requests.call(self.batch(requests, alone), on_conflict).await {
+        match self.pools.requests.call(self.batch(requests, alone), on_conflict).await {
             Ok(rows) => codec::replies(&lines(&rows)?, requests, mode_in_use),
             Err(error) => codec::failed_batch(error, requests),
         }
@@ -152,14 +160,20 @@ impl Database for Tables {
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
-        let rows = self.renewals.renew(self.renewal(stakes), stakes).await?;
+        let rows = self.pools.renewals.renew(self.renewal(stakes), stakes).await?;
+        codec::renew_replies(&lines(&rows)?, stakes.len())
+    }
+
+    async fn renew_alone(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
+        let call = Call { sql: RENEW_ALONE, ..self.renewal(stakes) };
+        let rows = self.pools.renew_alone(call, stakes).await?;
         codec::renew_replies(&lines(&rows)?, stakes.len())
     }
 
     async fn poll(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
         let read = async {
             let call = Call { sql: POLL, ..self.renewal(stakes) };
-            codec::optional(self.renewals.renew(call, stakes).await.map_err(Error::from))
+            optional(self.pools.renewals.renew(call, stakes).await.map_err(Error::from))
         };
         let rows = self.poll_routine.call(read).await?.ok_or_else(cannot_poll)?;
         codec::renew_replies(&lines(&rows)?, stakes.len())
@@ -172,11 +186,11 @@ impl Database for Tables {
     }
 
     async fn look(&self, key: &Key) -> Result<Snapshot> {
-        let name = self.name(key);
-        let tables = ["tenure_holds", "tenure_keys", "tenure_places", "tenure_notes"];
-        let physical = tables.map(|table| format!("{table}.name = {name}"));
-        let rows = self.call(LOOK, vec![Value::Bytes(name.into_bytes())]).await?;
-        codec::snapshot(&rows, physical.into())
+        self.snapshot(LOOK, key).await
+    }
+
+    async fn inspect_holders(&self, key: &Key) -> Result<Snapshot> {
+        self.snapshot(INSPECT_HOLDERS, key).await
     }
 
     async fn list(&self, starts_with: &str, after: Option<&Cursor>) -> Result<Page> {
@@ -190,8 +204,8 @@ impl Database for Tables {
     }
 
     async fn prune(&self, idle: Duration, _after: Option<&Cursor>) -> Result<PrunePage> {
-        let options = self.requests.driver.options.clone();
-        run_batch(self.requests.background.requests(), maintenance::prune_batch(options, idle)).await
+        let options = self.pools.requests.driver.options.clone();
+        run_batch(self.pools.requests.background.requests(), maintenance::prune_batch(options, idle)).await
     }
 
     async fn time(&self) -> Result<Duration> {
@@ -200,7 +214,7 @@ impl Database for Tables {
     }
 
     fn on_doubt(&self, doubt: Doubt) {
-        self.requests.driver.server.events.register(doubt);
+        self.pools.requests.driver.server.events.register(doubt);
     }
 }
 

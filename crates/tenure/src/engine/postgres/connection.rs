@@ -4,6 +4,7 @@ use std::io;
 use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -78,6 +79,9 @@ pub(super) async fn dial(options: &Options) -> Result<Connection> {
             Error::new(ErrorKind::Invalid, what).advice("specify one port, or one port for each host")
         );
     }
+    // Silent hosts can use up the caller's timeout, so an attempt begins where the last one has ended.
+    let first_host = options.first_host.load(Ordering::Relaxed);
+    servers.sort_by_key(|(index, _)| *index < first_host);
     shuffle_if_balanced(&config, &mut servers);
     // Logging in to a distant server takes most of a second, so each host gets at least half of the timeout.
     let timeout = if servers.len() > 1 { options.timeout / 2 } else { options.timeout };
@@ -97,7 +101,10 @@ pub(super) async fn dial(options: &Options) -> Result<Connection> {
             }
             Ok::<_, Error>(connection)
         });
-        match connected.await {
+        let connected = connected.await;
+        let has_failed = !matches!(connected, Ok(Ok(_)));
+        options.first_host.store(index + usize::from(has_failed), Ordering::Relaxed);
+        match connected {
             Ok(Ok(connection)) => return Ok(connection),
             // Keep the connection limit error. The other hosts may be replicas, whose errors would hide the cause.
             _ if last_error.is_at_connection_limit() => {}

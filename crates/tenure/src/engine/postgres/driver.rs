@@ -1,25 +1,27 @@
 //! The pool's driver for PostgreSQL, which sets up connections and executes calls on them.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures_util::FutureExt as _;
 use futures_util::future::join;
+use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::task::AbortHandle;
 use tokio_postgres::error::SqlState;
-use tokio_postgres::types::ToSql;
-use tokio_postgres::{Client, Row, SimpleQueryMessage, Statement};
+use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::{AsyncMessage, Client, Row, SimpleQueryMessage, Statement};
 
 use super::connection::{Connection, dial, drive, drive_while};
 use super::failure::{CONFLICT, failure};
 use super::options::Options;
 use super::statements::Call;
 use super::subscription::{Listener, Subscription};
-use crate::base::error::Result;
+use crate::base::error::{Error, Result};
 use crate::base::unpoisoned::Mutex;
+use crate::engine_common::sql::errors::unavailable;
 use crate::engine_common::sql::identity::CurrentServer;
-use crate::engine_common::sql::pool::{CallError, Driver, Role, Rows};
+use crate::engine_common::sql::pool::{CallError, Role, Rows, SqlDriver};
 use crate::engine_common::sql::timeouts::lock_timeout;
 
 /// Returns the setup of a direct connection. Its last statement identifies the server process, which differs after a
@@ -28,12 +30,12 @@ fn setup(role: Role, timeout: Duration) -> String {
     // The statement timeout ends requests that the client has abandoned. A slow renewal is useful for as long as its
     // lease is valid, so only its waits for locks are limited.
     let statement_timeout = match role {
-        Role::Requests => timeout * 3 / 2,
+        Role::Requests | Role::RowWaits => timeout * 3 / 2,
         Role::Renewals | Role::Both => Duration::ZERO,
     };
     format!(
         "set default_transaction_isolation = 'read committed'; set statement_timeout = {}; set lock_timeout = {}; \
-         select extract(epoch from pg_postmaster_start_time())",
+         set client_min_messages = warning; select extract(epoch from pg_postmaster_start_time())",
         statement_timeout.as_millis(),
         lock_timeout(timeout).as_millis(),
     )
@@ -43,6 +45,9 @@ fn setup(role: Role, timeout: Duration) -> String {
 pub(super) struct PostgresDriver {
     pub(super) options: Options,
     pub(super) role: Role,
+    /// The comment that begins each call, by which the driver finds its calls at the server. Behind a pooler, it cannot
+    /// know their backends.
+    pub(super) marker: Arc<str>,
     /// The most frequent call, which is prepared on each new connection. It is `None` behind a pooler, where the
     /// session may pass to another client and is therefore not set up at all.
     pub(super) prepared: Option<Call>,
@@ -55,7 +60,7 @@ pub(super) struct PostgresDriver {
 }
 
 #[async_trait]
-impl Driver for PostgresDriver {
+impl SqlDriver for PostgresDriver {
     type Connection = PooledConnection;
     type Call = Call;
     type Row = Row;
@@ -80,8 +85,9 @@ impl Driver for PostgresDriver {
             let settings = setup(self.role, self.options.timeout);
             let setup = listen.map_or_else(|| settings.clone(), |listen| format!("{settings}; {listen}"));
             let types = call.types();
+            let sql = format!("{}{}", self.marker, call.sql);
             // Pipelining saves a round trip to a distant server.
-            let both = join(client.simple_query(&setup), client.prepare_typed(&call.sql, &types));
+            let both = join(client.simple_query(&setup), client.prepare_typed(&sql, &types));
             let (done, statement) = drive_while(&mut messages, both.map(Ok)).await?;
             for message in done.map_err(failure)? {
                 if let SimpleQueryMessage::Row(row) = message {
@@ -97,8 +103,28 @@ impl Driver for PostgresDriver {
                 listener.deliver(payload);
             }
         };
-        let task = tokio::spawn(async move { drive(&mut messages, deliver).await });
-        Ok(PooledConnection { client, prepared, listener: weak, task: task.abort_handle() })
+        let is_unreplicated = Arc::new(AtomicBool::new(false));
+        let flag = is_unreplicated.clone();
+        let watch = move |message: &Result<AsyncMessage, _>| {
+            flag.fetch_or(message.as_ref().is_ok_and(ends_wait_for_standby), Ordering::SeqCst);
+        };
+        let task = tokio::spawn(async move { drive(&mut messages.inspect(watch).boxed(), deliver).await });
+        Ok(PooledConnection {
+            client,
+            marker: self.marker.clone(),
+            prepared,
+            listener: weak,
+            is_unreplicated,
+            task: task.abort_handle(),
+        })
+    }
+
+    async fn count_running_calls(&self, pooled: &mut PooledConnection) -> usize {
+        // A backend that waits for its client is behind a cut route, and may stay active for hours.
+        let query = "select from pg_stat_activity where state = 'active' and starts_with(query, $1) \
+                     and wait_event_type is distinct from 'Client'";
+        let marker = &*self.marker;
+        pooled.client.query_typed(query, &[(&marker, Type::TEXT)]).await.map_or(0, |rows| rows.len())
     }
 
     async fn is_alive(&self, pooled: &mut PooledConnection, ping: bool) -> bool {
@@ -124,6 +150,8 @@ impl Driver for PostgresDriver {
         let is_conflict = code.is_some_and(|code| CONFLICT.contains(&code));
         let call_error = if is_conflict { CallError::Conflict } else { CallError::Failed };
         let reply = reply.map_err(|error| call_error(failure(error)));
+        let is_unreplicated = pooled.is_unreplicated.swap(false, Ordering::SeqCst);
+        let reply = if is_unreplicated { Err(CallError::Failed(unreplicated())) } else { reply };
         let is_reusable = !is_demoted && !pooled.client.is_closed();
         (is_reusable.then_some(pooled), reply)
     }
@@ -132,10 +160,13 @@ impl Driver for PostgresDriver {
 /// A connection that a dedicated task drives.
 pub(super) struct PooledConnection {
     client: Arc<Client>,
+    marker: Arc<str>,
     /// The prepared statement and its SQL text.
     prepared: Option<(String, Statement)>,
     /// The task owns the listener, so that the subscription ends with the connection.
     listener: Option<Weak<Listener>>,
+    /// Whether the current call was committed without its standby. The task sets this before it passes on the reply.
+    is_unreplicated: Arc<AtomicBool>,
     task: AbortHandle,
 }
 
@@ -167,7 +198,7 @@ impl PooledConnection {
             return self.client.query(statement, &values().collect::<Vec<_>>()).await;
         }
         let typed: Vec<_> = values().zip(call.types()).collect();
-        self.client.query_typed(&call.sql, &typed).await
+        self.client.query_typed(&format!("{}{}", self.marker, call.sql), &typed).await
     }
 }
 
@@ -175,6 +206,18 @@ impl Drop for PooledConnection {
     fn drop(&mut self) {
         self.task.abort();
     }
+}
+
+/// Returns whether a message is the warning with which the server reports success, although its wait for a synchronous
+/// standby was cancelled. That warning has no code of its own, and its text may be translated.
+fn ends_wait_for_standby(message: &AsyncMessage) -> bool {
+    matches!(message, AsyncMessage::Notice(notice) if notice.routine() == Some("SyncRepWaitForLSN"))
+}
+
+fn unreplicated() -> Error {
+    unavailable("the wait for the synchronous standby was cancelled, so a failover could undo the request")
+        .advice("check that the standby is available")
+        .maybe()
 }
 
 /// Returns whether a prepared statement is unknown or outdated, because the session was reset or the schema was

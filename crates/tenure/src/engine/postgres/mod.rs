@@ -145,24 +145,25 @@ impl Options {
         let FirstConnection { connection, is_notified } =
             pool::run_on(background.renewals(), FirstConnection::open(self.clone(), channel.clone())).await?;
         let subscription = is_notified.then(|| Arc::new(Subscription::new(channel.clone())));
-        let channel = if is_notified { channel } else { String::new() };
         let statements = Statements {
             options: self.clone(),
-            channel,
+            channel: if is_notified { channel.clone() } else { String::new() },
             host: crate::base::process::label(),
             is_outdated: false.into(),
         };
         let mut first = Some(connection);
         let server = Arc::default();
-        let driver = |role| {
+        let driver = |role: Role| {
             // The pool that renews also listens, so it takes over the first connection.
-            let listens = role != Role::Requests;
+            let listens = role.renews_in_batches();
             PostgresDriver {
                 options: self.clone(),
                 role,
+                marker: format!("/* {channel} {role:?} */ ").into(),
                 // Behind a transaction pooler, the next request may run in a session that lacks the prepared statement.
                 prepared: is_notified.then(|| match role {
                     Role::Renewals => statements.renew(&[]),
+                    Role::RowWaits => statements.renew_alone(&[]),
                     Role::Requests | Role::Both => statements.empty_batch(),
                 }),
                 first: Mutex::new(if listens { first.take() } else { None }),
@@ -175,11 +176,10 @@ impl Options {
         } else {
             Sharing::Separate(tables::REQUEST_CONNECTIONS)
         };
-        let Pools { requests, renewals } = Pools::new(sharing, driver, self.timeout, background);
-        let tables =
-            Arc::new(Tables { requests, renewals, statements, renewal_check: RenewalCheck::default() });
+        let pools = Pools::new(sharing, driver, self.timeout, background);
+        let tables = Arc::new(Tables { pools, statements, renewal_check: RenewalCheck::default() });
         // Connect before the first renewal is due, because connecting to a distant server can outlast a short TTL.
-        tables.renewals.open().await?;
+        tables.pools.renewals.open().await?;
         tables.check_schema().await?;
         // A failure is reported by the first acquire, because inspection needs no renewals.
         let _ = tables.check_renewals().await;

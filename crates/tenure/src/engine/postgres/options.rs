@@ -3,6 +3,7 @@
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use tokio_postgres::Config;
@@ -93,6 +94,8 @@ pub struct Options {
     pub(super) timeout: Duration,
     pub(super) max_ttl: Duration,
     pub(super) redactor: Redactor,
+    /// The index of the host that the next connection tries first. Clones share it.
+    pub(super) first_host: Arc<AtomicUsize>,
 }
 
 impl fmt::Debug for Options {
@@ -169,6 +172,7 @@ impl Options {
             timeout: DEFAULT_REQUEST_LIMIT,
             max_ttl: MAX_TTL,
             redactor: Redactor::default(),
+            first_host: Arc::default(),
         }
     }
 

@@ -9,6 +9,7 @@ use crate::contract::Stake;
 use crate::engine_common::batch::Request;
 use crate::engine_common::sql::codec::renewal_verdict::{LOST, WAITS};
 use crate::engine_common::sql::codec::{Arguments, micros, owner_bytes};
+use crate::engine_common::sql::timeouts::lock_timeout;
 
 /// Builds the statements of one client.
 #[derive(Debug)]
@@ -22,9 +23,19 @@ pub(super) struct Statements {
 }
 
 impl Statements {
-    /// Builds a call in whose text `@` stands for the schema.
+    /// Builds a call in whose text `@` stands for the schema. The text must be a query without a `where` clause.
     pub(super) fn call(&self, text: &str, values: Vec<Value>) -> Call {
-        Call::new(self.options.sql(text), values)
+        let sql = self.options.sql(text);
+        if !self.channel.is_empty() {
+            return Call::new(sql, values);
+        }
+        // A pooler's sessions are not set up, so each transaction applies the settings itself. The server evaluates a
+        // condition that depends on no row before it calls the function.
+        let timeout = lock_timeout(self.options.timeout).as_millis();
+        let settings = format!(
+            "set_config('lock_timeout', '{timeout}', true) || set_config('client_min_messages', 'warning', true)"
+        );
+        Call::new(format!("{sql} where (select {settings}) is not null"), values)
     }
 
     /// Builds a batch without requests, which sends the deferred notifications. Its text and parameter types are also
@@ -87,13 +98,21 @@ impl Statements {
     }
 
     pub(super) fn renew(&self, stakes: &[Stake]) -> Call {
-        let values = vec![
+        self.call("select * from @.renew($1,$2,$3,$4)", self.renewal_values(stakes))
+    }
+
+    /// Builds the renewal of one key's stakes, which waits for that key's row.
+    pub(super) fn renew_alone(&self, stakes: &[Stake]) -> Call {
+        self.call("select * from @.renew_alone($1,$2,$3,$4)", self.renewal_values(stakes))
+    }
+
+    fn renewal_values(&self, stakes: &[Stake]) -> Vec<Value> {
+        vec![
             value(self.channel.clone(), Type::TEXT),
             array(stakes, |stake| self.options.row(&stake.key), Type::TEXT_ARRAY),
             array(stakes, |stake| owner_bytes(stake.owner), Type::BYTEA_ARRAY),
             array(stakes, |stake| micros(stake.term), Type::INT8_ARRAY),
-        ];
-        self.call("select * from @.renew($1,$2,$3,$4)", values)
+        ]
     }
 
     /// Builds a query for the positions of queue entries, whose reply has the format of a renewal's.

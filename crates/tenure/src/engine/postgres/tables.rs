@@ -1,6 +1,5 @@
 //! Row-based locks: implements the batch engine's [`Database`] with calls to the schema's functions.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -19,7 +18,7 @@ use crate::engine_common::batch::{Capacity, Database, RenewReply, Reply, Request
 use crate::engine_common::renewal_check::RenewalCheck;
 use crate::engine_common::sql::codec::{self, Listing, owner_bytes};
 use crate::engine_common::sql::errors::bad_reply;
-use crate::engine_common::sql::pool::{OnConflict, Pool};
+use crate::engine_common::sql::pool::{OnConflict, Pools};
 use crate::engine_common::sql::prune::run_batch;
 
 /// The maximum number of connections for requests. Each batch in flight occupies one.
@@ -30,9 +29,7 @@ const MAX_BATCH_REQUESTS: usize = 128;
 /// The tables of one schema.
 #[derive(Debug)]
 pub(super) struct Tables {
-    pub(super) requests: Arc<Pool<PostgresDriver>>,
-    /// A separate pool, so that acquire requests that wait for a row cannot delay renewals.
-    pub(super) renewals: Arc<Pool<PostgresDriver>>,
+    pub(super) pools: Pools<PostgresDriver>,
     pub(super) statements: Statements,
     pub(super) renewal_check: RenewalCheck,
 }
@@ -44,7 +41,7 @@ impl Tables {
     }
 
     async fn call(&self, call: Call) -> Result<Vec<Row>> {
-        Ok(self.requests.call(call, OnConflict::Retry).await?)
+        Ok(self.pools.requests.call(call, OnConflict::Retry).await?)
     }
 
     /// Rejects a schema with a different version, and logs a warning if its functions are outdated.
@@ -56,6 +53,15 @@ impl Tables {
         let is_outdated = revision::warn_if_outdated(self.call(Call::new(sql, Vec::new())).await);
         self.statements.is_outdated.store(is_outdated, Ordering::Relaxed);
         Ok(())
+    }
+
+    /// Runs a query for the state of a key.
+    async fn snapshot(&self, query: &'static str, key: &Key) -> Result<Snapshot> {
+        let name = self.statements.options.row(key);
+        let tables = ["@.keys", "@.holds", "@.places", "@.notes"];
+        let physical = tables.map(|table| format!("{}.key = {name}", self.statements.options.sql(table)));
+        let call = self.statements.call(query, vec![value(name, Type::TEXT)]);
+        codec::snapshot(&self.call(call).await?, physical.into())
     }
 
     /// Runs the query for one page of a listing.
@@ -75,7 +81,7 @@ impl Database for Tables {
     }
 
     fn capacity(&self) -> Capacity {
-        let timeout = self.requests.timeout;
+        let timeout = self.pools.requests.timeout;
         Capacity {
             timeout,
             batches: REQUEST_CONNECTIONS,
@@ -92,7 +98,7 @@ impl Database for Tables {
             self.check_renewals().await?;
         }
         let on_conflict = if alone { OnConflict::Retry } else { OnConflict::Fail };
-        match self.requests.call(self.statements.batch(requests, alone), on_conflict).await {
+        match self.pools.requests.call(self.statements.batch(requests, alone), on_conflict).await {
             Ok(rows) => codec::replies(&rows, requests, mode_in_use),
             Err(error) => codec::failed_batch(error, requests),
         }
@@ -108,12 +114,18 @@ impl Database for Tables {
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
-        let rows = self.renewals.renew(self.statements.renew(stakes), stakes).await?;
+        let rows = self.pools.renewals.renew(self.statements.renew(stakes), stakes).await?;
+        codec::renew_replies(&rows, stakes.len())
+    }
+
+    async fn renew_alone(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
+        let call = self.statements.renew_alone(stakes);
+        let rows = self.pools.renew_alone(call, stakes).await?;
         codec::renew_replies(&rows, stakes.len())
     }
 
     async fn poll(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
-        let rows = self.renewals.renew(self.statements.poll(stakes), stakes).await?;
+        let rows = self.pools.renewals.renew(self.statements.poll(stakes), stakes).await?;
         codec::renew_replies(&rows, stakes.len())
     }
 
@@ -128,11 +140,11 @@ impl Database for Tables {
     }
 
     async fn look(&self, key: &Key) -> Result<Snapshot> {
-        let name = self.statements.options.row(key);
-        let tables = ["@.keys", "@.holds", "@.places", "@.notes"];
-        let physical = tables.map(|table| format!("{}.key = {name}", self.statements.options.sql(table)));
-        let call = self.statements.call("select * from @.look($1)", vec![value(name, Type::TEXT)]);
-        codec::snapshot(&self.call(call).await?, physical.into())
+        self.snapshot("select * from @.look($1)", key).await
+    }
+
+    async fn inspect_holders(&self, key: &Key) -> Result<Snapshot> {
+        self.snapshot("select * from @.inspect($1, with_waiters => false)", key).await
     }
 
     async fn list(&self, starts_with: &str, after: Option<&Cursor>) -> Result<Page> {
@@ -146,8 +158,11 @@ impl Database for Tables {
     }
 
     async fn prune(&self, idle: Duration, _after: Option<&Cursor>) -> Result<PrunePage> {
-        run_batch(self.requests.background.requests(), prune::prune(self.statements.options.clone(), idle))
-            .await
+        run_batch(
+            self.pools.requests.background.requests(),
+            prune::prune(self.statements.options.clone(), idle),
+        )
+        .await
     }
 
     async fn time(&self) -> Result<Duration> {
@@ -156,7 +171,7 @@ impl Database for Tables {
     }
 
     fn on_doubt(&self, doubt: Doubt) {
-        self.requests.driver.server.events.register(doubt);
+        self.pools.requests.driver.server.events.register(doubt);
     }
 }
 

@@ -66,6 +66,7 @@ use crate::contract::{
     Renewed, Stake, View, Wake, update,
 };
 pub use crate::engine_common::credentials::Credentials;
+use crate::engine_common::driver::Waiters;
 use crate::engine_common::mailboxes::{self, Mailboxes};
 use crate::engine_common::renewal_connections::RenewalConnections;
 use crate::engine_common::{admission, driver};
@@ -317,6 +318,12 @@ impl Redis {
         let ask_within = blocker.ask_within(ttl, || self.background.jitter(FOREIGN_POLL));
         Busy { ahead: blocker.ahead, wake, ask_within, holder: blocker.holder }
     }
+
+    async fn view(&self, key: &Key, waiters: Waiters) -> Result<View> {
+        let names = self.names(key)?;
+        let reply = self.commands.request(requests::look(names, waiters)).await?;
+        parse_view(&reply, names, crate::engine_common::polling::poll_again(&self.background))
+    }
 }
 
 /// Parses the reply of a script that returns 0 if the owner did not have the key.
@@ -415,9 +422,11 @@ impl driver::Driver for Redis {
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
-        let names = self.names(key)?;
-        let reply = self.commands.request(requests::look(names)).await?;
-        parse_view(&reply, names, crate::engine_common::polling::poll_again(&self.background))
+        self.view(key, Waiters::Listed).await
+    }
+
+    async fn inspect_holders(&self, key: &Key) -> Result<View> {
+        self.view(key, Waiters::Omitted).await
     }
 
     /// Scans one page of names, and returns those that are Tenure locks.

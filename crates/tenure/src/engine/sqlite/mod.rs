@@ -53,6 +53,7 @@ use crate::contract::{
     Stake, View, Wake, update,
 };
 use crate::engine_common::driver;
+use crate::engine_common::driver::Waiters;
 
 const ENGINE: &str = "sqlite";
 /// The maximum number of clients that can wait for one key.
@@ -256,6 +257,12 @@ impl Sqlite {
             () = sleep_on(runtime, REQUEST_TIMEOUT) => Err(unavailable("the disk is too slow".to_owned())),
         }
     }
+
+    async fn view(&self, key: &Key, waiters: Waiters) -> Result<View> {
+        let key = key.clone();
+        let view = self.submit(Priority::Normal, move |transaction| transaction.view(&key, waiters)).await?;
+        Ok(View { wake: crate::engine_common::polling::poll_again(&self.background), ..view })
+    }
 }
 
 impl Drop for Sqlite {
@@ -384,9 +391,11 @@ impl driver::Driver for Sqlite {
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
-        let request = key.clone();
-        let view = self.submit(Priority::Normal, move |transaction| transaction.look(&request)).await?;
-        Ok(View { wake: crate::engine_common::polling::poll_again(&self.background), ..view })
+        self.view(key, Waiters::Listed).await
+    }
+
+    async fn inspect_holders(&self, key: &Key) -> Result<View> {
+        self.view(key, Waiters::Omitted).await
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {

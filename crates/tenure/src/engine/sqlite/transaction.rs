@@ -1,4 +1,4 @@
-//! The engine's requests, expressed as operations on rows within one transaction.
+//! The lock protocol, expressed as operations on rows within one transaction.
 //!
 //! A transaction does what the memory engine does under its mutex. Before it decides on an acquire request, it
 //! *settles* the key: it removes expired locks and admits the waiters that are compatible with the remaining holders.
@@ -7,40 +7,36 @@
 //! The table `holds` contains the locks, `places` contains the queue entries, and `notes` contains the run records.
 
 mod holders;
+mod inspect;
+mod records;
+mod rows;
+mod waiters;
 
 use std::collections::HashMap;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
-use rusqlite::types::Type;
 use rusqlite::{OptionalExtension, Params, Row, Statement};
 use rustix::io::Errno;
 
 use self::holders::Holders;
-use super::MAX_QUEUE_LENGTH;
+use self::rows::{Sql, count, duration, keys, mode_numbers, nanos, number, owner_bytes, permits_of};
 use super::clients::{ClientId, LocalClient};
 use super::clock::wall_micros;
 use super::database::Database;
 use super::failure::{Step, explain_io};
 use crate::base::error::{Error, ErrorKind};
 use crate::base::key::{Key, Owner, Token};
-use crate::base::time::{pushed_term, refresh_interval};
-use crate::contract::{
-    Answer, Busy, Claim, Cursor, Grant, Holder, Mode, Page, PrunePage, Record, RecordPage, Released, Renewed,
-    Stake, View, Wake,
-};
+use crate::base::time::pushed_term;
+use crate::contract::{Answer, Busy, Claim, Grant, Mode, Released, Renewed, Stake, Wake};
 use crate::engine_common::admission;
 
 /// The maximum number of clients whose death a waiter watches for. It learns about the others at its next queue
 /// refresh.
 const MAX_WATCHED_CLIENTS: usize = 64;
-/// The number of keys in one page of a listing.
-const PAGE_SIZE: usize = 1000;
 /// The number of locks that one step of the sweep inspects.
 const SWEEP_ROWS: i64 = 16;
-/// The queue position up to which the waiters ahead are counted exactly.
-const MAX_COUNTED_WAITERS: i64 = 256;
 
 /// A lock that was handed to a waiter, which must be notified after the commit.
 pub(super) struct Handoff {
@@ -324,60 +320,8 @@ impl<'a> Transaction<'a> {
         Ok(Grant { raw, term: duration(held.until - self.now), made: false })
     }
 
-    /// Refreshes the owner's queue entry, or adds one if the request joins the queue. Returns the number of waiters
-    /// ahead.
-    fn wait(&mut self, claim: &Claim, has_queue: bool) -> Step<Option<usize>> {
-        let key = &claim.key;
-        let owner = claim.owner;
-        if has_queue && let Some(seq) = self.refresh_waiter(key, owner, claim.term)? {
-            let sql = "UPDATE places SET value = ?3 WHERE owner = ?2 AND key = ?1";
-            self.run(sql, (key.as_str(), owner_bytes(owner), &claim.value))?;
-            return Ok(Some(self.ahead(key, seq)?));
-        }
-        claim.join.then(|| self.join(claim)).transpose()
-    }
-
-    fn join(&mut self, claim: &Claim) -> Step<usize> {
-        let key = &claim.key;
-        let owner = claim.owner;
-        let (first, mut last) = self.queue(key)?;
-        if usize::try_from(last - first).is_ok_and(|between| between + 1 >= MAX_QUEUE_LENGTH) {
-            self.purge_waiters(key)?;
-            (_, last) = self.queue(key)?;
-            if self.one("SELECT count(*) FROM places WHERE key = ?1", [key.as_str()], length)?
-                >= MAX_QUEUE_LENGTH
-            {
-                let what = format!("{MAX_QUEUE_LENGTH} clients are already waiting for the key");
-                return Err(Error::new(ErrorKind::Full, what).advice("wait and try again").into());
-            }
-        }
-        // An expired entry of this owner would violate the unique index.
-        self.remove_waiter(key, owner)?;
-        let (mode, take, total) = mode_numbers(claim.mode);
-        let row = (
-            key.as_str(),
-            last + 1,
-            owner_bytes(owner),
-            mode,
-            take,
-            total,
-            self.me.id.0.to_be_bytes(),
-            nanos(claim.term),
-            self.deadline(claim.term),
-            &self.me.host,
-            &claim.value,
-        );
-        self.run("INSERT INTO places VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11)", row)?;
-        Ok(self.ahead(key, last + 1)?)
-    }
-
     fn after(&self, duration: Duration) -> i64 {
         self.now.saturating_add(nanos(duration))
-    }
-
-    /// Returns the expiry of a queue entry that is refreshed now.
-    fn deadline(&self, ttl: Duration) -> i64 {
-        self.after(refresh_interval(ttl) * 3)
     }
 
     fn busy(
@@ -447,114 +391,6 @@ impl<'a> Transaction<'a> {
         Ok(())
     }
 
-    pub(super) fn note(&mut self, stake: &Stake, record: &Record) -> Step<()> {
-        let key = stake.key.as_str();
-        let sql = "SELECT until FROM holds WHERE key = ?1 AND owner = ?2";
-        if self.integer(sql, (key, owner_bytes(stake.owner)))?.is_none_or(|until| until <= self.now) {
-            return Err(crate::contract::update::not_held().into());
-        }
-        let stored =
-            self.all("SELECT record FROM notes WHERE key = ?1", [key], |row| Ok(Record(row.get(0)?)))?;
-        if stored.iter().any(|stored| record.is_older_than(stored)) {
-            return Ok(());
-        }
-        self.run(
-            "INSERT OR REPLACE INTO notes VALUES (?1, ?2, ?3)",
-            (key, &record.0, number(wall_micros())),
-        )?;
-        Ok(())
-    }
-
-    /// Reads one page of run records, and deletes those that have expired.
-    pub(super) fn prune(&mut self, after: Option<&Cursor>) -> Step<PrunePage> {
-        let sql = "SELECT key, record, stored FROM notes WHERE key > ?1 ORDER BY key LIMIT ?2";
-        let after = after.map(|cursor| cursor.0.as_str()).unwrap_or_default();
-        let now = wall_micros();
-        let rows: Vec<(String, bool)> = self.all(sql, (after, number(PAGE_SIZE as u64)), |row| {
-            let age = Duration::from_micros(now.saturating_sub(count(row, 2)?));
-            Ok((row.get(0)?, Record(row.get(1)?).is_expired(age)))
-        })?;
-        let next = rows.get(PAGE_SIZE - 1).map(|(name, _)| Cursor(name.clone()));
-        let mut records = 0;
-        for key in keys(rows.into_iter().filter_map(|(name, is_expired)| is_expired.then_some(name))) {
-            if self.look(&key)?.holders.is_empty() {
-                self.run("DELETE FROM notes WHERE key = ?1", [key.as_str()])?;
-                records += 1;
-            }
-        }
-        Ok(PrunePage { keys: 0, records, next })
-    }
-
-    /// Returns one page of run records.
-    pub(super) fn list_records(&mut self, starts_with: &str, after: Option<&Cursor>) -> Step<RecordPage> {
-        let after = after.map(|cursor| cursor.0.as_str()).unwrap_or_default();
-        let sql = "SELECT key, record, stored FROM notes WHERE key >= ?1 AND key <> ?2 ORDER BY key LIMIT ?3";
-        let values = (after.max(starts_with), after, number(PAGE_SIZE as u64));
-        let now = wall_micros();
-        let mut rows: Vec<(String, Record, Duration)> = self.all(sql, values, |row| {
-            Ok((row.get(0)?, Record(row.get(1)?), Duration::from_micros(now.saturating_sub(count(row, 2)?))))
-        })?;
-        rows.retain(|(name, ..)| name.starts_with(starts_with));
-        let next = rows.get(PAGE_SIZE - 1).map(|(name, ..)| Cursor(name.clone()));
-        let records =
-            rows.into_iter().filter_map(|(name, record, age)| Some((Key::new(name).ok()?, record, age)));
-        Ok(RecordPage { records: records.collect(), next })
-    }
-
-    /// Reads the state of a key. It changes nothing, and does not even remove expired rows.
-    pub(super) fn look(&mut self, key: &Key) -> Step<View> {
-        let key = key.as_str();
-        let sql = "SELECT owner, mode, take, total, client, until, host, raw, since, value FROM holds WHERE key = ?1";
-        let mut holds = self.all(sql, [key], |row| {
-            let held = entry(row)?;
-            let holder = Holder {
-                owner: Some(held.owner),
-                mode: held.mode,
-                remaining: duration(held.until - self.now),
-                raw: Some(count(row, 7)?),
-                host: Some(held.host),
-                since_unix_ms: Some(count(row, 8)?),
-                value: row.get(9)?,
-            };
-            Ok((held.client, holder))
-        })?;
-        holds.retain(|(client, holder)| !holder.remaining.is_zero() && !self.is_dead(*client));
-        let holders = holds.into_iter().map(|(_, holder)| holder).collect();
-        let sql = "SELECT owner FROM places WHERE key = ?1 AND deadline > ?2 ORDER BY seq";
-        let waiters = self.all(sql, (key, self.now), |row| id(row, 0).map(Owner::from_id))?;
-        let age = |stored: u64| Duration::from_micros(wall_micros().saturating_sub(stored));
-        let sql = "SELECT record, stored FROM notes WHERE key = ?1";
-        let note = self.one(sql, [key], |row| Ok((Record(row.get(0)?), age(count(row, 1)?)))).optional()?;
-        let physical = ["holds", "places", "notes"].map(|table| format!("{table}: {key}")).to_vec();
-        Ok(View { holders, waiters, note, physical, wake: Wake::never() })
-    }
-
-    pub(super) fn list(&mut self, starts_with: &str, after: Option<&Cursor>) -> Step<Page> {
-        let after = after.map(|cursor| cursor.0.as_str());
-        // Rows are read lazily along the primary key, so the scan stops when the page is full.
-        let sql = "SELECT key, until, client FROM holds WHERE key >= ?1 ORDER BY key";
-        let mut statement = self.database.connection.prepare_cached(sql)?;
-        let mut rows = statement.query([after.unwrap_or_default().max(starts_with)])?;
-        let mut names: Vec<String> = Vec::new();
-        while let Some(row) = rows.next()? {
-            let name: String = row.get(0)?;
-            let until: i64 = row.get(1)?;
-            if !name.starts_with(starts_with) {
-                break;
-            }
-            if names.last().map(String::as_str).or(after) == Some(&name) {
-                continue;
-            }
-            if names.len() == PAGE_SIZE {
-                return Ok(Page { next: names.last().cloned().map(Cursor), keys: keys(names) });
-            }
-            if until > self.now && !self.is_dead(ClientId(id(row, 2)?)) {
-                names.push(name);
-            }
-        }
-        Ok(Page { keys: keys(names), next: None })
-    }
-
     /// Removes a few expired locks and queue entries, so that keys that are never used again do not accumulate.
     pub(super) fn sweep(&mut self, sweep_cursor: &mut SweepCursor) -> Step<()> {
         let sql = "SELECT key, until FROM holds WHERE key > ?1 ORDER BY key LIMIT ?2";
@@ -610,49 +446,6 @@ impl<'a> Transaction<'a> {
         Ok(until.map(|until| duration(until - self.now)))
     }
 
-    /// Returns the first waiter, with the TTL and the value that it requested.
-    fn head(&self, key: &Key) -> Sql<Option<(Entry, Duration, Vec<u8>)>> {
-        let sql = "SELECT owner, mode, take, total, client, deadline, host, term, value FROM places
-             WHERE key = ?1 ORDER BY seq LIMIT 1";
-        self.one(sql, [key.as_str()], |row| Ok((entry(row)?, duration(row.get(7)?), row.get(8)?))).optional()
-    }
-
-    /// Returns the first and the last sequence number of a queue, or two zeros if it is empty.
-    fn queue(&self, key: &Key) -> Sql<(i64, i64)> {
-        let sql = "SELECT ifnull((SELECT min(seq) FROM places WHERE key = ?1), 0),
-                    ifnull((SELECT max(seq) FROM places WHERE key = ?1), 0)";
-        self.one(sql, [key.as_str()], |row| row.try_into())
-    }
-
-    /// Returns the number of unexpired entries ahead of `seq`. Far back in a queue the result is an estimate that
-    /// includes expired entries, which avoids scanning thousands of rows.
-    fn ahead(&self, key: &Key, seq: i64) -> Sql<usize> {
-        let (first, _) = self.queue(key)?;
-        if seq - first > MAX_COUNTED_WAITERS {
-            return Ok(usize::try_from(seq - first).unwrap_or(MAX_QUEUE_LENGTH).min(MAX_QUEUE_LENGTH));
-        }
-        let sql = "SELECT count(*) FROM places WHERE key = ?1 AND seq < ?2 AND deadline > ?3";
-        self.one(sql, (key.as_str(), seq, self.now), length)
-    }
-
-    /// Refreshes an unexpired queue entry, and returns its sequence number.
-    fn refresh_waiter(&self, key: &Key, owner: Owner, ttl: Duration) -> Sql<Option<i64>> {
-        let sql =
-            "UPDATE places SET deadline = ?4 WHERE owner = ?2 AND key = ?1 AND deadline > ?3 RETURNING seq";
-        self.integer(sql, (key.as_str(), owner_bytes(owner), self.now, self.deadline(ttl)))
-    }
-
-    /// Removes a queue entry, and returns its expiry.
-    fn remove_waiter(&self, key: &Key, owner: Owner) -> Sql<Option<i64>> {
-        let sql = "DELETE FROM places WHERE owner = ?2 AND key = ?1 RETURNING deadline";
-        self.integer(sql, (key.as_str(), owner_bytes(owner)))
-    }
-
-    /// Removes the expired queue entries of a key.
-    fn purge_waiters(&self, key: &Key) -> Sql<usize> {
-        self.run("DELETE FROM places WHERE key = ?1 AND deadline <= ?2", (key.as_str(), self.now))
-    }
-
     fn with_statement<T>(&self, sql: &str, work: impl FnOnce(&mut Statement<'_>) -> Sql<T>) -> Sql<T> {
         let mut statement = self.database.connection.prepare_cached(sql)?;
         let result = work(&mut statement);
@@ -679,70 +472,4 @@ impl<'a> Transaction<'a> {
     fn all<T>(&self, sql: &str, params: impl Params, read: impl FnMut(&Row<'_>) -> Sql<T>) -> Sql<Vec<T>> {
         self.with_statement(sql, |statement| statement.query_map(params, read)?.collect())
     }
-}
-
-type Sql<T> = rusqlite::Result<T>;
-
-fn keys(names: impl IntoIterator<Item = String>) -> Vec<Key> {
-    names.into_iter().filter_map(|name| Key::new(name).ok()).collect()
-}
-
-/// Converts a duration to nanoseconds, the unit that the rows use.
-fn nanos(duration: Duration) -> i64 {
-    i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)
-}
-
-fn duration(nanos: i64) -> Duration {
-    Duration::from_nanos(u64::try_from(nanos).unwrap_or(0))
-}
-
-fn owner_bytes(owner: Owner) -> [u8; 16] {
-    owner.id().to_be_bytes()
-}
-
-/// Encodes a mode as the columns `mode`, `take` and `total`.
-fn mode_numbers(mode: Mode) -> (i64, i64, i64) {
-    match mode {
-        Mode::Exclusive => (0, 0, 0),
-        Mode::Shared => (1, 0, 0),
-        Mode::Permits { take, of } => (2, i64::from(take), i64::from(of)),
-    }
-}
-
-/// Returns the column `take`, which is zero for a lock.
-fn permits_of(mode: Mode) -> i64 {
-    mode_numbers(mode).1
-}
-
-fn number(number: u64) -> i64 {
-    i64::try_from(number).unwrap_or(i64::MAX)
-}
-
-fn invalid_column(column: usize) -> rusqlite::Error {
-    rusqlite::Error::InvalidColumnType(column, "a value Tenure does not write".to_owned(), Type::Blob)
-}
-
-fn id(row: &Row<'_>, column: usize) -> Sql<u128> {
-    row.get::<_, [u8; 16]>(column).map(u128::from_be_bytes)
-}
-
-fn count(row: &Row<'_>, column: usize) -> Sql<u64> {
-    u64::try_from(row.get::<_, i64>(column)?).map_err(|_| invalid_column(column))
-}
-
-fn length(row: &Row<'_>) -> Sql<usize> {
-    usize::try_from(count(row, 0)?).map_err(|_| invalid_column(0))
-}
-
-/// Reads the columns `owner`, `mode`, `take`, `total`, `client`, the expiry and `host`, in that order.
-fn entry(row: &Row<'_>) -> Sql<Entry> {
-    let mode = match row.get::<_, u32>(1)? {
-        0 => Mode::Exclusive,
-        1 => Mode::Shared,
-        2 => Mode::Permits { take: row.get(2)?, of: row.get(3)? },
-        _ => return Err(invalid_column(1)),
-    };
-    let owner = Owner::from_id(id(row, 0)?);
-    let client = ClientId(id(row, 4)?);
-    Ok(Entry { owner, mode, client, until: row.get(5)?, host: row.get(6)? })
 }

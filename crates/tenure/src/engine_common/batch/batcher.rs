@@ -35,7 +35,7 @@ pub(super) struct Batcher {
     state: Mutex<State>,
     /// Limits the concurrent requests that are sent alone, because each may occupy a connection while it waits for a
     /// row. One connection remains for the batches.
-    solo_permits: Semaphore,
+    pub(super) solo_permits: Arc<Semaphore>,
     /// Wakes the task that forms the next batch, once that batch expects no further request.
     gathered: Notify,
 }
@@ -81,7 +81,7 @@ impl Pending {
 impl Batcher {
     pub(super) fn new(database: Arc<dyn Database>, background: &Background) -> Batcher {
         let capacity = database.capacity();
-        let solo_permits = Semaphore::new(capacity.batches - usize::from(!capacity.is_pipelined));
+        let solo_permits = Arc::new(Semaphore::new(capacity.batches - usize::from(!capacity.is_pipelined)));
         Batcher {
             database,
             capacity,

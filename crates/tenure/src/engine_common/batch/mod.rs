@@ -22,8 +22,8 @@
 //! # Threads and locks
 //!
 //! Callers queue requests from any thread. Tasks on the client's request runtime form the batches and send them.
-//! [`Batcher`], [`Refresher`], [`OptionalRoutine`] and [`Mailboxes`] each have their own mutex. This module never holds
-//! two of them at once, and never holds one across an `await`.
+//! [`Batcher`], [`Renewals`] and its refreshers, [`OptionalRoutine`] and [`Mailboxes`] each have their own mutex. This
+//! module never holds two of them at once, and never holds one across an `await`.
 //!
 //! # Invariants
 //!
@@ -43,6 +43,7 @@ mod batcher;
 mod optional_routine;
 mod poller;
 mod refresher;
+mod renewals;
 mod returning;
 
 use std::fmt;
@@ -52,9 +53,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use self::batcher::Batcher;
-pub(crate) use self::optional_routine::OptionalRoutine;
+pub(crate) use self::optional_routine::{OptionalRoutine, optional};
 use self::poller::Poller;
-use self::refresher::{Method, Refresher};
+use self::renewals::Renewals;
 use super::driver;
 use super::mailboxes::{Mailboxes, Registration};
 use crate::base::background::Background;
@@ -63,7 +64,6 @@ use crate::base::guarantees::{Guarantees, Wakes};
 use crate::base::key::{Key, Owner};
 use crate::base::request_slots::RequestSlots;
 use crate::base::time::refresh_interval;
-use crate::contract::interest::{AttemptKind, Interest};
 use crate::contract::update::not_held;
 use crate::contract::{
     Answer, Busy, Claim, Cursor, Doubt, Grant, Holder, Page, PrunePage, Record, RecordPage, Released,
@@ -215,6 +215,14 @@ pub(crate) trait Database: fmt::Debug + Send + Sync + 'static {
     /// The stakes are not sorted, and several may have the same key.
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>>;
 
+    /// Like [`renew`](Database::renew), for stakes of one key whose row was locked. It waits for that row, but never on
+    /// the connection of the other renewals.
+    ///
+    /// The default suits a database that skips no renewal.
+    async fn renew_alone(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
+        self.renew(stakes).await
+    }
+
     /// Reads the positions of queue entries, and writes nothing. The replies are only hints. `Holds` suggests that a
     /// renewal will return the token of a handoff.
     ///
@@ -228,6 +236,11 @@ pub(crate) trait Database: fmt::Debug + Send + Sync + 'static {
 
     /// Reads the state of a key without changing it.
     async fn look(&self, key: &Key) -> Result<Snapshot>;
+
+    /// Like [`look`](Database::look), but may omit the waiters.
+    async fn inspect_holders(&self, key: &Key) -> Result<Snapshot> {
+        self.look(key).await
+    }
 
     /// Returns one page of the keys that are held.
     async fn list(&self, starts_with: &str, after: Option<&Cursor>) -> Result<Page>;
@@ -255,17 +268,14 @@ pub(crate) trait Database: fmt::Debug + Send + Sync + 'static {
 pub struct Batched {
     guarantees: Guarantees,
     batcher: Arc<Batcher>,
-    // Each kind of renewal has its own timeout, so the kinds are merged separately.
-    refreshes: Arc<Refresher>,
-    extensions: Arc<Refresher>,
-    first_attempts: Arc<Refresher>,
-    second_attempts: Arc<Refresher>,
+    renewals: Arc<Renewals>,
     queries: RequestSlots,
     /// Used only if the database sends notifications.
     mailboxes: Arc<Mailboxes>,
     /// Exists only if the database sends no notifications.
     poller: Option<Arc<Poller>>,
     update_routine: OptionalRoutine,
+    inspect_routine: OptionalRoutine,
 }
 
 impl fmt::Debug for Batched {
@@ -278,23 +288,20 @@ impl Batched {
     /// Creates an engine for a connected database. Keys in the database's notifications start with `prefix`.
     pub(crate) fn new(database: Arc<dyn Database>, prefix: &str, background: &Background) -> Batched {
         let guarantees = database.promises();
-        let refresher = || Arc::new(Refresher::new(Method::Renew, database.clone(), background));
         let batcher = Arc::new(Batcher::new(database.clone(), background));
         let mailboxes = Arc::new(Mailboxes::new(prefix, release_unwanted(&batcher)));
-        let refreshes = refresher();
+        let renewals = Arc::new(Renewals::new(&database, batcher.solo_permits.clone(), background));
         let poller = (guarantees.wakes == Wakes::Poll)
-            .then(|| Arc::new(Poller::new(database.clone(), refreshes.clone(), background)));
+            .then(|| Arc::new(Poller::new(database.clone(), renewals.clone(), background)));
         Batched {
             guarantees,
             batcher,
-            refreshes,
-            extensions: refresher(),
-            first_attempts: refresher(),
-            second_attempts: refresher(),
+            renewals,
             queries: RequestSlots::new(database.capacity().queries, background),
             mailboxes,
             poller,
             update_routine: OptionalRoutine::new(background),
+            inspect_routine: OptionalRoutine::new(background),
         }
     }
 
@@ -342,6 +349,11 @@ fn release_unwanted(batcher: &Arc<Batcher>) -> super::mailboxes::ReleaseUnwanted
 
 pub(crate) fn cannot_poll() -> Error {
     Error::new(ErrorKind::Unsupported, "the store has no routine that reads a waiter's position")
+}
+
+/// Returns whether none of the stakes is a lock. Only a queue entry has no token.
+pub(crate) fn are_queue_entries(stakes: &[Stake]) -> bool {
+    stakes.iter().all(|stake| stake.raw.is_none())
 }
 
 fn mismatched_reply() -> Error {
@@ -395,19 +407,12 @@ impl driver::Driver for Batched {
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
-        let refresher = match Interest::current().kind() {
-            // Only a queue entry has no token.
-            None if stakes.iter().all(|stake| stake.raw.is_none()) => Some(&self.refreshes),
-            _ if self.batcher.database.capacity().is_pipelined => None,
-            None => Some(&self.extensions),
-            Some(AttemptKind::First) => Some(&self.first_attempts),
-            Some(AttemptKind::Second) => Some(&self.second_attempts),
-        };
-        let replies = match refresher {
-            Some(refresher) => refresher.refresh(stakes).await?,
-            None => self.batcher.database.renew(stakes).await?,
-        };
+        let replies = self.renewals.renew(stakes).await?;
         Ok(stakes.iter().zip(replies).map(|(stake, reply)| self.renewed(stake, reply)).collect())
+    }
+
+    fn renewal_group(&self, stake: &Stake) -> u64 {
+        self.renewals.group_of(&stake.key)
     }
 
     async fn release(&self, stake: &Stake) -> Result<Released> {
@@ -430,6 +435,14 @@ impl driver::Driver for Batched {
     async fn look(&self, key: &Key) -> Result<View> {
         let snapshot = self.queries.run(self.batcher.database.look(key)).await?;
         Ok(snapshot.view(super::polling::poll_again(&self.batcher.background)))
+    }
+
+    async fn inspect_holders(&self, key: &Key) -> Result<View> {
+        let read = async { optional(self.queries.run(self.batcher.database.inspect_holders(key)).await) };
+        match self.inspect_routine.call(read).await? {
+            Some(snapshot) => Ok(snapshot.view(super::polling::poll_again(&self.batcher.background))),
+            None => driver::Driver::look(self, key).await,
+        }
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::base::background::Background;
-use crate::base::error::Result;
+use crate::base::error::{ErrorKind, Result};
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
 
@@ -32,5 +32,14 @@ impl OptionalRoutine {
             *self.callable_from.lock() = now + MISSING_ROUTINE_DELAY;
         }
         Ok(reply)
+    }
+}
+
+/// Returns `None` if the database lacks the routine that was called, or if the user's permissions were granted before
+/// it existed.
+pub(crate) fn optional<T>(reply: Result<T>) -> Result<Option<T>> {
+    match reply {
+        Err(error) if error.is_schema_missing() || error.kind() == ErrorKind::Denied => Ok(None),
+        reply => reply.map(Some),
     }
 }

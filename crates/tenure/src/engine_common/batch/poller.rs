@@ -16,6 +16,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 
 use super::refresher::{Method, Refresher};
+use super::renewals::Renewals;
 use super::{Database, RenewReply};
 use crate::base::background::Background;
 use crate::base::time::refresh_interval;
@@ -37,18 +38,18 @@ const FALLBACK_INTERVAL: Duration = Duration::from_millis(50);
 /// Creates the wakeups of one client.
 pub(super) struct Poller {
     polls: Arc<Refresher>,
-    refreshes: Arc<Refresher>,
+    renewals: Arc<Renewals>,
     background: Background,
 }
 
 impl Poller {
     pub(super) fn new(
         database: Arc<dyn Database>,
-        refreshes: Arc<Refresher>,
+        renewals: Arc<Renewals>,
         background: &Background,
     ) -> Poller {
         let polls = Arc::new(Refresher::new(Method::Poll, database, background));
-        Poller { polls, refreshes, background: background.clone() }
+        Poller { polls, renewals, background: background.clone() }
     }
 
     /// Returns the wakeup for a queue entry that has `ahead` waiters before it.
@@ -62,8 +63,8 @@ impl Poller {
         if !matches!(last_poll, RenewReply::Holds { .. }) {
             return None;
         }
-        let refreshes = self.refreshes.clone();
-        match self.run(async move { refreshes.refresh(&[stake]).await.ok()?.pop() }).await? {
+        let renewals = self.renewals.clone();
+        match self.run(async move { renewals.renew(&[stake]).await.ok()?.pop() }).await? {
             RenewReply::Holds { ttl, raw: Some(raw) } => Some(Grant { raw, term: ttl, made: false }),
             _ => None,
         }

@@ -10,6 +10,9 @@
 //! In SQL, the renewals of leases are merged too, because a connection serves one call at a time. The slower the store
 //! is, the fewer calls it then gets. They wait for as long as their leases do, which send second attempts meanwhile.
 //!
+//! Retries that wait for a row share a call only with those of the same key. They are never sent without a turn,
+//! because the turns limit the connections that wait.
+//!
 //! The mutex is never held across an `await`. Dropping a future does not withdraw what it has queued.
 
 use std::collections::{HashSet, VecDeque};
@@ -19,18 +22,20 @@ use std::time::Duration;
 
 use tokio::sync::{Semaphore, oneshot};
 
+use super::batcher::row_locked;
 use super::{Database, RenewReply};
 use crate::base::background::Background;
-use crate::base::error::{Result, closed};
+use crate::base::error::{Error, Result, closed};
 use crate::base::time::{Moment, refresh_interval};
 use crate::base::unpoisoned::Mutex;
 use crate::contract::interest::{Interest, not_needed};
 use crate::contract::{MOST_RENEWED, Stake};
 
 /// The method of the [`Database`] that a refresher calls.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Method {
     Renew,
+    RenewAlone,
     Poll,
 }
 
@@ -41,8 +46,8 @@ pub(super) struct Refresher {
     background: Background,
     waiting: Mutex<VecDeque<Pending>>,
     next_number: AtomicU64,
-    /// Has one permit, which the call in flight holds.
-    turn: Semaphore,
+    /// A call in flight holds one of these permits.
+    turns: Arc<Semaphore>,
 }
 
 /// The refreshes of one caller.
@@ -63,8 +68,13 @@ impl Refresher {
             background,
             waiting: Mutex::default(),
             next_number: AtomicU64::new(0),
-            turn: Semaphore::new(1),
+            turns: Arc::new(Semaphore::new(1)),
         }
+    }
+
+    /// Makes the calls take turns with the other users of `turns`.
+    pub(super) fn sharing(self, turns: Arc<Semaphore>) -> Refresher {
+        Refresher { turns, ..self }
     }
 
     fn lock(&self) -> MutexGuard<'_, VecDeque<Pending>> {
@@ -74,13 +84,14 @@ impl Refresher {
     async fn call(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
         match self.method {
             Method::Renew => self.database.renew(stakes).await,
+            Method::RenewAlone => self.database.renew_alone(stakes).await,
             Method::Poll => self.database.poll(stakes).await,
         }
     }
 
     /// Renews locks or refreshes queue entries. Returns one reply per stake, in order.
     pub(super) async fn refresh(self: &Arc<Self>, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
-        if let Ok(_turn) = self.turn.try_acquire() {
+        if let Ok(_turn) = self.turns.try_acquire() {
             return self.call(stakes).await;
         }
         let (reply_to, replies) = oneshot::channel();
@@ -93,20 +104,21 @@ impl Refresher {
             queued: self.background.now(),
             reply_to,
         });
-        let max_wait = stakes.iter().map(|stake| refresh_interval(stake.term) / 4).min().unwrap_or_default();
+        let interval = stakes.iter().map(|stake| refresh_interval(stake.term)).min().unwrap_or_default();
+        let max_wait = if self.method == Method::RenewAlone { interval } else { interval / 4 };
         self.background.renewals().spawn(self.clone().send(number, max_wait, interest));
         replies.await.unwrap_or_else(|_| Err(closed().maybe()))
     }
 
     /// Sends the refreshes with this number along with others, unless an earlier call has taken them.
     async fn send(self: Arc<Self>, number: u64, max_wait: Duration, interest: Interest) {
-        let _turn = interest.timeout(max_wait, self.turn.acquire()).await;
+        let turn = interest.timeout(max_wait, self.turns.acquire()).await;
         if interest.is_withdrawn() {
             // The leases have been renewed by another attempt, or have ended.
-            if let Some(pending) = take(&mut self.lock(), number) {
-                let _ = pending.reply_to.send(Err(not_needed()));
-            }
-            return;
+            return self.fail(number, not_needed());
+        }
+        if turn.is_none() && self.method == Method::RenewAlone {
+            return self.fail(number, row_locked());
         }
         let batch = self.take_batch(number);
         if batch.is_empty() {
@@ -133,18 +145,34 @@ impl Refresher {
         }
     }
 
+    /// Fails the refreshes with this number, unless a call has taken them.
+    fn fail(&self, number: u64, error: Error) {
+        if let Some(pending) = take(&mut self.lock(), number) {
+            let _ = pending.reply_to.send(Err(error));
+        }
+    }
+
     /// Takes the refreshes with this number, if they are still waiting, and the oldest others that fit into the call.
     /// An owner may appear in a call only once.
     fn take_batch(&self, number: u64) -> Vec<Pending> {
         let mut waiting = self.lock();
         let Some(first) = take(&mut waiting, number) else { return Vec::new() };
         let mut owners: HashSet<_> = first.stakes.iter().map(|stake| stake.owner).collect();
+        let only_key =
+            first.stakes.first().filter(|_| self.method == Method::RenewAlone).map(|stake| &stake.key);
+        let only_key = only_key.cloned();
         let mut batch = vec![first];
-        while let Some(next) = waiting.front()
-            && next.stakes.iter().all(|stake| owners.insert(stake.owner))
-            && owners.len() <= MOST_RENEWED
-        {
-            batch.extend(waiting.pop_front());
+        let mut index = 0;
+        while let Some(next) = waiting.get(index) {
+            if only_key.as_ref().is_some_and(|key| next.stakes.iter().any(|stake| stake.key != *key)) {
+                index += 1;
+            } else if next.stakes.iter().all(|stake| owners.insert(stake.owner))
+                && owners.len() <= MOST_RENEWED
+            {
+                batch.extend(waiting.remove(index));
+            } else {
+                break;
+            }
         }
         batch
     }

@@ -8,7 +8,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::{Key, Owner, Token};
 use crate::contract::{Cursor, Holder, Mode, Page, Record, RecordPage};
 use crate::engine_common::admission;
-use crate::engine_common::batch::{Blocker, RenewReply, Reply, Request, Snapshot};
+use crate::engine_common::batch::{Blocker, RenewReply, Reply, Request, Snapshot, optional};
 
 /// The maximum number of clients that can wait for one key.
 pub(crate) const MAX_QUEUE_LENGTH: u16 = 1024;
@@ -156,15 +156,6 @@ pub(crate) fn update_reply<R: Columns>(
 ) -> Result<Option<Reply>> {
     let Some(rows) = optional(rows)? else { return Ok(None) };
     Ok(replies(&rows, request, in_use)?.pop())
-}
-
-/// Returns `None` if the database lacks the routine that was called, or if the user's permissions were granted before
-/// it existed.
-pub(crate) fn optional<T>(reply: Result<T>) -> Result<Option<T>> {
-    match reply {
-        Err(error) if error.is_schema_missing() || error.kind() == ErrorKind::Denied => Ok(None),
-        reply => reply.map(Some),
-    }
 }
 
 /// Decodes the replies to renewals, in the order of the requests.

@@ -35,6 +35,8 @@ const SHARED: &[(&str, i64)] = &[
     ("CLOCK_LIMIT", 1 << 52),
     ("MAX_TOKEN", (1 << 53) - 2),
     ("MAX_QUEUE_LENGTH", MAX_QUEUE_LENGTH as i64),
+    // Every waiter repeatedly asks for its position, so no more entries than these are counted for it.
+    ("MAX_COUNTED_WAITERS", 32),
     // The longest queue refresh interval, in microseconds.
     ("MAX_REFRESH_INTERVAL", 1_000_000),
 ];

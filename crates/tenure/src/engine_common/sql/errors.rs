@@ -56,6 +56,13 @@ pub(crate) fn request_timed_out(timeout: Duration) -> Error {
         .advice("check that the server responds, and that no other session has locked Tenure's tables")
 }
 
+pub(crate) fn still_running() -> Error {
+    unavailable(
+        "the request was not sent, because the server is still running earlier ones that have timed out",
+    )
+    .advice("check that the synchronous replicas are available, and that the server is not overloaded")
+}
+
 /// Returns the error for a connection that broke or could not be established.
 pub(crate) fn connection_failed(error: &io::Error) -> Error {
     let message = error.to_string();

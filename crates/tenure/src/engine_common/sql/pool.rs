@@ -1,7 +1,7 @@
 //! A pool of database connections, each of which serves one request at a time.
 //!
 //! A client has one pool for requests and one for renewals, so that slow requests cannot delay renewals. With
-//! `connections=1`, a single pool serves both (see [`Role`]).
+//! `connections=1`, a single pool serves both (see [`Role`]). A further pool serves the renewals that wait for a row.
 //!
 //! # States of a connection
 //!
@@ -21,6 +21,8 @@
 //! # Invariants
 //!
 //! - Only a call that has a permit and finds no idle connection opens one, so the number of connections is bounded.
+//! - Closing a connection does not end its call at the server. After a timeout, a new connection is therefore used only
+//!   if the server is running fewer of the pool's calls than the pool has permits.
 //! - A call never keeps two permits, so a slow login on the spare permit does not block an open connection.
 //! - A call is repeated only after a lock conflict, which is known to have changed nothing.
 //! - A failure to get a connection is definite, because the call was not sent. A timeout after sending is reported as
@@ -36,7 +38,7 @@
 
 use std::fmt;
 use std::pin::pin;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
@@ -46,13 +48,14 @@ use futures_util::future::FusedFuture as _;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
 
-use super::errors::{all_in_use, connect_timed_out, request_timed_out};
+use super::errors::{all_in_use, connect_timed_out, request_timed_out, still_running, unavailable};
 use crate::base::background::Background;
 use crate::base::error::{Error, Result, closed};
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
 use crate::contract::Stake;
 use crate::contract::interest::{AttemptKind, Interest};
+use crate::engine_common::batch::are_queue_entries;
 
 /// How long a connection attempt excludes other attempts. A slower attempt has probably hit a dead route.
 const EXCLUSIVE_CONNECT_TIME: Duration = Duration::from_millis(400);
@@ -68,7 +71,7 @@ const ALWAYS_PING_AFTER_IDLE: Duration = Duration::from_secs(60);
 
 /// Connects to a database and executes calls.
 #[async_trait]
-pub(crate) trait Driver: Send + Sync + 'static {
+pub(crate) trait SqlDriver: Send + Sync + 'static {
     type Connection: Send + 'static;
     type Call: Send + Sync + 'static;
     type Row: Send + 'static;
@@ -86,6 +89,9 @@ pub(crate) trait Driver: Send + Sync + 'static {
     /// checked.
     async fn is_alive(&self, connection: &mut Self::Connection, ping: bool) -> bool;
 
+    /// Asks the server how many calls of this driver it is running. Returns zero if the server does not tell.
+    async fn count_running_calls(&self, connection: &mut Self::Connection) -> usize;
+
     /// Executes a call once. Returns the connection if it can be reused.
     async fn execute(
         &self,
@@ -95,7 +101,7 @@ pub(crate) trait Driver: Send + Sync + 'static {
 }
 
 /// The result of a call.
-pub(crate) type Rows<D> = Result<Vec<<D as Driver>::Row>, CallError>;
+pub(crate) type Rows<D> = Result<Vec<<D as SqlDriver>::Row>, CallError>;
 
 /// Why a call failed.
 pub(crate) enum CallError {
@@ -131,13 +137,14 @@ pub(crate) enum Sharing {
     OneConnection,
 }
 
-/// The pools of one client. With [`Sharing::OneConnection`], both fields refer to the same pool.
-pub(crate) struct Pools<D: Driver> {
+/// The pools of one client. With [`Sharing::OneConnection`], the first two fields refer to the same pool.
+pub(crate) struct Pools<D: SqlDriver> {
     pub(crate) requests: Arc<Pool<D>>,
     pub(crate) renewals: Arc<Pool<D>>,
+    pub(crate) row_waits: Arc<Pool<D>>,
 }
 
-impl<D: Driver> Pools<D> {
+impl<D: SqlDriver> Pools<D> {
     /// Creates the pools without connecting. `driver` is called once for each distinct pool.
     pub(crate) fn new(
         sharing: Sharing,
@@ -146,20 +153,37 @@ impl<D: Driver> Pools<D> {
         background: &Background,
     ) -> Pools<D> {
         let mut pool = |role, size| Arc::new(Pool::new(driver(role), role, size, timeout, background));
-        match sharing {
-            Sharing::Separate(size) => {
-                Pools { requests: pool(Role::Requests, size), renewals: pool(Role::Renewals, 1) }
-            }
+        let (requests, renewals) = match sharing {
+            Sharing::Separate(size) => (pool(Role::Requests, size), pool(Role::Renewals, 1)),
             Sharing::OneConnection => {
                 let both = pool(Role::Both, 1);
-                Pools { requests: both.clone(), renewals: both }
+                (both.clone(), both)
             }
+        };
+        Pools { requests, renewals, row_waits: pool(Role::RowWaits, 1) }
+    }
+
+    /// Executes the renewal of `stakes` that waits for their row. A queue entry waits where its acquire request would,
+    /// so that a crowd of waiting clients opens no further connections.
+    pub(crate) async fn renew_alone(&self, call: D::Call, stakes: &[Stake]) -> Rows<D> {
+        if !are_queue_entries(stakes) {
+            self.row_waits.call(call, OnConflict::Fail).await
+        } else if self.requests.role == Role::Requests {
+            self.requests.call(call, OnConflict::Fail).await
+        } else {
+            Err(CallError::Conflict(unavailable("the only connection must stay free for renewals")))
         }
     }
 }
 
+impl<D: SqlDriver> fmt::Debug for Pools<D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.requests.fmt(f)
+    }
+}
+
 /// What the connections of a pool are used for.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
     /// Acquire requests, releases and queries. A connection that has been idle is pinged before use.
     Requests,
@@ -170,6 +194,15 @@ pub(crate) enum Role {
     /// Renewals detect a dead connection, so requests do not ping it. On a busy server, late pings would make many
     /// clients reconnect, which would use up the server's remaining capacity.
     Both,
+    /// The renewals of locks that wait for a row. Most clients never open this connection.
+    RowWaits,
+}
+
+impl Role {
+    /// Returns whether the pool sends the batches of renewals.
+    pub(crate) fn renews_in_batches(self) -> bool {
+        matches!(self, Role::Renewals | Role::Both)
+    }
 }
 
 /// How long the caller of a call waits.
@@ -182,7 +215,7 @@ struct Caller {
 }
 
 /// Reusable connections for calls that share one timeout.
-pub(crate) struct Pool<D: Driver> {
+pub(crate) struct Pool<D: SqlDriver> {
     pub(crate) driver: D,
     role: Role,
     /// The timeout of a call, and separately of getting a connection.
@@ -191,12 +224,14 @@ pub(crate) struct Pool<D: Driver> {
     size: usize,
     /// A call needs one of these `size` permits, or the spare one, before it takes or opens a connection.
     permits: Semaphore,
-    /// Lets a call overtake one that is stuck. A pool that serves no renewals has no such permit.
+    /// Lets a call overtake one that is stuck. Only the pool for batches of renewals has such a permit.
     spare_permit: Semaphore,
     /// Limits the overdue connections to `size`.
     overdue_permits: Semaphore,
     /// How many calls the server has answered in time.
     replies: AtomicU64,
+    /// Whether the server may still be running a call that has timed out.
+    has_timed_out: AtomicBool,
     pub(crate) background: Background,
     /// The idle connections and the time at which each was last used, with the most recent one last.
     idle: Mutex<Vec<(D::Connection, Moment)>>,
@@ -206,13 +241,13 @@ pub(crate) struct Pool<D: Driver> {
     connect_lock: tokio::sync::Mutex<()>,
 }
 
-impl<D: Driver> fmt::Debug for Pool<D> {
+impl<D: SqlDriver> fmt::Debug for Pool<D> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Pool").field(&self.driver.address()).finish()
     }
 }
 
-impl<D: Driver> Pool<D> {
+impl<D: SqlDriver> Pool<D> {
     fn new(driver: D, role: Role, size: usize, timeout: Duration, background: &Background) -> Pool<D> {
         Pool {
             driver,
@@ -220,9 +255,10 @@ impl<D: Driver> Pool<D> {
             timeout,
             size,
             permits: Semaphore::new(size),
-            spare_permit: Semaphore::new(usize::from(role != Role::Requests)),
+            spare_permit: Semaphore::new(usize::from(role.renews_in_batches())),
             overdue_permits: Semaphore::new(size),
             replies: AtomicU64::new(0),
+            has_timed_out: AtomicBool::new(false),
             background: background.clone(),
             idle: Mutex::default(),
             returned: Notify::new(),
@@ -280,6 +316,7 @@ impl<D: Driver> Pool<D> {
                 biased;
                 finished = &mut running => finished,
                 () = &mut timer => {
+                    self.has_timed_out.store(true, Ordering::Relaxed);
                     self.discard_unused_since(started);
                     tokio::spawn(self.clone().await_late_reply(async { running.await.0 }));
                     return Err(CallError::Failed(request_timed_out(timeout).maybe()));
@@ -450,8 +487,8 @@ impl<D: Driver> Pool<D> {
     async fn take_idle(&self) -> Option<D::Connection> {
         let (mut connection, used) = self.idle().pop()?;
         let unused = self.background.now().since(used);
-        let ping =
-            unused >= D::PING_AFTER_IDLE && (self.role == Role::Requests || unused >= ALWAYS_PING_AFTER_IDLE);
+        let ping = unused >= D::PING_AFTER_IDLE
+            && (!self.role.renews_in_batches() || unused >= ALWAYS_PING_AFTER_IDLE);
         self.driver.is_alive(&mut connection, ping).await.then_some(connection)
     }
 
@@ -464,13 +501,37 @@ impl<D: Driver> Pool<D> {
         if let Ok(Some(connection)) = tokio::time::timeout(self.timeout / 4, self.take_idle()).await {
             return Ok(connection);
         }
-        let mut connecting = pin!(self.driver.connect());
+        let mut connecting = pin!(self.connect_within_limit());
         tokio::select! {
             biased;
             connected = &mut connecting => return connected,
             () = tokio::time::sleep(EXCLUSIVE_CONNECT_TIME) => drop(connect_guard),
         }
         connecting.await
+    }
+
+    /// Opens a connection, and closes it again if its call would only join those that are blocked at the server.
+    ///
+    /// Only the server can tell that from a failover that has left silent sockets, after which a new connection is
+    /// the only way to recover.
+    async fn connect_within_limit(&self) -> Result<D::Connection> {
+        let mut connection = self.driver.connect().await?;
+        if !self.has_timed_out.load(Ordering::Relaxed) {
+            return Ok(connection);
+        }
+        let running = self.driver.count_running_calls(&mut connection).await;
+        if running == 0 {
+            self.has_timed_out.store(false, Ordering::Relaxed);
+        }
+        if running < self.size + usize::from(self.role.renews_in_batches()) {
+            return Ok(connection);
+        }
+        drop(connection);
+        // This wait also keeps a caller that retries from flooding the server with logins.
+        match tokio::time::timeout(self.timeout / 2, self.next_returned()).await {
+            Ok(connection) => Ok(connection),
+            Err(_) => self.take_idle().await.ok_or_else(still_running),
+        }
     }
 }
 
@@ -496,7 +557,7 @@ mod tests {
     const BEFORE: usize = 6;
 
     #[async_trait]
-    impl Driver for Cut {
+    impl SqlDriver for Cut {
         type Connection = usize;
         type Call = ();
         type Row = usize;
@@ -516,6 +577,10 @@ mod tests {
                 std::future::pending::<()>().await;
             }
             true
+        }
+
+        async fn count_running_calls(&self, _: &mut usize) -> usize {
+            0
         }
 
         async fn execute(&self, number: usize, _: &()) -> (Option<usize>, Result<Vec<usize>, CallError>) {
@@ -565,7 +630,7 @@ mod tests {
     const REPLY_TIME: Duration = Duration::from_millis(700);
 
     #[async_trait]
-    impl Driver for Slow {
+    impl SqlDriver for Slow {
         type Connection = ();
         type Call = ();
         type Row = ();
@@ -583,6 +648,10 @@ mod tests {
 
         async fn is_alive(&self, (): &mut (), _: bool) -> bool {
             true
+        }
+
+        async fn count_running_calls(&self, (): &mut ()) -> usize {
+            0
         }
 
         async fn execute(&self, (): (), (): &()) -> (Option<()>, Rows<Self>) {

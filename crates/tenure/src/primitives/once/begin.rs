@@ -161,7 +161,7 @@ impl Once {
             }
         };
         // No other caller can write the record now.
-        let view = tenure.inspect(self.lock.key()?).await?;
+        let view = tenure.inspect_holders(self.lock.key()?).await?;
         let previous = Previous { run: RunRecord::read(&view, JobLock::HeldByReader)?, read_at: lease.now() };
         let schedule = self.effective_schedule(previous.run.as_ref())?;
         let tick = schedule.current_tick(self.store_time()).await?;
@@ -217,7 +217,7 @@ impl Once {
         if self.force {
             return Ok(None);
         }
-        let view = self.lock.tenure().inspect(self.lock.key()?).await?;
+        let view = self.lock.tenure().inspect_holders(self.lock.key()?).await?;
         let tick = self.schedule.current_tick(self.store_time()).await?;
         let Some(last) = RunRecord::read(&view, JobLock::AsInView)? else { return Ok(None) };
         let is_skipped = self.is_duplicate(&last, &tick)? && self.schedule.in_own_zone(&last).is_none();

@@ -2,7 +2,7 @@
 
 -- Returns the state of a key, as rows of the kinds HOLDER, WAITER and RUN_RECORD. Waiters are in queue order.
 -- For the run record, left_us is its age.
-create procedure tenure_look(in p_name varbinary(1280))
+create procedure tenure_inspect(in p_name varbinary(1280), in p_with_waiters int)
 begin
     declare v_now bigint default timestampdiff(microsecond, timestamp'1970-01-01 00:00:00', utc_timestamp(6));
     -- A demoted primary can lack the latest run record.
@@ -18,11 +18,17 @@ begin
         from tenure_keys where name = p_name and owner is not null and until_us > v_now
         union all
         select @WAITER@, owner, mode, take, total, deadline_us - v_now, 0, host, 0, value, seq
-        from tenure_places where name = p_name and deadline_us > v_now
+        from tenure_places where p_with_waiters and name = p_name and deadline_us > v_now
         union all
         select @RUN_RECORD@, '', 0, 0, 0, greatest(v_now - stored_us, 0), 0, '', 0, record, 0
         from tenure_notes where name = p_name
     ) item order by item.kind, item.seq;
+end
+//
+-- Like tenure_inspect with the waiters. Every revision has this procedure.
+create procedure tenure_look(in p_name varbinary(1280))
+begin
+    call tenure_inspect(p_name, true);
 end
 //
 -- Returns up to p_most held keys that begin with p_starts and follow p_after, in order.
@@ -32,13 +38,14 @@ begin
     call tenure_check_writable();
     -- With sql_mode = EMPTY_STRING_IS_NULL, the caller's empty strings arrive as null.
     set p_starts = coalesce(p_starts, ''), p_after = coalesce(p_after, '');
+    -- No character of UTF-8 contains the byte FF.
     (select name from tenure_keys
-        where name >= p_starts and name > p_after and left(name, length(p_starts)) = p_starts
+        where name >= p_starts and name > p_after and name < concat(p_starts, x'FF')
             and owner is not null and until_us > v_now
         order by name limit p_most)
     union
     (select distinct name from tenure_holds
-        where name >= p_starts and name > p_after and left(name, length(p_starts)) = p_starts
+        where name >= p_starts and name > p_after and name < concat(p_starts, x'FF')
             and until_us > v_now
         order by name limit p_most)
     order by name limit p_most;
@@ -50,7 +57,6 @@ begin
     declare v_now bigint default timestampdiff(microsecond, timestamp'1970-01-01 00:00:00', utc_timestamp(6));
     call tenure_check_writable();
     set p_starts = coalesce(p_starts, ''), p_after = coalesce(p_after, '');
-    -- No character of UTF-8 contains the byte FF.
     select name, record, greatest(v_now - stored_us, 0) as age_us from tenure_notes
         where name >= p_starts and name > p_after and name < concat(p_starts, x'FF')
         order by name limit p_most;

@@ -19,11 +19,10 @@ begin
             v_name_length = substr(p_stakes, v_pos + 45, 4),
             v_name = substr(p_stakes, v_pos + 49, v_name_length),
             v_pos = v_pos + 49 + v_name_length;
-        select max(seq), max(seq) - (select min(seq) from tenure_places where name = v_name)
-            into v_own_seq, v_ahead from tenure_places where name = v_name and owner = v_owner;
-        -- That is an upper bound, because waiters may have left in between. It is good enough for a long queue.
-        if v_ahead between 2 and 256 then
-            select count(*) into v_ahead from tenure_places where name = v_name and seq < v_own_seq;
+        select max(seq), null into v_own_seq, v_ahead from tenure_places where name = v_name and owner = v_owner;
+        if v_own_seq is not null then
+            -- The time zero saves reading the clock, and also counts the entries that have expired.
+            call tenure_before(v_name, v_own_seq, 0, v_ahead);
         end if;
         set v_reply = concat(v_reply, v_index, ',', if(v_own_seq is null, @HOLDS@, @WAITS@), ',,',
             coalesce(v_ahead, ''), ',,\n');

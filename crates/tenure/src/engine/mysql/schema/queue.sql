@@ -66,6 +66,24 @@ begin
     end loop;
 end
 //
+-- Returns the number of waiters ahead of an entry. Beyond MAX_COUNTED_WAITERS entries, it returns an upper bound.
+create procedure tenure_before(in p_name varbinary(1280), in p_seq bigint, in p_now bigint, out p_ahead bigint)
+begin
+    declare v_entries bigint default 0;
+    -- Waiters may have left in between.
+    select least(p_seq - min(seq), @MAX_QUEUE_LENGTH@) into p_ahead from tenure_places where name = p_name;
+    if p_ahead > @MAX_COUNTED_WAITERS@ then
+        select count(*) into v_entries from (
+            select 1 from tenure_places where name = p_name and seq < p_seq
+                order by seq limit @MAX_COUNTED_WAITERS@
+        ) nearest;
+    end if;
+    if p_ahead > 0 and v_entries < @MAX_COUNTED_WAITERS@ then
+        select count(*) into p_ahead from tenure_places
+            where name = p_name and seq < p_seq and deadline_us > p_now;
+    end if;
+end
+//
 -- Executes an acquire request.
 create procedure tenure_enter(in p_host varbinary(512), in p_name varbinary(1280), in p_owner varbinary(16),
     in p_mode int, in p_take bigint, in p_total bigint, in p_term bigint, in p_value mediumblob,
@@ -74,7 +92,7 @@ create procedure tenure_enter(in p_host varbinary(512), in p_name varbinary(1280
     out p_holder varbinary(512), out p_detail bigint)
 enter: begin
     declare v_taken, v_queue_length, v_own_seq, v_expiry, v_total_in_use bigint;
-    declare v_mode_in_use, v_may_append int;
+    declare v_mode_in_use, v_has_entry int;
     declare v_fits int default 0;
     set p_raw = null, p_left = null, p_ahead = null, p_holder = null, p_detail = null;
 
@@ -84,16 +102,17 @@ enter: begin
             where name = p_name and mode = @EXCLUSIVE@ and owner <> p_owner and until_us > p_now;
     end if;
     if p_left is not null then
-        select coalesce(max(seq), 0) + 1, coalesce(sum(deadline_us > p_now), 0),
-            count(*) < @MAX_QUEUE_LENGTH@ and not coalesce(max(owner = p_owner), 0)
-            into v_own_seq, p_ahead, v_may_append from tenure_places where name = p_name;
-        if v_may_append then
+        select coalesce(max(seq), 0) + 1, coalesce(max(seq) - min(seq) + 1, 0) into v_own_seq, v_queue_length
+            from tenure_places where name = p_name;
+        select count(*) into v_has_entry from tenure_places where name = p_name and owner = p_owner;
+        if v_queue_length < @MAX_QUEUE_LENGTH@ and not v_has_entry then
             insert into tenure_places values (p_name, v_own_seq, p_owner, p_mode, p_take, p_total, p_term,
                 p_now + 3 * least(p_term div 3, @MAX_REFRESH_INTERVAL@), p_host, p_value);
+            call tenure_before(p_name, v_own_seq, p_now, p_ahead);
             set p_verdict = @BUSY@;
             leave enter;
         end if;
-        set p_left = null, p_ahead = null, p_holder = null;
+        set p_left = null, p_holder = null;
     end if;
 
     call tenure_settle(p_name, p_now);
@@ -183,8 +202,7 @@ enter: begin
             p_now + 3 * least(p_term div 3, @MAX_REFRESH_INTERVAL@), p_host, p_value);
     end if;
     if v_own_seq is not null then
-        select count(*) into p_ahead from tenure_places
-            where name = p_name and seq < v_own_seq and deadline_us > p_now;
+        call tenure_before(p_name, v_own_seq, p_now, p_ahead);
     end if;
     set p_verdict = @BUSY@;
     call tenure_way(p_name, p_now, p_left, p_holder);

@@ -14,7 +14,8 @@
 --
 -- Invariants:
 -- * A renewal never revives an expired lock, and never shortens a TTL.
--- * A locked row is retried only briefly, so that one stuck key costs no other key its lease.
+-- * A locked row is retried only briefly, so that one stuck key costs no other key its lease. The limit
+--   applies to the whole call. Released clients need those retries, because they do not call tenure_renew_alone.
 -- * A token is returned only if its row was changed. InnoDB can show a handoff before it is flushed, and only a
 --   commit that has written something flushes the earlier ones.
 create procedure tenure_renew_rows(in p_stakes longblob, out p_said longtext)
@@ -22,10 +23,11 @@ begin
     declare v_pos int default 1;
     declare v_name_length int;
     declare v_reply longtext default '';
-    declare v_index, v_verdict, v_attempt int;
+    declare v_index, v_verdict int;
+    declare v_attempt int default 0;
     declare v_uses_queue int;
     declare v_found, v_exists, v_ttl, v_now, v_expiry, v_own_seq, v_remaining, v_ahead, v_free_in bigint;
-    declare v_free_at, v_previous_seq, v_previous_ahead, v_between, v_token bigint;
+    declare v_free_at, v_token bigint;
     declare v_name, v_settled_name varbinary(1280);
     declare v_owner, v_current_owner varbinary(16);
     declare v_holder varbinary(512);
@@ -36,7 +38,7 @@ begin
             v_name_length = substr(p_stakes, v_pos + 45, 4),
             v_name = substr(p_stakes, v_pos + 49, v_name_length),
             v_pos = v_pos + 49 + v_name_length;
-        set v_remaining = null, v_ahead = null, v_verdict = null, v_token = null, v_attempt = 0;
+        set v_remaining = null, v_ahead = null, v_verdict = null, v_token = null;
         tries: loop
             -- A client may have a thousand entries in one queue. The first has locked the row and admitted
             -- waiters.
@@ -83,10 +85,7 @@ begin
                 if v_settled_name is null or v_settled_name <> v_name then
                     call tenure_settle(v_name, v_now);
                     call tenure_way(v_name, v_now, v_free_in, v_holder);
-                    set v_settled_name = v_name,
-                        v_free_at = v_now + v_free_in,
-                        v_previous_seq = 0,
-                        v_previous_ahead = 0;
+                    set v_settled_name = v_name, v_free_at = v_now + v_free_in;
                     -- The waiter may have been admitted.
                     select max(until_us) into v_expiry from tenure_holds
                         where name = v_name and owner = v_owner and until_us > v_now;
@@ -102,13 +101,7 @@ begin
                     where name = v_name and owner = v_owner;
             elseif v_verdict is null then
                 set v_verdict = @WAITS@;
-                -- Count from the previous entry, because counting a long queue for each entry takes seconds.
-                select count(*) into v_between from tenure_places
-                    where name = v_name and seq >= least(v_previous_seq, v_own_seq)
-                        and seq < greatest(v_previous_seq, v_own_seq)
-                        and deadline_us > v_now;
-                set v_ahead = v_previous_ahead + if(v_own_seq > v_previous_seq, v_between, - v_between);
-                set v_previous_seq = v_own_seq, v_previous_ahead = v_ahead;
+                call tenure_before(v_name, v_own_seq, v_now, v_ahead);
                 set v_free_in = greatest(v_free_at - v_now, 0);
             end if;
         end if;
@@ -118,5 +111,17 @@ begin
             if(v_verdict = @WAITS@, coalesce(hex(v_holder), ''), ''), '\n');
     end while;
     set p_said = v_reply;
+end
+//
+-- Like tenure_renew_rows, for requests that all have the same key. It waits for that key's row in turn with the
+-- acquire requests, so it succeeds even if they never leave the row free. A lock timeout fails the call.
+create procedure tenure_renew_alone_rows(in p_stakes longblob, out p_said longtext)
+begin
+    declare v_name_length int default substr(p_stakes, 46, 4);
+    declare v_name varbinary(1280) default substr(p_stakes, 50, v_name_length);
+    declare v_found int;
+    select count(*) into v_found from tenure_keys where name = v_name for update;
+    -- A row is not skipped by the transaction that has locked it.
+    call tenure_renew_rows(p_stakes, p_said);
 end
 //

@@ -74,6 +74,24 @@ begin
     select v_reply as said, cast(@@global.read_only as char) as read_only;
 end
 //
+-- Like tenure_renew, for one key whose row was locked.
+create procedure tenure_renew_alone(in p_stakes longblob)
+sql security invoker
+begin
+    declare v_reply longtext;
+    declare exit handler for sqlexception
+    begin
+        rollback;
+        resignal;
+    end;
+    set transaction isolation level read committed;
+    start transaction;
+    call tenure_renew_alone_rows(p_stakes, v_reply);
+    call tenure_check_writable();
+    commit;
+    select v_reply as said, cast(@@global.read_only as char) as read_only;
+end
+//
 -- Stores a run record.
 create procedure tenure_note(in p_name varbinary(1280), in p_owner varbinary(16), in p_record mediumblob)
 sql security invoker

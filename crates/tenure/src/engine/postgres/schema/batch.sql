@@ -1,3 +1,66 @@
+-- Sends the notifications that the batches of this session have deferred. A transaction that notifies keeps a
+-- server-wide lock until its commit is flushed, so a batch would share that flush with no other.
+--
+-- Invariant: a notification is a grant, so it is sent only if a committed row has that grant.
+create or replace function @SCHEMA@.send_deferred_notifications() returns void language plpgsql as $$
+declare
+    deferred text := current_setting('tenure.deferred_handoffs', true);
+begin
+    -- A transaction that has written something would see its own rows, which may never be committed.
+    if deferred <> '' and txid_current_if_assigned() is null then
+        perform set_config('tenure.deferred_handoffs', '', false), set_config('synchronous_commit', 'off', true);
+        perform pg_notify(handoff.channel, handoff.payload)
+        from json_to_recordset(('[' || rtrim(deferred, ',') || ']')::json)
+            handoff(channel text, payload text, key text, owner bytea, raw bigint)
+        cross join lateral (
+            select from @SCHEMA@.keys key_row
+                where key_row.key = handoff.key and key_row.owner = handoff.owner and key_row.raw = handoff.raw
+            union all
+            select from @SCHEMA@.holds hold
+                where hold.key = handoff.key and hold.owner = handoff.owner and hold.raw = handoff.raw
+            limit 1
+        ) committed;
+    end if;
+end
+$$;
+
+-- Executes one request of `fly` that involves waiters or shared holders. The caller has locked the key's row.
+-- `skips_flush` stays true only if the request has changed nothing but queue entries.
+create or replace function @SCHEMA@.execute_with_queue(client text, host text, kind int2, key text, owner bytea,
+    mode int2, take int4, total int4, term int8, val bytea, joins boolean, inout skips_flush boolean,
+    out verdict int2, out raw int8, out left_us int8, out ahead int4, out holder text, out detail text)
+language plpgsql as $$
+#variable_conflict use_column
+declare
+    old_row record;
+    entered record;
+begin
+    if skips_flush then
+        select key_row.raw, key_row.owner, key_row.until into old_row
+            from @SCHEMA@.keys key_row where key_row.key = execute_with_queue.key;
+        skips_flush := old_row.owner is distinct from owner;
+    end if;
+    if kind = @ACQUIRE@ then
+        entered := @SCHEMA@.enter(client, host, key, owner, mode, take, total, term, val, joins, @SCHEMA@.clock());
+        verdict := entered.verdict;
+        raw := entered.raw;
+        left_us := entered.left_us;
+        ahead := entered.ahead;
+        holder := entered.holder;
+        detail := entered.detail;
+    else
+        verdict := case when @SCHEMA@.leave(key, owner, @SCHEMA@.clock())
+            then @RELEASED@ else @NOTHING_TO_RELEASE@ end;
+    end if;
+    -- A grant to any owner changes the key's token, and the release of a lock changes `until`.
+    if skips_flush then
+        select (verdict = @RELEASED@ or ahead is not null) and key_row.raw = old_row.raw
+            and key_row.owner is not distinct from old_row.owner and key_row.until = old_row.until
+            into skips_flush from @SCHEMA@.keys key_row where key_row.key = execute_with_queue.key;
+    end if;
+end
+$$;
+
 -- Executes a batch of acquire and release requests in one transaction.
 --
 -- Inputs: the arrays have one element per request. The keys are distinct and sorted.
@@ -9,9 +72,8 @@
 --   joins           for an acquire request, whether it joins the queue if it is blocked; for a release,
 --                   whether the batch defers the notifications of its handoffs
 --
--- A batch without requests sends the notifications that its session has deferred. A transaction that notifies
--- keeps a server-wide lock until its commit is flushed, so it would share that flush with no other. This is
--- not a separate function, because clients must also work with an outdated schema and with its grants.
+-- A batch without requests calls `send_deferred_notifications`. Clients do not call that function themselves,
+-- because they must also work with an outdated schema.
 --
 -- Reply: one row per request, in any order. `at` is the request's index, `raw` the fencing token, and
 -- `left_us` the remaining time. `verdict` is one of:
@@ -32,7 +94,6 @@
 --   deadlock.
 -- * The tokens of a key keep increasing, even if it was pruned in between.
 -- * The commit is flushed, unless the whole transaction has only joined and left queues.
--- * A notification is a grant, so a deferred one is sent only if a committed row has that grant.
 --
 -- The settings keep the plans on the indexes, however few rows the tables had when they were made.
 create or replace function @SCHEMA@.fly(alone boolean, client text, host text, kinds int2[], keys text[],
@@ -52,10 +113,8 @@ declare
     request_count int := coalesce(cardinality(keys), 0);
     -- Earlier writes of the caller's transaction may need the flush.
     skips_flush boolean := txid_current_if_assigned() is null;
-    deferred text;
     uses_queue boolean;
-    old_row record;
-    entered record;
+    executed record;
     now bigint;
     min_token bigint;
     decided_indexes int4[];
@@ -78,23 +137,7 @@ begin
             hint = 'set default_transaction_isolation of this user or database to ''read committed''';
     end if;
     if request_count = 0 then
-        deferred := current_setting('tenure.deferred_handoffs', true);
-        if deferred <> '' and skips_flush then
-            perform set_config('tenure.deferred_handoffs', '', false),
-                set_config('synchronous_commit', 'off', true);
-            perform pg_notify(handoff.channel, handoff.payload)
-            from json_to_recordset(('[' || rtrim(deferred, ',') || ']')::json)
-                handoff(channel text, payload text, key text, owner bytea, raw bigint)
-            cross join lateral (
-                select from @SCHEMA@.keys key_row
-                    where key_row.key = handoff.key and key_row.owner = handoff.owner
-                        and key_row.raw = handoff.raw
-                union all
-                select from @SCHEMA@.holds hold
-                    where hold.key = handoff.key and hold.owner = handoff.owner and hold.raw = handoff.raw
-                limit 1
-            ) committed;
-        end if;
+        perform @SCHEMA@.send_deferred_notifications();
         return;
     end if;
     -- An application's role or URL may have turned this off. The crash of any server process could then lose a grant.
@@ -258,38 +301,17 @@ begin
     end if;
     skips_flush := skips_flush and coalesce(cardinality(queue_indexes), 0) = request_count;
     foreach i in array coalesce(queue_indexes, '{}') loop
+        -- An assignment is evaluated without starting a query.
+        executed := @SCHEMA@.execute_with_queue(client, fly.host, kinds[i], keys[i], owners[i], modes[i], takes[i],
+            totals[i], terms[i], vals[i], joins[i], skips_flush);
+        skips_flush := executed.skips_flush;
         at := i;
-        if skips_flush then
-            select key_row.raw, key_row.owner, key_row.until into old_row
-                from @SCHEMA@.keys key_row where key_row.key = keys[i];
-            skips_flush := old_row.owner is distinct from owners[i];
-        end if;
-        now := @SCHEMA@.clock();
-        if kinds[i] = @ACQUIRE@ then
-            -- An assignment is evaluated without starting a query.
-            entered := @SCHEMA@.enter(client, fly.host, keys[i], owners[i], modes[i], takes[i], totals[i],
-                terms[i], vals[i], joins[i], now);
-            verdict := entered.verdict;
-            raw := entered.raw;
-            left_us := entered.left_us;
-            ahead := entered.ahead;
-            holder := entered.holder;
-            detail := entered.detail;
-        else
-            verdict := case when @SCHEMA@.leave(keys[i], owners[i], now)
-                then @RELEASED@ else @NOTHING_TO_RELEASE@ end;
-            raw := null;
-            left_us := null;
-            ahead := null;
-            holder := null;
-            detail := null;
-        end if;
-        -- A grant to any owner changes the key's token, and the release of a lock changes `until`.
-        if skips_flush then
-            select (verdict = @RELEASED@ or ahead is not null) and key_row.raw = old_row.raw
-                and key_row.owner is not distinct from old_row.owner and key_row.until = old_row.until
-                into skips_flush from @SCHEMA@.keys key_row where key_row.key = keys[i];
-        end if;
+        verdict := executed.verdict;
+        raw := executed.raw;
+        left_us := executed.left_us;
+        ahead := executed.ahead;
+        holder := executed.holder;
+        detail := executed.detail;
         return next;
     end loop;
     -- A crash can then lose only changes of queue entries, whose waiters join again.

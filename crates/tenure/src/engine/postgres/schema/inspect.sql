@@ -2,7 +2,7 @@
 
 -- Returns the state of a key, as rows of the kinds HOLDER, WAITER and RUN_RECORD. Waiters are in queue order.
 -- For the run record, `left_us` is its age.
-create or replace function @SCHEMA@.look(key text)
+create or replace function @SCHEMA@.inspect(key text, with_waiters boolean)
 returns table(kind int2, owner bytea, mode int2, take int4, total int4, left_us int8, raw int8, host text,
     since_ms int8, value bytea)
 language plpgsql stable as $$
@@ -21,21 +21,29 @@ begin
             key_row.until - now as left_us, key_row.raw,
             key_row.host, key_row.since as since_ms, key_row.value, 0::int8 as seq
         from @SCHEMA@.keys key_row
-            where key_row.key = look.key and key_row.owner is not null and key_row.until > now
+            where key_row.key = inspect.key and key_row.owner is not null and key_row.until > now
         union all
         select @HOLDER@::int2, hold.owner, hold.mode, hold.take, hold.total, hold.until - now, hold.raw,
             hold.host, hold.since, hold.value, hold.raw
-        from @SCHEMA@.holds hold where hold.key = look.key and hold.until > now
+        from @SCHEMA@.holds hold where hold.key = inspect.key and hold.until > now
         union all
         select @WAITER@::int2, entry.owner, entry.mode, entry.take, entry.total, entry.deadline - now, null,
             entry.host, null, entry.value, entry.seq
-        from @SCHEMA@.places entry where entry.key = look.key and entry.deadline > now
+        from @SCHEMA@.places entry where with_waiters and entry.key = inspect.key and entry.deadline > now
         union all
         select @RUN_RECORD@::int2, null, null, null, null, greatest(now - run.stored, 0), null, null, null,
             run.record, 0
-        from @SCHEMA@.notes run where run.key = look.key
+        from @SCHEMA@.notes run where run.key = inspect.key
     ) item order by item.kind, item.seq;
 end
+$$;
+
+-- Like `inspect` with the waiters. Every revision has this function.
+create or replace function @SCHEMA@.look(key text)
+returns table(kind int2, owner bytea, mode int2, take int4, total int4, left_us int8, raw int8, host text,
+    since_ms int8, value bytea)
+language sql stable as $$
+    select * from @SCHEMA@.inspect(key, with_waiters => true)
 $$;
 
 -- Returns up to `most` held keys that begin with `starts` and follow `after`, in order.

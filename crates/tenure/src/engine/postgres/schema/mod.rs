@@ -12,7 +12,7 @@ pub(super) const VERSION: i64 = 1;
 ///
 /// Each function stores the revision in its body. An older `tenure init` replaces the bodies, so it erases the revision
 /// too, whereas it would keep a `COMMENT` or a table row. Functions of revision 1 have no such marker.
-const REVISION: u32 = 6;
+const REVISION: u32 = 7;
 const REVISION_PREFIX: &str = "tenure revision ";
 
 /// Takes the advisory lock that serializes concurrent runs of the script.
@@ -21,7 +21,7 @@ pub(super) const LOCK: &str = "select pg_advisory_xact_lock(7310586371929040741)
 const CREATE_FUNCTION: &str = "create or replace function ";
 
 /// The parts of the script, in order. They run as one transaction.
-const PARTS: [&str; 13] = [
+const PARTS: [&str; 14] = [
     include_str!("tables.sql"),
     include_str!("queue.sql"),
     include_str!("batch.sql"),
@@ -34,6 +34,7 @@ const PARTS: [&str; 13] = [
     include_str!("run_record.sql"),
     include_str!("inspect.sql"),
     include_str!("prune.sql"),
+    include_str!("grants.sql"),
     "commit;\n",
 ];
 
@@ -41,8 +42,6 @@ const PARTS: [&str; 13] = [
 const CONSTANTS: &[(&str, i64)] = &[
     // The advisory lock that keeps new keys from being inserted while a prune raises the token floor.
     ("NEW_KEYS_LOCK", 7_310_586_371_929_040_742),
-    // A shorter queue is read as a whole when a waiter joins it.
-    ("SHORT_QUEUE", 64),
     // The kinds of request for `session_claim`, and its replies.
     ("TRY_ONCE", 0),
     ("JOIN_QUEUE", 1),

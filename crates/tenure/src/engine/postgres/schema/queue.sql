@@ -141,22 +141,24 @@ begin
 end
 $$;
 
--- Returns the number of waiters ahead of an entry. For a long queue, it returns an upper bound instead of
--- scanning.
+-- Returns the number of waiters ahead of an entry. Beyond MAX_COUNTED_WAITERS entries, it returns an upper bound.
 create or replace function @SCHEMA@.before(key text, seq bigint, clock bigint) returns int
     language plpgsql stable as $$
 #variable_conflict use_column
 declare
-    first_seq bigint;
-    waiters int;
+    counted record;
 begin
-    select min(entry.seq) into first_seq from @SCHEMA@.places entry where entry.key = before.key;
-    if before.seq - first_seq > 256 then
-        return least(before.seq - first_seq, @MAX_QUEUE_LENGTH@);
+    select count(*) as entries, count(*) filter (where entry.deadline > clock) as waiters,
+        min(entry.seq) as first_seq
+        into counted from (
+            select entry.seq, entry.deadline from @SCHEMA@.places entry
+                where entry.key = before.key and entry.seq < before.seq
+                order by entry.seq limit @MAX_COUNTED_WAITERS@ + 1
+        ) entry;
+    if counted.entries > @MAX_COUNTED_WAITERS@ then
+        return least(before.seq - counted.first_seq, @MAX_QUEUE_LENGTH@);
     end if;
-    select count(*) into waiters from @SCHEMA@.places entry
-        where entry.key = before.key and entry.seq < before.seq and entry.deadline > clock;
-    return waiters;
+    return counted.waiters;
 end
 $$;
 
@@ -184,10 +186,10 @@ begin
     if joins and enter.mode <> @PERMITS@ and k.owner <> enter.owner and k.until > clock then
         select coalesce(max(entry.seq), 0) + 1 as next_seq,
             count(*) filter (where entry.deadline > clock) as waiters,
-            count(*) < @SHORT_QUEUE@ and count(*) filter (where entry.owner = enter.owner) = 0 as may_append
+            count(*) < @MAX_COUNTED_WAITERS@ and count(*) filter (where entry.owner = enter.owner) = 0 as may_append
             into queue from (
                 select entry.seq, entry.deadline, entry.owner from @SCHEMA@.places entry
-                    where entry.key = enter.key order by entry.seq limit @SHORT_QUEUE@
+                    where entry.key = enter.key order by entry.seq limit @MAX_COUNTED_WAITERS@
             ) entry;
         if queue.may_append then
             insert into @SCHEMA@.places values (enter.key, queue.next_seq, enter.owner, enter.mode,
@@ -285,9 +287,11 @@ begin
     -- The request is blocked. It joins the queue if it has asked to.
     verdict := @BUSY@;
     if own_seq is null and own.owner is null and joins then
-        select coalesce(max(entry.seq), 0) + 1, coalesce(max(entry.seq) - min(entry.seq), -1) + 1
-            into own_seq, queue_length
-            from @SCHEMA@.places entry where entry.key = enter.key;
+        -- With outdated statistics, `min` and `max` would read the whole queue.
+        own_seq := 1 + coalesce((select entry.seq from @SCHEMA@.places entry
+            where entry.key = enter.key order by entry.seq desc limit 1), 0);
+        queue_length := own_seq - coalesce((select entry.seq from @SCHEMA@.places entry
+            where entry.key = enter.key order by entry.seq limit 1), own_seq);
         if queue_length >= @MAX_QUEUE_LENGTH@ then
             delete from @SCHEMA@.places entry where entry.key = enter.key and entry.deadline <= clock;
             select count(*) into queue_length from @SCHEMA@.places entry where entry.key = enter.key;

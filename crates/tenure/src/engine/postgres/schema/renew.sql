@@ -11,7 +11,8 @@
 --
 -- Invariants:
 -- * A renewal never revives an expired lock, and never shortens a TTL.
--- * A locked row is retried only briefly, so that one stuck key costs no other key its lease.
+-- * A locked row is retried only briefly, so that one stuck key costs no other key its lease. Released clients
+--   need those retries, because they do not call `renew_alone`.
 -- * The commit is flushed, unless the whole transaction has only refreshed queue entries.
 create or replace function @SCHEMA@.renew(client text, keys text[], owners bytea[], terms int8[])
 returns table(at int4, verdict int2, left_us int8, ahead int4, ends_us int8, holder text)
@@ -134,5 +135,36 @@ begin
             perform pg_sleep(0.001 * attempt);
         end if;
     end loop;
+end
+$$;
+
+-- Like `renew`, for requests that all have the same key. It waits for that key's row in turn with the acquire
+-- requests, so it succeeds even if they never leave the row free. A lock timeout fails the call.
+create or replace function @SCHEMA@.renew_alone(client text, keys text[], owners bytea[], terms int8[])
+returns table(at int4, verdict int2, left_us int8, ahead int4, ends_us int8, holder text)
+language plpgsql
+set plan_cache_mode = force_generic_plan
+set enable_seqscan = off
+set jit = off
+as $$
+#variable_conflict use_column
+declare
+    -- Earlier writes of the caller's transaction may need the flush.
+    skips_flush boolean := txid_current_if_assigned() is null;
+    old_token bigint;
+    reply record;
+begin
+    perform set_config('lock_timeout', '1500ms', true);
+    select key_row.raw into old_token from @SCHEMA@.keys key_row where key_row.key = keys[1] for update;
+    -- `renew` does not skip a row that its own transaction has locked. It takes that lock for an earlier write,
+    -- so it always asks for the flush.
+    for reply in select * from @SCHEMA@.renew(client, keys, owners, terms) loop
+        skips_flush := skips_flush and reply.verdict = @WAITS@;
+        return query select reply.at, reply.verdict, reply.left_us, reply.ahead, reply.ends_us, reply.holder;
+    end loop;
+    -- A refresh may have handed the key to another waiter, which raises the key's token.
+    if skips_flush and old_token = (select key_row.raw from @SCHEMA@.keys key_row where key_row.key = keys[1]) then
+        perform set_config('synchronous_commit', 'off', true);
+    end if;
 end
 $$;

@@ -49,6 +49,7 @@ use crate::contract::{
     Answer, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, Record, RecordPage, Released,
     Renewed, Stake, View, Wake, update,
 };
+use crate::engine_common::batch::{OptionalRoutine, optional};
 use crate::engine_common::driver;
 use crate::engine_common::renewal_check::RenewalCheck;
 use crate::engine_common::sql::codec::{self, Listing, MAX_QUEUE_LENGTH, owner_bytes};
@@ -97,6 +98,7 @@ pub(in crate::engine::postgres) struct Sessions {
     stalls: Vec<watch::Receiver<bool>>,
     guarantees: Guarantees,
     renewal_check: RenewalCheck,
+    inspect_routine: OptionalRoutine,
 }
 
 /// Keeps the sessions open. After it is dropped, each worker ends as soon as it holds no lock, and the control session
@@ -142,6 +144,7 @@ pub(super) async fn open(options: super::Options, background: &Background) -> Re
         stalls,
         guarantees,
         renewal_check: RenewalCheck::default(),
+        inspect_routine: OptionalRoutine::new(background),
     };
     let query = schema::is_current_query(&sessions.shared.options.schema);
     revision::warn_if_outdated(sessions.shared.query_verbatim(&query, &[]).await);
@@ -177,6 +180,16 @@ fn report_missing_lock() {
 }
 
 impl Sessions {
+    /// Reads the state of a key with the call of a function.
+    async fn view(&self, call: &str, key: &Key) -> Result<View> {
+        let options = &self.shared.options;
+        let lock = names::lock(options, key);
+        let row = options.row(key);
+        let text = format!("select kind, owner, 1, 0, 0, left_us, raw, host, since_ms, value from {call}");
+        let rows = self.shared.query(&text, &[(&lock, Type::INT8), (&row, Type::TEXT)]).await?;
+        Ok(codec::snapshot(&rows, names::physical(options, key))?.view(Wake::never()))
+    }
+
     /// Fails unless the account may renew locks.
     async fn check_renewals(&self) -> Result<()> {
         let probe = || self.shared.query("select @.session_renew('{}', '{}', '{}', '{}')", &[]);
@@ -361,13 +374,16 @@ impl driver::Driver for Sessions {
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
-        let options = &self.shared.options;
-        let lock = names::lock(options, key);
-        let row = options.row(key);
-        let text =
-            "select kind, owner, 1, 0, 0, left_us, raw, host, since_ms, value from @.session_look($1, $2)";
-        let rows = self.shared.query(text, &[(&lock, Type::INT8), (&row, Type::TEXT)]).await?;
-        Ok(codec::snapshot(&rows, names::physical(options, key))?.view(Wake::never()))
+        self.view("@.session_look($1, $2)", key).await
+    }
+
+    async fn inspect_holders(&self, key: &Key) -> Result<View> {
+        let read =
+            async { optional(self.view("@.session_inspect($1, $2, p_with_waiters => false)", key).await) };
+        match self.inspect_routine.call(read).await? {
+            Some(view) => Ok(view),
+            None => driver::Driver::look(self, key).await,
+        }
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {

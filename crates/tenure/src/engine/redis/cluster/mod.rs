@@ -64,9 +64,10 @@ pub(crate) fn guarantees() -> Guarantees {
         exclusion: "a failover to a replica that had not received the last writes, or whose clock is ahead; \
                     a primary that is partitioned from the other nodes, for up to cluster-node-timeout; a \
                     node's clock that steps forward; a slot migration to a primary whose clock is ahead, \
-                    which ends shared locks and permits early and ages run records by the offset; a restart \
-                    that loses the last writes; eviction, FLUSHALL or DEL of a held key by another client. \
-                    An Active-Active or geo-replicated database grants each key once in each region",
+                    which ends locks early and ages run records by the offset; a failover during a slot \
+                    migration; a restart that loses the last writes; eviction, FLUSHALL or DEL of a held \
+                    key by another client. An Active-Active or geo-replicated database grants each key \
+                    once in each region",
         ..super::guarantees()
     }
 }
@@ -394,6 +395,14 @@ impl driver::Driver for Cluster {
     async fn look(&self, key: &Key) -> Result<View> {
         self.nodes
             .request(self.nodes.slot(key)?, Repeat::Always, |node| async move { node.redis.look(key).await })
+            .await
+    }
+
+    async fn inspect_holders(&self, key: &Key) -> Result<View> {
+        self.nodes
+            .request(self.nodes.slot(key)?, Repeat::Always, |node| async move {
+                node.redis.inspect_holders(key).await
+            })
             .await
     }
 

@@ -16,6 +16,7 @@ use crate::contract::{Claim, Mode, Stake};
 use crate::engine::redis::connection::Request;
 use crate::engine::redis::identity::Check;
 use crate::engine::redis::resp::Encoder;
+use crate::engine_common::driver::Waiters;
 
 /// What the acquire script may assume about its request.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -142,15 +143,16 @@ pub(crate) fn note(names: Names<'_>, owner: Owner, record: &[u8]) -> Request {
 }
 
 /// Reads the holders, the waiters and the run record of a key.
-pub(crate) fn look(names: Names<'_>) -> Request {
+pub(crate) fn look(names: Names<'_>, waiters: Waiters) -> Request {
     let mut out = Encoder::with_capacity(320);
-    LOOK.call(&mut out, 6, 0)
+    LOOK.call(&mut out, 6, 1)
         .parts(&names.lock())
         .parts(&names.queue())
         .parts(&names.entries())
         .parts(&names.note())
         .parts(&names.holders())
         .parts(&names.holds());
+    out.word(encode_flag(waiters == Waiters::Listed));
     Request::script(&LOOK, out)
 }
 

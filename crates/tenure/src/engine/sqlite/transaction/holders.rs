@@ -9,7 +9,8 @@
 
 use rusqlite::OptionalExtension;
 
-use super::{ClientId, Entry, Sql, Transaction, entry, id, owner_bytes, permits_of};
+use super::rows::{Sql, entry, id, number, owner_bytes, permits_of};
+use super::{ClientId, Entry, Transaction};
 use crate::base::key::{Key, Owner};
 use crate::contract::Mode;
 use crate::engine_common::admission;
@@ -72,7 +73,7 @@ impl Transaction<'_> {
     }
 
     fn earliest_holders(&self, key: &Key) -> Sql<Vec<Entry>> {
-        let params = (key.as_str(), super::number(SAMPLE_SIZE as u64));
+        let params = (key.as_str(), number(SAMPLE_SIZE as u64));
         let sql = "SELECT owner, mode, take, total, client, until, host FROM holds WHERE key = ?1 LIMIT ?2";
         let sample = self.all(sql, params, entry)?;
         // The indexes omit exclusive locks, which then cost no further writes.

@@ -27,6 +27,29 @@ begin
     return null;
 end $$;
 
+-- Returns the number of waiters ahead of an entry. Beyond MAX_COUNTED_WAITERS entries, it returns an upper bound.
+create or replace function @SCHEMA@.session_before(p_lock bigint, p_seq bigint, p_clock bigint) returns integer
+language plpgsql stable
+set enable_seqscan = off
+set enable_bitmapscan = off
+set jit = off
+as $$
+declare
+    counted record;
+begin
+    select count(*) as entries, count(*) filter (where entry.deadline > p_clock) as waiters,
+        min(entry.seq) as first_seq
+        into counted from (
+            select entry.seq, entry.deadline from @SCHEMA@.session_places entry
+                where entry.lock = p_lock and entry.seq < p_seq
+                order by entry.seq limit @MAX_COUNTED_WAITERS@ + 1
+        ) entry;
+    if counted.entries > @MAX_COUNTED_WAITERS@ then
+        return least(p_seq - counted.first_seq, @MAX_QUEUE_LENGTH@);
+    end if;
+    return counted.waiters;
+end $$;
+
 -- Tells a waiter to try the lock. The notification is only a hint.
 create or replace function @SCHEMA@.session_wake(place @SCHEMA@.session_places) returns void
 language sql volatile as $$
@@ -114,8 +137,7 @@ begin
     end if;
     -- A waiter that has just joined retries from the queue, and gets the count then.
     if p_how = @RETRY_FROM_QUEUE@ then
-        select count(*) into ahead from @SCHEMA@.session_places entry
-            where entry.lock = p_lock and entry.seq < own_seq;
+        ahead := @SCHEMA@.session_before(p_lock, own_seq, @SCHEMA@.session_now());
     end if;
     verdict := @SESSION_BUSY@;
     select greatest(hold.until - @SCHEMA@.session_now(), 0), hold.host into left_us, holder
@@ -125,8 +147,7 @@ end $$;
 -- Refreshes queue entries in one statement, and returns the number of waiters ahead of each. An expired entry
 -- gets no row. So does a locked one, because another transaction locks an entry only to remove it.
 --
--- The settings keep the plan on the indexes, so that each entry is read once, and not once for every entry
--- behind it.
+-- The settings keep the plan on the indexes, so that a refresh does not read the whole queue.
 create or replace function @SCHEMA@.session_refresh(
     p_locks bigint[], p_owners bytea[], p_lingers bigint[], p_life bigint, p_channel text)
 returns table (at bigint, pid integer, ahead integer, left_us bigint, holder text) language plpgsql volatile
@@ -152,18 +173,11 @@ begin
             update @SCHEMA@.session_places entry
                 set life = p_life, channel = p_channel, deadline = clock + own.entry_ttl
                 from own_entries own where entry.lock = own.lock and entry.seq = own.seq
-        ), gaps as (
-            select own.*, (select count(*) from @SCHEMA@.session_places entry
-                    where entry.lock = own.lock and entry.seq >= own.previous_seq and entry.seq < own.seq
-                        and entry.deadline > clock) as entries_between
-                from (select own.*, lag(own.seq, 1, 0::bigint) over (partition by own.lock
-                    order by own.seq) as previous_seq from own_entries own) own
         )
-        select entry.at, pg_backend_pid(),
-            (sum(entry.entries_between) over (partition by entry.lock order by entry.seq))::integer,
+        select entry.at, pg_backend_pid(), @SCHEMA@.session_before(entry.lock, entry.seq, clock),
                 greatest(hold.until - clock, 0), hold.host
-            from gaps entry left join lateral (select hold.until, hold.host from @SCHEMA@.session_holds hold
-                where hold.lock = entry.lock) hold on true;
+            from own_entries entry left join lateral (select hold.until, hold.host
+                from @SCHEMA@.session_holds hold where hold.lock = entry.lock) hold on true;
 end $$;
 
 -- Gives a lock of this session a new value and a new token. Its expiry stays the same.

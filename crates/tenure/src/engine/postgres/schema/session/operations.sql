@@ -47,7 +47,7 @@ language sql volatile as $$
 $$;
 
 -- Returns the state of a key, as rows of the kinds HOLDER, WAITER and RUN_RECORD.
-create or replace function @SCHEMA@.session_look(p_lock bigint, p_key text)
+create or replace function @SCHEMA@.session_inspect(p_lock bigint, p_key text, p_with_waiters boolean)
 returns table (kind smallint, owner bytea, left_us bigint, raw bigint, host text, since_ms bigint,
     value bytea)
 language plpgsql volatile as $$
@@ -69,11 +69,20 @@ begin
     return query select @WAITER@::smallint, entry.owner, entry.deadline - @SCHEMA@.session_now(),
         null::bigint, null::text, null::bigint, null::bytea
         from @SCHEMA@.session_places entry
-            where entry.lock = p_lock and entry.deadline > @SCHEMA@.session_now() order by entry.seq;
+            where p_with_waiters and entry.lock = p_lock and entry.deadline > @SCHEMA@.session_now()
+            order by entry.seq;
     return query select @RUN_RECORD@::smallint, null::bytea, @SCHEMA@.session_now() - run.stored,
         null::bigint, null::text, null::bigint, run.record
         from @SCHEMA@.session_notes run where run.key = p_key;
 end $$;
+
+-- Like `session_inspect` with the waiters. Every revision has this function.
+create or replace function @SCHEMA@.session_look(p_lock bigint, p_key text)
+returns table (kind smallint, owner bytea, left_us bigint, raw bigint, host text, since_ms bigint,
+    value bytea)
+language sql volatile as $$
+    select * from @SCHEMA@.session_inspect(p_lock, p_key, p_with_waiters => true)
+$$;
 
 -- Returns up to `p_most` held keys that begin with `p_starts` and follow `p_after`, in order.
 create or replace function @SCHEMA@.session_list(p_starts text, p_after text, p_most integer)

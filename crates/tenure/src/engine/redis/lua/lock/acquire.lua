@@ -127,8 +127,11 @@ if queue_length == 0 then
 else
   trim_queue_head()
   if queue_length >= MAX_WAITERS then
-    -- Finding the expired entries behind a live head reads the whole queue, so only a full queue is searched.
-    for _, waiter in ipairs(redis.call('ZRANGE', queue_key, '0', '-1')) do
+    -- Entries behind a live head may have expired. Each request checks a few of them, which the clock selects,
+    -- so that a full queue rejects cheaply.
+    local SAMPLE_SIZE = 8
+    local first = time[2] % (queue_length - SAMPLE_SIZE + 1)
+    for _, waiter in ipairs(redis.call('ZRANGE', queue_key, first, first + SAMPLE_SIZE - 1)) do
       if not read_entry(waiter) then remove_waiter(waiter) end
     end
   end

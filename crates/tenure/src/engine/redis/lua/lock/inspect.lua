@@ -1,6 +1,7 @@
 -- Reads the holders, the waiters and the run record of a key.
 --
 -- KEYS[1..6]  as in common/grant.lua, except that KEYS[4] is the run record
+-- ARGV[1]     `1` to list the waiters, or `0` to omit them
 --
 -- Reply, one of:
 --   {VIEW, the lock's value, remaining TTL, waiters, run record, its age, permit total, shared holders}
@@ -28,10 +29,12 @@ local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 
 local waiters = {}
-for _, owner in ipairs(redis.call('ZRANGE', queue_key, '0', '-1')) do
-  local entry = redis.call('HGET', entries_key, owner)
-  local deadline = entry and tonumber(string.match(entry, '^(%d+)|'))
-  if deadline and deadline > now then waiters[#waiters + 1] = owner end
+if ARGV[1] == '1' then
+  for _, owner in ipairs(redis.call('ZRANGE', queue_key, '0', '-1')) do
+    local entry = redis.call('HGET', entries_key, owner)
+    local deadline = entry and tonumber(string.match(entry, '^(%d+)|'))
+    if deadline and deadline > now then waiters[#waiters + 1] = owner end
+  end
 end
 
 local is_marker = lock_value and string.sub(lock_value, 1, #MARKER_PREFIX) == MARKER_PREFIX

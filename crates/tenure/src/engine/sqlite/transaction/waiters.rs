@@ -1,0 +1,114 @@
+//! Adds, refreshes, counts and removes the queue entries of a key.
+
+use std::time::Duration;
+
+use rusqlite::OptionalExtension;
+
+use super::rows::{Sql, duration, entry, length, mode_numbers, nanos, owner_bytes};
+use super::{Entry, Transaction};
+use crate::base::error::{Error, ErrorKind};
+use crate::base::key::{Key, Owner};
+use crate::base::time::refresh_interval;
+use crate::contract::Claim;
+use crate::engine::sqlite::MAX_QUEUE_LENGTH;
+use crate::engine::sqlite::failure::Step;
+
+/// The queue position up to which the waiters ahead are counted exactly.
+const MAX_COUNTED_WAITERS: i64 = 32;
+
+impl Transaction<'_> {
+    /// Refreshes the owner's queue entry, or adds one if the request joins the queue. Returns the number of waiters
+    /// ahead.
+    pub(super) fn wait(&mut self, claim: &Claim, has_queue: bool) -> Step<Option<usize>> {
+        let key = &claim.key;
+        let owner = claim.owner;
+        if has_queue && let Some(seq) = self.refresh_waiter(key, owner, claim.term)? {
+            let sql = "UPDATE places SET value = ?3 WHERE owner = ?2 AND key = ?1";
+            self.run(sql, (key.as_str(), owner_bytes(owner), &claim.value))?;
+            return Ok(Some(self.ahead(key, seq)?));
+        }
+        claim.join.then(|| self.join(claim)).transpose()
+    }
+
+    fn join(&mut self, claim: &Claim) -> Step<usize> {
+        let key = &claim.key;
+        let owner = claim.owner;
+        let (first, mut last) = self.queue(key)?;
+        if usize::try_from(last - first).is_ok_and(|between| between + 1 >= MAX_QUEUE_LENGTH) {
+            self.purge_waiters(key)?;
+            (_, last) = self.queue(key)?;
+            if self.one("SELECT count(*) FROM places WHERE key = ?1", [key.as_str()], length)?
+                >= MAX_QUEUE_LENGTH
+            {
+                let what = format!("{MAX_QUEUE_LENGTH} clients are already waiting for the key");
+                return Err(Error::new(ErrorKind::Full, what).advice("wait and try again").into());
+            }
+        }
+        // An expired entry of this owner would violate the unique index.
+        self.remove_waiter(key, owner)?;
+        let (mode, take, total) = mode_numbers(claim.mode);
+        let row = (
+            key.as_str(),
+            last + 1,
+            owner_bytes(owner),
+            mode,
+            take,
+            total,
+            self.me.id.0.to_be_bytes(),
+            nanos(claim.term),
+            self.deadline(claim.term),
+            &self.me.host,
+            &claim.value,
+        );
+        self.run("INSERT INTO places VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11)", row)?;
+        Ok(self.ahead(key, last + 1)?)
+    }
+
+    /// Returns the expiry of a queue entry that is refreshed now.
+    fn deadline(&self, ttl: Duration) -> i64 {
+        self.after(refresh_interval(ttl) * 3)
+    }
+
+    /// Returns the first waiter, with the TTL and the value that it requested.
+    pub(super) fn head(&self, key: &Key) -> Sql<Option<(Entry, Duration, Vec<u8>)>> {
+        let sql = "SELECT owner, mode, take, total, client, deadline, host, term, value FROM places
+             WHERE key = ?1 ORDER BY seq LIMIT 1";
+        self.one(sql, [key.as_str()], |row| Ok((entry(row)?, duration(row.get(7)?), row.get(8)?))).optional()
+    }
+
+    /// Returns the first and the last sequence number of a queue, or two zeros if it is empty.
+    fn queue(&self, key: &Key) -> Sql<(i64, i64)> {
+        let sql = "SELECT ifnull((SELECT min(seq) FROM places WHERE key = ?1), 0),
+                    ifnull((SELECT max(seq) FROM places WHERE key = ?1), 0)";
+        self.one(sql, [key.as_str()], |row| row.try_into())
+    }
+
+    /// Returns the number of unexpired entries ahead of `seq`. Every waiter asks for it repeatedly, so beyond
+    /// [`MAX_COUNTED_WAITERS`] entries the result is an upper bound.
+    pub(super) fn ahead(&self, key: &Key, seq: i64) -> Sql<usize> {
+        let sql = "SELECT count(*), count(*) FILTER (WHERE deadline > ?3)
+             FROM (SELECT deadline FROM places WHERE key = ?1 AND seq < ?2 LIMIT ?4)";
+        let values = (key.as_str(), seq, self.now, MAX_COUNTED_WAITERS + 1);
+        let (entries, unexpired): (i64, i64) = self.one(sql, values, |row| row.try_into())?;
+        let ahead = if entries <= MAX_COUNTED_WAITERS { unexpired } else { seq - self.queue(key)?.0 };
+        Ok(usize::try_from(ahead).unwrap_or(MAX_QUEUE_LENGTH).min(MAX_QUEUE_LENGTH))
+    }
+
+    /// Refreshes an unexpired queue entry, and returns its sequence number.
+    pub(super) fn refresh_waiter(&self, key: &Key, owner: Owner, ttl: Duration) -> Sql<Option<i64>> {
+        let sql =
+            "UPDATE places SET deadline = ?4 WHERE owner = ?2 AND key = ?1 AND deadline > ?3 RETURNING seq";
+        self.integer(sql, (key.as_str(), owner_bytes(owner), self.now, self.deadline(ttl)))
+    }
+
+    /// Removes a queue entry, and returns its expiry.
+    pub(super) fn remove_waiter(&self, key: &Key, owner: Owner) -> Sql<Option<i64>> {
+        let sql = "DELETE FROM places WHERE owner = ?2 AND key = ?1 RETURNING deadline";
+        self.integer(sql, (key.as_str(), owner_bytes(owner)))
+    }
+
+    /// Removes the expired queue entries of a key.
+    pub(super) fn purge_waiters(&self, key: &Key) -> Sql<usize> {
+        self.run("DELETE FROM places WHERE key = ?1 AND deadline <= ?2", (key.as_str(), self.now))
+    }
+}

@@ -100,6 +100,8 @@ pub mod slow_stores;
 #[doc(hidden)]
 pub mod startup;
 pub mod sweeps;
+#[doc(hidden)]
+pub mod totals;
 pub mod views;
 pub mod waiters;
 
@@ -124,6 +126,7 @@ const GROUPS: &[&[Case]] = &[
     waiters::CASES,
     readers::CASES,
     permits::CASES,
+    totals::CASES,
     sets::CASES,
     elections::CASES,
     once::CASES,

@@ -26,6 +26,7 @@ pub(super) fn run_all(engine: &str, fleet: &Fleet) {
             permits(first, second);
             unequal_permits(first, second);
             numbered_permits(first, second);
+            changed_total(first, second);
         }
         if guarantees["notes"] == true {
             once_per_period(first, second);
@@ -113,6 +114,31 @@ fn shared_locks(first: &Client, second: &Client) {
     writer.release();
     let last_read = waiting_reader.release();
     assert!(last_read.token > write.token, "{last_read:?} followed {write:?}");
+}
+
+/// One version is the bridge from a total of 1 to a total of 2. The other is the release before it, and then after it.
+fn changed_total(bridge: &Client, other: &Client) {
+    let old_key = &bridge.key("total/1");
+    let new_key = &bridge.key("total/2");
+    let old_permit = &["--permits=1", "--of=1", old_key];
+    let new_permit = &["--permits=1", "--of=2", new_key];
+    let before = other.acquire(old_permit);
+    let mut outer = bridge.request(old_permit);
+    other.wait_for_waiters(old_key, 1);
+    before.release();
+    outer.wait_for_grant();
+    let inner = bridge.acquire(new_permit);
+    other.assert_busy(old_permit);
+
+    let after = other.acquire(new_permit);
+    let mut waiter = other.request(new_permit);
+    bridge.wait_for_waiters(new_key, 1);
+    waiter.assert_waiting();
+    inner.release();
+    outer.release();
+    waiter.wait_for_grant();
+    waiter.release();
+    after.release();
 }
 
 fn permits(first: &Client, second: &Client) {

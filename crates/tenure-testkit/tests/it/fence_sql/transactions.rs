@@ -139,16 +139,10 @@ async fn statements_sent<DB: Kind>() {
             std::io::sink()
         })
         .finish();
+    // With a single subscriber, tracing asks the thread that reaches a callsite first, which may be another test's.
+    let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
     let _subscribed = tracing_subscriber::util::SubscriberInitExt::set_default(subscriber);
-    // If another test's thread reaches a callsite first, tracing caches that thread's lack of a subscriber until the
-    // interest cache is rebuilt.
-    for _ in 0..100 {
-        db.fence.enter(&mut *transaction, "heard", writer(1)).await.unwrap();
-        if counter.load(Ordering::SeqCst) > 0 {
-            break;
-        }
-        tracing::callsite::rebuild_interest_cache();
-    }
+    db.fence.enter(&mut *transaction, "heard", writer(1)).await.unwrap();
     let mut sent = Vec::new();
     let w = Mode::Exclusive;
     let r = Mode::Shared;

@@ -50,6 +50,7 @@ use self::attempts::Attempts;
 use self::replies::{HoldStatus, apply_to_hold, apply_to_queue_entry, extension_result};
 use self::schedule::{Due, Entry, Extension, Request, Schedule, Subject};
 use super::hold::{Hold, LossCause, Settings};
+use super::pause::watch_for_pause;
 use super::queue_entry::QueueEntry;
 use super::undo::ReleaseTime;
 use crate::base::background::Background;
@@ -307,17 +308,18 @@ impl Renewer {
         let stakes: Vec<Stake> = requests.iter().map(|request| request.stake.clone()).collect();
         let interest = Interest::union(requests.iter().map(|request| &request.interest));
         let is_first_attempt = interest.kind() == Some(AttemptKind::First);
-        let answers = interest.scope(renewal.send(&*self.engine, &stakes)).await;
+        let call = interest.scope(renewal.send(&*self.engine, &stakes));
+        let (answers, was_paused) = watch_for_pause(&self.background, call).await;
         if is_first_attempt && answers.iter().any(|answer| matches!(answer, Renewed::Kept(_))) {
             self.lock().latency = self.background.now().since(sent);
         }
         debug_assert_eq!(answers.len(), requests.len());
         for (request, answer) in requests.into_iter().zip(answers) {
-            self.apply(request, answer, sent);
+            self.apply(request, answer, sent, was_paused);
         }
     }
 
-    fn apply(&self, mut request: Request, answer: Renewed, sent: Moment) {
+    fn apply(&self, mut request: Request, answer: Renewed, sent: Moment, was_paused: bool) {
         match &answer {
             Renewed::Kept(_) | Renewed::Waiting(_) => self.meters.kept.increment(1),
             Renewed::Unknown(_) => self.meters.unknown.increment(1),
@@ -353,7 +355,7 @@ impl Renewer {
                 }
             }
             Subject::QueueEntry { queued, last_reply_at, .. } => {
-                let refresh_at = apply_to_queue_entry(queued, last_reply_at, answer, sent, now);
+                let refresh_at = apply_to_queue_entry(queued, last_reply_at, answer, sent, now, was_paused);
                 entry.send_at = refresh_at;
                 if refresh_at.is_none() {
                     schedule.remove(request.ticket);

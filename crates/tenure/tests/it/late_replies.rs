@@ -301,6 +301,20 @@ async fn a_timeout_degrades_a_lease_unless_the_process_was_paused() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_refresh_that_times_out_without_a_pause_degrades_a_lease() {
+    let (other, memory) = client();
+    let (tenure, engine) = Scripted::client(&memory);
+    let _held = other.mutex("k").acquire().await.unwrap();
+    for _ in 0..2 {
+        engine.next(Call::Renew, Fault::TimedOut(2 * SECOND));
+    }
+    let lock = tenure.mutex("k").policy(RUN_WITHOUT_LOCK);
+    let _waiter = tokio::spawn(lock.acquire());
+    sleep(ms(3100)).await;
+    assert!(lock.try_acquire().await.unwrap().unwrap().is_degraded());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_refresh_that_times_out_during_a_pause_degrades_no_lease() {
     let (other, memory) = client();
     let (tenure, engine) = Scripted::client(&memory);

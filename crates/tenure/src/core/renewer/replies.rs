@@ -76,6 +76,7 @@ pub(super) fn apply_to_queue_entry(
     answer: Renewed,
     sent: Moment,
     now: Moment,
+    was_paused: bool,
 ) -> Option<Moment> {
     let interval = refresh_interval(queued.stake.term);
     match answer {
@@ -101,14 +102,13 @@ pub(super) fn apply_to_queue_entry(
         }
         Renewed::Unknown(error) => {
             let silence = now.since(*last_reply_at);
-            // A pause of this process can fail the refresh in flight, so only a later one proves an outage.
-            let is_first = sent.since(*last_reply_at) < interval * 2;
-            let error = if is_first { error.inconclusive() } else { error };
+            // A pause of this process can fail the refresh in flight, which proves no outage.
+            let error = if was_paused { error.inconclusive() } else { error };
             // One broken connection is not an outage.
             if silence >= interval + DEFAULT_TIMEOUT / 2 {
                 queued.record_outage(&error);
             }
-            if is_first || silence < QUEUE_OUTAGE_TIMEOUT.max(interval * 3) {
+            if was_paused || silence < QUEUE_OUTAGE_TIMEOUT.max(interval * 3) {
                 return Some(now + retry_interval(interval));
             }
             queued.notify(EntryEvent::Failed(error));

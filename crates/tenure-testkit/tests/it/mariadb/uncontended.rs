@@ -1,12 +1,16 @@
 //! A large batch executes its uncontended requests together. That must not change any outcome.
 
+use futures_util::future::join_all;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use sqlx::Executor as _;
 use sqlx::mysql::MySqlConnection;
+use tenure::Tenure;
+use tenure_testkit::patience::{HANG, until};
 use tenure_testkit::server::MariadbServer;
 
 use super::{SECOND, client, prepared, send};
+use crate::support::take_a_turn;
 
 const CLAIM: u8 = 1;
 const RELEASE: u8 = 2;
@@ -104,4 +108,26 @@ async fn exceptions_are_left_to_the_general_path(server: &MariadbServer, connect
     server.sql("update tenure_meta set floor_raw = 4000000000000000");
     let replies = send_all(connection, "d", &all(CLAIM)).await;
     assert!(replies.iter().all(|reply| reply[2] == "4000000000000001"), "{replies:?}");
+}
+
+/// On the test's only thread, all requests are queued before the first batch is formed.
+#[tokio::test]
+async fn r16_a_load_of_32_requests_forms_two_concurrent_batches() {
+    let (server, mut other) = prepared().await;
+    let tenure =
+        Tenure::builder().url(server.url() + "?timeout=10m").current_runtime().connect().await.unwrap();
+    take_a_turn(tenure.mutex("first")).await;
+    other.execute("lock tables tenure_meta write").await.unwrap();
+    let acquired = join_all((0..32).map(async |index| tenure.mutex(format!("k{index}")).try_acquire().await));
+    let database = server.value("select database()");
+    let is_blocked = |session: &&Vec<Option<String>>| {
+        session[3] == database && session[6].as_deref() == Some("Waiting for table metadata lock")
+    };
+    let unblocked = async {
+        let blocked = || server.sql("show processlist").iter().filter(is_blocked).count();
+        until("two batches wait for the table", HANG, async || blocked() == 2).await;
+        other.execute("unlock tables").await.unwrap();
+    };
+    let (leases, ()) = tokio::join!(acquired, unblocked);
+    assert!(leases.iter().all(|lease| matches!(lease, Ok(Some(_)))), "{leases:?}");
 }

@@ -29,6 +29,9 @@ pub(super) const REQUEST_CONNECTIONS: usize = 4;
 const MAX_REQUESTS_PER_KEY: usize = 8;
 /// The maximum number of requests in one batch.
 const MAX_BATCH_REQUESTS: usize = 128;
+/// The procedures take longer for this many requests than a flush usually does, so it pays to execute two such batches
+/// on two cores, although each has its own commit.
+const MIN_CONCURRENT_REQUESTS: usize = 16;
 /// The position of the mode in the number that describes a mode conflict.
 const MODE_SHIFT: u32 = 32;
 
@@ -137,6 +140,11 @@ impl Database for Tables {
             queries: REQUEST_CONNECTIONS,
             is_pipelined: false,
             requests: MAX_BATCH_REQUESTS,
+            min_concurrent_requests: if self.pools.is_one_connection() {
+                MAX_BATCH_REQUESTS
+            } else {
+                MIN_CONCURRENT_REQUESTS
+            },
             of_a_key: MAX_REQUESTS_PER_KEY,
             ends_with_a_claim: false,
         }

@@ -88,6 +88,7 @@ impl Database for Tables {
             queries: REQUEST_CONNECTIONS,
             is_pipelined: false,
             requests: MAX_BATCH_REQUESTS,
+            min_concurrent_requests: MAX_BATCH_REQUESTS,
             of_a_key: 1,
             ends_with_a_claim: false,
         }

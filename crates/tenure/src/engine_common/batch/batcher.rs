@@ -47,6 +47,8 @@ struct State {
     keys_in_flight: HashMap<Key, usize>,
     /// The number of batches in flight.
     in_flight: usize,
+    /// The number of requests in those batches.
+    requests_in_flight: usize,
     /// Whether a task has been spawned to form the next batch.
     scheduled: bool,
     returning: ReturningCallers,
@@ -150,7 +152,8 @@ impl Batcher {
             state.scheduled = false;
             return None;
         }
-        let Capacity { requests: max_requests, of_a_key, ends_with_a_claim, .. } = self.capacity;
+        let Capacity { of_a_key, ends_with_a_claim, .. } = self.capacity;
+        let max_requests = state.batch_size(self.capacity);
         let mut batch = Vec::new();
         let mut skipped = VecDeque::new();
         // How many more requests for each key fit into this batch.
@@ -182,6 +185,7 @@ impl Batcher {
             return None;
         }
         state.in_flight += 1;
+        state.requests_in_flight += batch.len();
         drop(state);
         batch.sort_by(|one, other| one.key().cmp(other.key()));
         Some(batch)
@@ -190,6 +194,7 @@ impl Batcher {
     /// Sends a batch, completes its requests or retries them alone, and schedules the next batch.
     async fn run(self: Arc<Self>, batch: Vec<Pending>) {
         let started = self.background.now();
+        let size = batch.len();
         let mut is_in_flight = true;
         let (late, batch): (Vec<_>, Vec<_>) =
             batch.into_iter().partition(|pending| self.is_late(pending, started));
@@ -210,7 +215,7 @@ impl Batcher {
                     Ok(replies) => replies,
                     Err(_) => {
                         is_in_flight = false;
-                        self.end_batch();
+                        self.end_batch(size);
                         call.await
                     }
                 }
@@ -249,7 +254,7 @@ impl Batcher {
             }
         }
         if is_in_flight {
-            self.end_batch();
+            self.end_batch(size);
         } else {
             self.schedule(&mut self.lock());
         }
@@ -278,9 +283,10 @@ impl Batcher {
     }
 
     /// Stops counting a batch as in flight, so that the next one can be sent.
-    fn end_batch(self: &Arc<Self>) {
+    fn end_batch(self: &Arc<Self>, size: usize) {
         let mut state = self.lock();
         state.in_flight -= 1;
+        state.requests_in_flight -= size;
         self.schedule(&mut state);
     }
 
@@ -383,12 +389,19 @@ impl State {
         self.returning.awaited_until(now).filter(|_| self.waiting.len() < capacity.requests)
     }
 
+    /// Returns the size of a full batch, which is half of the load if the database allows that.
+    fn batch_size(&self, capacity: Capacity) -> usize {
+        let load = self.waiting.len() + self.requests_in_flight;
+        (load / 2).clamp(capacity.min_concurrent_requests, capacity.requests)
+    }
+
     /// Returns whether a batch may be sent now. A concurrent batch is allowed only if a full batch is queued.
     fn may_send(&self, capacity: Capacity) -> bool {
         if self.waiting.is_empty() {
             return false;
         }
-        self.in_flight == 0 || (self.in_flight < capacity.batches && self.waiting.len() >= capacity.requests)
+        self.in_flight == 0
+            || (self.in_flight < capacity.batches && self.waiting.len() >= self.batch_size(capacity))
     }
 }
 

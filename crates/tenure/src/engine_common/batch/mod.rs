@@ -29,8 +29,8 @@
 //!
 //! - **Order per key.** Requests for one key are never in two calls at once, so a release cannot overtake its acquire
 //!   request. They share a batch only if the database executes them in order.
-//! - **Bounded concurrency.** Only one batch is in flight, unless another full batch is queued. Then up to
-//!   [`Capacity::batches`] are.
+//! - **Bounded concurrency.** Only one batch is in flight, unless a full batch or half of the load is queued. Then up
+//!   to [`Capacity::batches`] are.
 //! - **No waiting in a batch.** A batch never waits for a locked row, so one key cannot delay the others. A lone
 //!   request may wait, but soon stops counting as the batch in flight.
 //!
@@ -175,6 +175,9 @@ pub(crate) struct Capacity {
     pub(crate) is_pipelined: bool,
     /// The maximum number of requests in one batch.
     pub(crate) requests: usize,
+    /// The minimum number of requests in a batch that is sent while another is in flight. If this is less than
+    /// `requests`, a load that would fit into one batch is divided between two.
+    pub(crate) min_concurrent_requests: usize,
     /// The maximum number of requests for one key in one batch. It may exceed 1 only if the database executes them in
     /// order.
     pub(crate) of_a_key: usize,

@@ -163,12 +163,16 @@ impl<D: SqlDriver> Pools<D> {
         Pools { requests, renewals, row_waits: pool(Role::RowWaits, 1) }
     }
 
+    pub(crate) fn is_one_connection(&self) -> bool {
+        self.requests.role == Role::Both
+    }
+
     /// Executes the renewal of `stakes` that waits for their row. A queue entry waits where its acquire request would,
     /// so that a crowd of waiting clients opens no further connections.
     pub(crate) async fn renew_alone(&self, call: D::Call, stakes: &[Stake]) -> Rows<D> {
         if !are_queue_entries(stakes) {
             self.row_waits.call(call, OnConflict::Fail).await
-        } else if self.requests.role == Role::Requests {
+        } else if !self.is_one_connection() {
             self.requests.call(call, OnConflict::Fail).await
         } else {
             Err(CallError::Conflict(unavailable("the only connection must stay free for renewals")))

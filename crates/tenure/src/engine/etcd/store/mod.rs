@@ -212,6 +212,7 @@ impl Database for Store {
             queries: MAX_QUERIES_IN_FLIGHT,
             is_pipelined: true,
             requests: MAX_BATCH_REQUESTS,
+            min_concurrent_requests: MAX_BATCH_REQUESTS,
             of_a_key: MAX_BATCH_REQUESTS,
             // Two acquire requests for one key in one transaction would both succeed, with the same create revision.
             ends_with_a_claim: true,

@@ -404,7 +404,7 @@ async fn waiters_that_give_up_leave_no_trace(h) needs [Queue] {
     wait_for_handoff(&*engine, &last, busy).await;
 }
 
-/// A full queue rejects an acquire request, which then has no effect.
+/// A full queue rejects an acquire request, which then has no effect. Any waiter that leaves makes room.
 async fn r14_a_queue_has_a_bound(h) needs [Queue, Processors] {
     let engine = h.engine().await;
     let key = key("bound");
@@ -473,6 +473,9 @@ async fn r14_a_queue_has_a_bound(h) needs [Queue, Processors] {
     assert_refused(&error, ErrorKind::Full, "");
     assert_eq!(engine.release(&one_more.stake()).await.expect("a reply"), Released::WasLost);
     busy_of(engine.claim(&single_attempt(&key, LONG_TTL)).await);
+    let (in_the_middle, _) = &waiting[bound / 2];
+    let _ = engine.release(in_the_middle).await.expect("a reply");
+    busy_of(engine.claim(&waiting_request(&key, LONG_TTL)).await);
     assert_held_by(h, &holder).await;
 }
 

@@ -343,6 +343,26 @@ async fn r28_a_waiter_does_not_read_the_whole_queue() {
 }
 
 #[tokio::test]
+async fn r28_a_full_queue_is_counted_once() {
+    let (server, mut one) = prepared().await;
+    assert_eq!(
+        verdicts(&mut one, &[claim("a", 1, ALONE, true), claim("a", 2, ALONE, true)]).await,
+        ["1", "3"]
+    );
+    server.sql("delete from tenure_places");
+    server.sql(&format!(
+        "insert into tenure_places select 'a', n, lpad(n, 16, '0'), 1, 0, 0, 1000, 1 << 60, '', '' from ({}) x",
+        numbers(1024)
+    ));
+    let reject = async |one: &mut MySqlConnection| {
+        assert_eq!(verdicts(one, &[claim("a", 3, ALONE, true)]).await, ["8"])
+    };
+    reject(&mut one).await;
+    let read = rows_read(&mut one, reject).await;
+    assert!(read < 50, "a rejection read {read} rows");
+}
+
+#[tokio::test]
 async fn a_listing_reads_no_row_beyond_its_prefix() {
     let (server, mut one) = prepared().await;
     let keys = format!("select concat('order/', n), 1, 1 from ({}) x", numbers(500));

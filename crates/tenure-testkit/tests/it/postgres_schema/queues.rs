@@ -81,7 +81,8 @@ async fn a_full_queue_and_exhausted_tokens_are_reported() {
     );
     assert_eq!(one(to, join("a", 3)).await.verdict, FULL);
     assert_eq!(one(to, join("a", 2)).await.verdict, BUSY, "a queued waiter stays queued");
-    server.sql("update tenure.places set deadline = 1 where seq > 1");
+    // Time passes for the entries, and for the record that the queue is full.
+    server.sql("update tenure.places set deadline = 1 where seq > 1; update tenure.places set seq = -1 where seq < 0");
     assert_eq!(one(to, join("a", 3)).await.ahead, Some(1), "there is room again");
 
     one(to, claim("b", 1)).await;
@@ -108,27 +109,67 @@ async fn only_a_holder_can_store_a_run_record() {
     assert_eq!((seen.len(), seen[0][1].as_deref()), (1, Some("\\x646f6e65")));
 }
 
-/// Counts the queue entries that a join, a refresh and a read of the holders fetch at the end of a queue.
-async fn entries_read_behind(waiters: usize) -> i64 {
-    let (to, server) = &mut prepared().await;
-    one(to, claim("a", 1)).await;
+/// Puts waiters behind the holder of the key `a`.
+fn fill_queue(server: &PostgresServer, waiters: usize) {
     server.sql(&format!(
-        "insert into tenure.places select 'a', n, decode(lpad(to_hex(n), 32, '0'), 'hex'), 1, 0, 0, '', 1000,
+        "insert into tenure.places select 'a', n, decode(lpad(to_hex(n), 32, '0'), 'hex'), 1, 0, 0, '', {LONG},
          tenure.clock() + {LONG}, 'host', '' from generate_series(1, {waiters}) n;
          update tenure.keys set crowd = true"
     ));
+}
+
+/// Counts the queue entries that some calls fetch.
+async fn entries_read(to: &mut PgConnection, calls: impl AsyncFnOnce(&mut PgConnection)) -> i64 {
     let count = "select seq_tup_read + idx_tup_fetch from pg_stat_xact_user_tables where relname = 'places'";
     execute(to, "begin").await;
     let before: i64 = sqlx::query_scalar(count).fetch_one(&mut *to).await.unwrap();
-    assert_eq!(one(to, join("a", 2)).await.ahead, Some(waiters.try_into().unwrap()));
-    renew(to, &[("a", 2, LONG)]).await;
-    execute(to, "select from tenure.inspect('a', false)").await;
-    sqlx::query_scalar::<_, i64>(count).fetch_one(to).await.unwrap() - before
+    calls(to).await;
+    let after: i64 = sqlx::query_scalar(count).fetch_one(&mut *to).await.unwrap();
+    execute(to, "commit").await;
+    after - before
+}
+
+/// Counts what a waiter reads at the end of a queue, and a handoff at its front. With `is_planned_early`, the server
+/// has chosen its plans while the queue was short.
+async fn entries_read_behind(waiters: usize, is_planned_early: bool) -> i64 {
+    let (to, server) = &mut prepared().await;
+    server.sql("alter table tenure.places set (autovacuum_enabled = false)");
+    let wait_and_hand_off = async |to: &mut PgConnection, key: &'static str| {
+        for _ in 0..2 {
+            assert_eq!(one(to, join(key, 2)).await.verdict, BUSY);
+        }
+        renew(to, &[(key, 2, LONG)]).await;
+        execute(to, "select from tenure.inspect('a', false)").await;
+        assert_eq!(one(to, release(key, 1)).await.verdict, RELEASED);
+        assert_eq!(one(to, release(key, 2)).await.verdict, RELEASED);
+    };
+    if is_planned_early {
+        send(to, &[claim("b", 1), claim("c", 1)]).await;
+        one(to, join("c", 2)).await;
+        server.sql("analyze tenure.places");
+        wait_and_hand_off(to, "b").await;
+    }
+    one(to, claim("a", 1)).await;
+    fill_queue(server, waiters);
+    entries_read(to, async |to| wait_and_hand_off(to, "a").await).await
 }
 
 #[tokio::test]
 async fn r28_a_waiter_does_not_read_the_whole_queue() {
-    let short = entries_read_behind(50).await;
-    let long = entries_read_behind(250).await;
-    assert!(short > 0 && long <= short, "{short} entries behind 50 waiters, and {long} behind 250");
+    for is_planned_early in [false, true] {
+        let short = entries_read_behind(50, is_planned_early).await;
+        let long = entries_read_behind(250, is_planned_early).await;
+        assert!(short > 0 && long <= short, "{short} entries behind 50 waiters, and {long} behind 250");
+    }
+}
+
+#[tokio::test]
+async fn r28_a_full_queue_is_counted_once() {
+    let (to, server) = &mut prepared().await;
+    one(to, claim("a", 1)).await;
+    fill_queue(server, 1024);
+    let reject = async |to: &mut PgConnection| assert_eq!(one(to, join("a", 2)).await.verdict, FULL);
+    reject(to).await;
+    let read = entries_read(to, reject).await;
+    assert!(read < 50, "a rejection read {read} entries");
 }

@@ -10,7 +10,7 @@ pub(super) const VERSION: i64 = 1;
 ///
 /// Each procedure stores the revision in its comment. An older `tenure init` replaces the comment together with the
 /// procedure, whereas it would keep a table row. Procedures of revision 1 have no comment.
-pub(super) const REVISION: u32 = 8;
+pub(super) const REVISION: u32 = 9;
 pub(super) const REVISION_PREFIX: &str = "tenure revision ";
 
 /// The names of the tables and views.

@@ -235,6 +235,7 @@ impl<'a> Transaction<'a> {
         self.remove_holds_of(client)?;
         self.run("DELETE FROM places WHERE client = ?1", id)?;
         for key in keys(names) {
+            self.set_full_until(&key, None)?;
             self.settle(&key)?;
         }
         self.effects.dead_clients.push(client);
@@ -368,6 +369,7 @@ impl<'a> Transaction<'a> {
             self.remove_hold(key, &held)?;
             held.until > self.now
         } else {
+            self.set_full_until(key, None)?;
             self.remove_waiter(key, owner)?.is_some_and(|until| until > self.now)
         };
         self.hand_to_next_waiter(key)?;

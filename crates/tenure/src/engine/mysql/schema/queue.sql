@@ -84,6 +84,19 @@ begin
     end if;
 end
 //
+-- Records until when a queue is full, so that further requests need not count it. Null removes the record. The
+-- negated time replaces the `seq` of the first entry, which keeps the order and is deleted with that entry.
+create procedure tenure_set_full_until(in p_name varbinary(1280), in p_full_until bigint)
+begin
+    declare v_first_seq, v_second_seq bigint;
+    select min(seq) into v_first_seq from tenure_places where name = p_name;
+    if p_full_until is not null or v_first_seq < 0 then
+        select min(seq) into v_second_seq from tenure_places where name = p_name and seq > v_first_seq;
+        update tenure_places set seq = coalesce(-p_full_until, v_second_seq - 1, 0)
+            where name = p_name and seq = v_first_seq;
+    end if;
+end
+//
 -- Executes an acquire request.
 create procedure tenure_enter(in p_host varbinary(512), in p_name varbinary(1280), in p_owner varbinary(16),
     in p_mode int, in p_take bigint, in p_total bigint, in p_term bigint, in p_value mediumblob,
@@ -91,7 +104,7 @@ create procedure tenure_enter(in p_host varbinary(512), in p_name varbinary(1280
     in p_now bigint, out p_verdict int, out p_raw bigint, out p_left bigint, out p_ahead bigint,
     out p_holder varbinary(512), out p_detail bigint)
 enter: begin
-    declare v_taken, v_queue_length, v_own_seq, v_expiry, v_total_in_use bigint;
+    declare v_taken, v_queue_length, v_own_seq, v_expiry, v_total_in_use, v_full_until bigint;
     declare v_mode_in_use, v_has_entry int;
     declare v_fits int default 0;
     set p_raw = null, p_left = null, p_ahead = null, p_holder = null, p_detail = null;
@@ -188,9 +201,14 @@ enter: begin
     -- The request is blocked. It joins the queue if it has asked to.
     if v_own_seq is null and p_joins then
         if v_queue_length >= @MAX_QUEUE_LENGTH@ then
-            delete from tenure_places where name = p_name and deadline_us <= p_now;
-            select count(*) into v_queue_length from tenure_places where name = p_name;
-            if v_queue_length >= @MAX_QUEUE_LENGTH@ then
+            select -min(seq) into v_full_until from tenure_places where name = p_name;
+            if v_full_until <= p_now then
+                delete from tenure_places where name = p_name and deadline_us <= p_now;
+                select if(count(*) >= @MAX_QUEUE_LENGTH@, min(deadline_us), null) into v_full_until
+                    from tenure_places where name = p_name;
+                call tenure_set_full_until(p_name, v_full_until);
+            end if;
+            if v_full_until is not null then
                 set p_verdict = @QUEUE_FULL@;
                 leave enter;
             end if;
@@ -226,6 +244,7 @@ begin
     if row_count() = 0 then
         select max(deadline_us) into v_expiry from tenure_places where name = p_name and owner = p_owner;
         delete from tenure_places where name = p_name and owner = p_owner;
+        call tenure_set_full_until(p_name, null);
         set p_verdict = if(v_expiry > p_now, @RELEASED@, @NOTHING_TO_RELEASE@);
     end if;
     call tenure_settle(p_name, p_now);

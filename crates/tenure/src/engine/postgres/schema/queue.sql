@@ -38,6 +38,31 @@ create or replace function @SCHEMA@.next(raw bigint, clock bigint) returns bigin
     select greatest(raw + 1, case when clock < @CLOCK_LIMIT@ then clock end)
 $$;
 
+-- Returns the address of an owner's queue entry. The planner rates both indexes of `places` alike while queues are
+-- short, and the wrong one reads the whole queue. Only the right one gives this order.
+create or replace function @SCHEMA@.entry_of(key text, owner bytea) returns tid language plpgsql stable as $$
+#variable_conflict use_column
+begin
+    return (select entry.ctid from @SCHEMA@.places entry
+        where entry.key = entry_of.key and entry.owner between entry_of.owner and entry_of.owner
+        order by entry.owner limit 1);
+end
+$$;
+
+-- Records until when a queue is full, so that further requests need not count it. Null removes the record. The
+-- negated time replaces the `seq` of the first entry, which keeps the order and is deleted with that entry.
+create or replace function @SCHEMA@.set_full_until(key text, full_until bigint) returns void language plpgsql as $$
+#variable_conflict use_column
+begin
+    with front as (
+        select entry.ctid, entry.seq from @SCHEMA@.places entry
+            where entry.key = set_full_until.key order by entry.seq limit 2
+    )
+    update @SCHEMA@.places entry set seq = coalesce(-full_until, (select front.seq - 1 from front offset 1), 0)
+        where entry.ctid = (select front.ctid from front limit 1) and (full_until is not null or entry.seq < 0);
+end
+$$;
+
 -- Removes expired holders and hands the key to the waiters that fit, in order. A waiter gets a short TTL,
 -- because it may have gone away, and a notification if it listens. If `fly` defers the notifications, they are
 -- appended to a setting of the session, which a rollback restores.
@@ -50,7 +75,7 @@ create or replace function @SCHEMA@.settle(inout k @SCHEMA@.keys, clock bigint, 
 language plpgsql as $$
 #variable_conflict use_column
 declare
-    head @SCHEMA@.places;
+    head record;
     first_expiry bigint;
     handoff_ttl bigint;
     payload text;
@@ -72,7 +97,7 @@ begin
 
     -- Each entry at the head is either admitted or has expired, until one must keep waiting.
     queued := false;
-    for head in select * from @SCHEMA@.places entry where entry.key = k.key order by entry.seq loop
+    for head in select entry.ctid, entry.* from @SCHEMA@.places entry where entry.key = k.key order by entry.seq loop
         queued := true;
         if head.deadline > clock then
             exit when taken + @SCHEMA@.weight(head.mode, head.take) > @SCHEMA@.whole(head.mode, head.total);
@@ -102,7 +127,7 @@ begin
                 end if;
             end if;
         end if;
-        delete from @SCHEMA@.places entry where entry.key = k.key and entry.seq = head.seq;
+        delete from @SCHEMA@.places entry where entry.ctid = head.ctid;
         queued := false;
     end loop;
     k.crowd := queued or many > 0;
@@ -176,7 +201,8 @@ declare
     own record;
     in_use record;
     own_seq bigint;
-    queue_length bigint;
+    first_seq bigint;
+    full_until bigint;
     expiry bigint;
     fits boolean;
 begin
@@ -242,7 +268,7 @@ begin
     if own.owner is null and settled.queued then
         update @SCHEMA@.places entry set deadline = clock + @SCHEMA@.short(enter.term), value = enter.val,
             client = enter.client
-            where entry.key = enter.key and entry.owner = enter.owner and entry.deadline > clock
+            where entry.ctid = @SCHEMA@.entry_of(enter.key, enter.owner) and entry.deadline > clock
             returning entry.seq into own_seq;
     end if;
 
@@ -290,20 +316,24 @@ begin
         -- With outdated statistics, `min` and `max` would read the whole queue.
         own_seq := 1 + coalesce((select entry.seq from @SCHEMA@.places entry
             where entry.key = enter.key order by entry.seq desc limit 1), 0);
-        queue_length := own_seq - coalesce((select entry.seq from @SCHEMA@.places entry
-            where entry.key = enter.key order by entry.seq limit 1), own_seq);
-        if queue_length >= @MAX_QUEUE_LENGTH@ then
+        first_seq := (select entry.seq from @SCHEMA@.places entry
+            where entry.key = enter.key order by entry.seq limit 1);
+        if -first_seq > clock then
+            full_until := -first_seq;
+        elsif own_seq - first_seq >= @MAX_QUEUE_LENGTH@ then
             delete from @SCHEMA@.places entry where entry.key = enter.key and entry.deadline <= clock;
-            select count(*) into queue_length from @SCHEMA@.places entry where entry.key = enter.key;
-            if queue_length >= @MAX_QUEUE_LENGTH@ then
-                verdict := @QUEUE_FULL@;
-                perform @SCHEMA@.save(k);
-                return;
-            end if;
+            select min(entry.deadline) into full_until from @SCHEMA@.places entry where entry.key = enter.key
+                having count(*) >= @MAX_QUEUE_LENGTH@;
+            perform @SCHEMA@.set_full_until(enter.key, full_until);
+        end if;
+        if full_until is not null then
+            verdict := @QUEUE_FULL@;
+            perform @SCHEMA@.save(k);
+            return;
         end if;
         -- An expired queue entry of this owner would conflict with the new one.
-        if queue_length > 0 then
-            delete from @SCHEMA@.places entry where entry.key = enter.key and entry.owner = enter.owner;
+        if first_seq is not null then
+            delete from @SCHEMA@.places entry where entry.ctid = @SCHEMA@.entry_of(enter.key, enter.owner);
         end if;
         insert into @SCHEMA@.places values (enter.key, own_seq, enter.owner, enter.mode, enter.take,
             enter.total, enter.client, enter.term, clock + @SCHEMA@.short(enter.term), enter.host, enter.val);
@@ -336,8 +366,11 @@ begin
         delete from @SCHEMA@.holds hold where hold.key = leave.key and hold.owner = leave.owner
             returning hold.until into expiry;
         if expiry is null then
-            delete from @SCHEMA@.places entry where entry.key = leave.key and entry.owner = leave.owner
+            delete from @SCHEMA@.places entry where entry.ctid = @SCHEMA@.entry_of(leave.key, leave.owner)
                 returning entry.deadline into expiry;
+            if found then
+                perform @SCHEMA@.set_full_until(leave.key, null);
+            end if;
         elsif k.owner is null then
             k.until := clock;
         end if;
@@ -377,7 +410,7 @@ begin
 
     -- The owner does not hold the key, but may wait for it.
     update @SCHEMA@.places entry set deadline = clock + @SCHEMA@.short(refresh.term), client = refresh.client
-        where entry.key = refresh.key and entry.owner = refresh.owner and entry.deadline > clock
+        where entry.ctid = @SCHEMA@.entry_of(refresh.key, refresh.owner) and entry.deadline > clock
         returning entry.seq into own_seq;
     if own_seq is null then
         verdict := @LOST@;

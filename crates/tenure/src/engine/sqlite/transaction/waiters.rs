@@ -33,17 +33,11 @@ impl Transaction<'_> {
     fn join(&mut self, claim: &Claim) -> Step<usize> {
         let key = &claim.key;
         let owner = claim.owner;
-        let (first, mut last) = self.queue(key)?;
-        if usize::try_from(last - first).is_ok_and(|between| between + 1 >= MAX_QUEUE_LENGTH) {
-            self.purge_waiters(key)?;
-            (_, last) = self.queue(key)?;
-            if self.one("SELECT count(*) FROM places WHERE key = ?1", [key.as_str()], length)?
-                >= MAX_QUEUE_LENGTH
-            {
-                let what = format!("{MAX_QUEUE_LENGTH} clients are already waiting for the key");
-                return Err(Error::new(ErrorKind::Full, what).advice("wait and try again").into());
-            }
+        if self.is_full(key)? {
+            let what = format!("{MAX_QUEUE_LENGTH} clients are already waiting for the key");
+            return Err(Error::new(ErrorKind::Full, what).advice("wait and try again").into());
         }
+        let (_, last) = self.queue(key)?;
         // An expired entry of this owner would violate the unique index.
         self.remove_waiter(key, owner)?;
         let (mode, take, total) = mode_numbers(claim.mode);
@@ -62,6 +56,33 @@ impl Transaction<'_> {
         );
         self.run("INSERT INTO places VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11)", row)?;
         Ok(self.ahead(key, last + 1)?)
+    }
+
+    fn is_full(&self, key: &Key) -> Sql<bool> {
+        let (first, last) = self.queue(key)?;
+        if -first > self.now {
+            return Ok(true);
+        }
+        // This is an upper bound, because waiters may have left in between.
+        if usize::try_from(last - first + 1).is_ok_and(|length| length < MAX_QUEUE_LENGTH) {
+            return Ok(false);
+        }
+        self.purge_waiters(key)?;
+        let sql = "SELECT count(*), min(deadline) FROM places WHERE key = ?1";
+        let (waiters, first_expiry): (usize, Option<i64>) =
+            self.one(sql, [key.as_str()], |row| Ok((length(row)?, row.get(1)?)))?;
+        let full_until = first_expiry.filter(|_| waiters >= MAX_QUEUE_LENGTH);
+        self.set_full_until(key, full_until)?;
+        Ok(full_until.is_some())
+    }
+
+    /// Records until when a queue is full, so that further requests need not count it. `None` removes the record. The
+    /// negated time replaces the sequence number of the first entry, which keeps the order and is deleted with it.
+    pub(super) fn set_full_until(&self, key: &Key, full_until: Option<i64>) -> Sql<usize> {
+        let sql = "UPDATE places
+             SET seq = coalesce(-?2, (SELECT seq - 1 FROM places WHERE key = ?1 ORDER BY seq LIMIT 1 OFFSET 1), 0)
+             WHERE key = ?1 AND seq = (SELECT min(seq) FROM places WHERE key = ?1) AND (?2 IS NOT NULL OR seq < 0)";
+        self.run(sql, (key.as_str(), full_until))
     }
 
     /// Returns the expiry of a queue entry that is refreshed now.

@@ -139,13 +139,14 @@ async fn the_timeout_decides_how_long_postgres_and_mysql_wait_for_a_table() {
     assert!(results.iter().all(Result::is_ok), "{results:#?}");
 }
 
-/// `lock` locks the row of the key `blocked`, and `is_row_awaited` asks the server whether a call waits for a row.
+/// `lock` locks the rows of the keys that begin with `blocked`, and `is_row_awaited` asks the server whether a call
+/// waits for a row.
 async fn a_renewal_waits_for_its_row(url: String, lock: &'static str, is_row_awaited: impl Fn() -> bool) {
     let tenure = connect(&url).await;
     let engine = tenure.engine();
-    let acquire = async |key: &str, id: u128| {
+    let acquire = async |key: String, id: u128| {
         let claim = Claim {
-            key: Key::new(key).unwrap(),
+            key: Key::new(&key).unwrap(),
             owner: Owner::from_id(id),
             mode: Mode::Permits { take: 1, of: 200 },
             term: HOUR,
@@ -154,8 +155,10 @@ async fn a_renewal_waits_for_its_row(url: String, lock: &'static str, is_row_awa
         };
         Stake { raw: Some(grant_of(engine.claim(&claim).await).raw), ..claim.stake() }
     };
-    let blocked = join_all((1..=200).map(|id| acquire("blocked", id))).await;
-    let free = acquire("free", 1000).await;
+    let blocked = join_all((1..=200).map(|id| acquire("blocked".to_owned(), id))).await;
+    // These are more keys than a client remembers as blocked.
+    let also_blocked = join_all((201..=300).map(|id| acquire(format!("blocked-{id}"), id))).await;
+    let free = acquire("available".to_owned(), 1000).await;
     let mut other = Session::open(url.split('?').next().unwrap()).await;
     other.execute(lock).await;
 
@@ -165,9 +168,9 @@ async fn a_renewal_waits_for_its_row(url: String, lock: &'static str, is_row_awa
     assert!(matches!(&replies[199..], [Renewed::Unknown(error), Renewed::Kept(_)] if error.is_contended()));
     assert_ne!(engine.renewal_group(&blocked[0]), engine.renewal_group(&free));
 
-    let renewed = async {
-        while !engine.renew(&blocked).await.iter().all(|reply| matches!(reply, Renewed::Kept(_))) {}
-    };
+    let renewed = join_all(also_blocked.chunks(1).chain([&blocked[..]]).map(async |stakes| {
+        while !engine.renew(stakes).await.iter().all(|reply| matches!(reply, Renewed::Kept(_))) {}
+    }));
     let unblocked = async {
         until("the renewal waits for its row", HANG, async || is_row_awaited()).await;
         let began = Instant::now();
@@ -176,7 +179,7 @@ async fn a_renewal_waits_for_its_row(url: String, lock: &'static str, is_row_awa
         other.execute("commit").await;
     };
     in_time(async { tokio::join!(renewed, unblocked) }).await;
-    for stake in blocked.iter().chain([&free]) {
+    for stake in blocked.iter().chain(&also_blocked).chain([&free]) {
         let _ = engine.release(stake).await.unwrap();
     }
 }
@@ -190,16 +193,20 @@ async fn r27_a_renewal_on_postgres_or_mysql_queues_for_its_row_and_delays_no_oth
             "select 1 from pg_stat_activity where wait_event_type = 'Lock' and datname = current_database()";
         a_renewal_waits_for_its_row(
             postgres.server().url() + parameters,
-            "begin; select from tenure.keys where key = 'blocked' for update",
+            "begin; select from tenure.keys where key >= 'blocked' for update",
             || !postgres.sql(waiting).is_empty(),
         )
         .await;
-        let waiting = "select 1 from information_schema.processlist where db = database() and id <> connection_id() \
-                       and info like '%name = %for update'";
+        // On MySQL 9, `information_schema.processlist` fails while a statement contains binary data.
+        let database = mysql.server().value("select database()");
+        let is_waiting = |session: &Vec<Option<String>>| {
+            let statement = session[7].as_deref().unwrap_or_default();
+            session[3] == database && statement.contains("name = ") && statement.ends_with("for update")
+        };
         a_renewal_waits_for_its_row(
             mysql.server().url() + parameters,
-            "begin; select 1 from tenure_keys where name = 'blocked' for update",
-            || !mysql.server().sql(waiting).is_empty(),
+            "begin; select 1 from tenure_keys where name >= 'blocked' for update",
+            || mysql.server().sql("show full processlist").iter().any(is_waiting),
         )
         .await;
     }

@@ -53,6 +53,21 @@ tests! {
         assert_eq!(tenure.list_held("", 1000).await.unwrap().keys.len(), leases.len());
     }
 
+    async fn a_listing_ends_at_an_empty_token_and_explains_an_invalid_name() {
+        let minio = Minio::shared();
+        let list = async |content: &'static str| {
+            let page = reply(200, "", &format!("<ListBucketResult>{content}</ListBucketResult>"));
+            let is_listing = |request: &Request| request.target().contains("list-type=2");
+            let front = Front::before(&minio, move |request| is_listing(request).then(|| page.clone()));
+            let tenure = connect(&minio.url(front.address)).await;
+            tokio::time::timeout(HANG, tenure.list_held("", 10)).await.expect("the listing ends")
+        };
+        assert!(list("<NextContinuationToken/>").await.unwrap().keys.is_empty());
+        let invalid = "<Contents><Key>locks//x</Key><Size>1</Size>\
+                       <LastModified>2026-01-01T00:00:00Z</LastModified></Contents>";
+        assert_explains(&list(invalid).await.unwrap_err(), ErrorKind::Unavailable, "only Tenure stores objects");
+    }
+
     /// Neither reply ever ends, so a client that tried to download it would time out.
     async fn a_huge_object_is_not_downloaded() {
         let minio = Minio::shared();

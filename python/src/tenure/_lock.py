@@ -283,5 +283,8 @@ class Semaphore(Lock):
         stored = holders[0].get("of") if holders else None
         if stored not in (None, total, min(total, _PORTABLE_PERMITS)):
             key = quoted(self._claim.keys[0])
-            raise Invalid(f"{key} has a total of {stored} permits, not {total}; all clients of a key must use the same total")
+            raise Invalid(
+                f"{key} has a total of {stored} permits, not {total}; all clients of a key must use the same total; "
+                "to change the total, use a new key, and acquire both keys until every client uses the new one"
+            )
         return max(0, total - sum(int(holder.get("take") or total) for holder in holders))

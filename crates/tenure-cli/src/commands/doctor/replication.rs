@@ -20,7 +20,8 @@ pub(super) fn of_postgres(settings: &Settings, are_functions_current: bool) -> O
     Some(if commit == "local" || (commit == "off" && !are_functions_current) {
         unsafe_failover(
             format!("synchronous_commit is {commit}, so commits do not wait for the synchronous standby"),
-            "Set it on for Tenure's user (ALTER ROLE … SET synchronous_commit = on).",
+            "Check that the standby is connected, because commits will wait for it. Then set synchronous_commit \
+             on for Tenure's user (ALTER ROLE … SET synchronous_commit = on).",
         )
     } else if has_standby {
         synchronous()

@@ -216,6 +216,19 @@ class Jobs(Case):
         self.assertEqual([job(), job()], ["ran", None])
         self.assertRaisesRegex(tenure.Invalid, "five fields", self.locks.once(self.key, schedule="0 2 *")(lambda: "ran"))
 
+    def test_a_job_that_catches_up_knows_its_scheduled_time(self) -> None:
+        india = datetime.timezone(datetime.timedelta(hours=5, minutes=30))
+        time = datetime.datetime.now(india).replace(second=0, microsecond=0) - datetime.timedelta(hours=2)
+
+        def call(catch_up: float) -> object:
+            job = self.locks.once(self.key, daily_at=f"{time:%H:%M}", tz="Asia/Kolkata", catch_up=catch_up)
+            return job(lambda: tenure.current_lease().scheduled_at)()
+
+        self.assertIsNone(call(HOUR))
+        self.assertEqual(str(call(4 * HOUR)), str(time))
+        self.assertIsNone(call(4 * HOUR))
+        self.assertRaisesRegex(tenure.Invalid, "catch_up", self.locks.once, self.key, every=HOUR, catch_up=HOUR)
+
     def test_an_exception_is_a_failed_run_which_can_be_retried(self) -> None:
         job = self.locks.once(self.key, tick=10)
         self.assertRaises(ZeroDivisionError, job(lambda: 1 / 0))

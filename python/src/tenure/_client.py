@@ -194,6 +194,7 @@ class Client:
         tz: str | datetime.tzinfo | None = None,
         tick: str | int | datetime.date | None = None,
         slack: Duration | None = None,
+        catch_up: Duration | None = None,
         rewind: bool = False,
         change_tz: bool = False,
         retry_failed: bool = False,
@@ -212,11 +213,13 @@ class Client:
         :param tz: The time zone of ``daily_at`` or ``schedule``. The default is UTC.
         :param tick: Run unless this tick or a later one has already run.
         :param slack: How early a run may start. The default is a tenth of the period, or five minutes for a daily job.
+        :param catch_up: With ``daily_at`` or ``schedule``, run only for a scheduled time that has passed at most this long ago.
+            A call within the slack before the next time waits for it. See :attr:`Lease.scheduled_at`.
         :param rewind: Run this tick even if a later one has run.
         :param change_tz: Replace the time zone that is stored with the key, instead of raising :class:`Invalid`.
-        :param retry_failed: Run again if the last run has failed. A caller that arrives during a run waits for its outcome.
+        :param retry_failed: Repeat a run that has failed. A caller that arrives during a run waits for its outcome.
         :param keep_for: Let the record of a run expire after this time. By default, it is kept.
-        :param wait: How long to wait for the job's lock. By default, wait indefinitely.
+        :param wait: How long to wait for the job's scheduled time and its lock. By default, wait indefinitely.
         """
         options = {
             "every": every,
@@ -225,6 +228,7 @@ class Client:
             "tz": tz,
             "tick": tick,
             "slack": slack,
+            "catch_up": catch_up,
             "rewind": rewind,
             "change_tz": change_tz,
             "retry_failed": retry_failed,

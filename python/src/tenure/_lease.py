@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime
 from typing import TYPE_CHECKING, Any, Callable, NoReturn
 
 from . import _arguments
@@ -65,6 +66,13 @@ class Lease:
     def slot_key(self) -> str | None:
         """The key of the exclusive lock that stands for the slot. With a slot, :attr:`token` belongs to this key."""
         return self._grant.get("slot_key")
+
+    @property
+    def scheduled_at(self) -> datetime.datetime | None:
+        """The scheduled time that the run of a daily or cron job serves, with the offset of the job's time zone."""
+        text = self._grant.get("scheduled_at")
+        # Python reads the suffix Z only from version 3.11 on.
+        return None if text is None else datetime.datetime.fromisoformat(text.replace("Z", "+00:00"))
 
     @property
     def mode(self) -> str:

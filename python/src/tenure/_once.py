@@ -29,15 +29,16 @@ def describe_job(terms: Terms, options: dict[str, Any]) -> dict[str, Any]:
     terms.wait = _arguments.wait(options["wait"])
     if sum(options[name] is not None for name in ("every", "daily_at", "schedule", "tick")) != 1:
         raise Invalid("a job needs exactly one schedule: every, daily_at, schedule or tick")
-    if options["tz"] is not None and options["daily_at"] is None and options["schedule"] is None:
-        raise Invalid("tz applies only to daily_at and schedule")
+    for name in ("tz", "catch_up"):
+        if options[name] is not None and options["daily_at"] is None and options["schedule"] is None:
+            raise Invalid(f"{name} applies only to daily_at and schedule")
     if options["schedule"] is not None:
         fields["schedule"] = _in_zone(_arguments.text("schedule", options["schedule"]), options["tz"])
     if options["daily_at"] is not None:
         fields["daily_at"] = _time_of_day(options["daily_at"], options["tz"])
     if options["tick"] is not None:
         fields["tick"] = _tick(options["tick"])
-    for name in ("every", "slack", "keep_for"):
+    for name in ("every", "slack", "catch_up", "keep_for"):
         if options[name] is not None:
             fields[f"{name}_ms"] = _arguments.milliseconds(name, options[name])
     for name in ("rewind", "retry_failed", "change_tz"):

@@ -128,7 +128,9 @@ class Section(Generic[Entered]):
         """Raises the reason why a request was not granted, unless the caller expects that outcome."""
         key = quoted(self._claim.keys[0])
         final = hold.refusal or hold.final or {"event": "cancelled"}
-        if final["event"] == "skipped":
+        if final["event"] == "skipped" and final["last_run"] is None:
+            log.info("skipped %s, which is not due yet", key)
+        elif final["event"] == "skipped":
             log.info("skipped %s, which has already run: %s", key, last_run_of(final["last_run"]))
         elif final["event"] != "failed":
             raise Busy(f"the wait for {key} was cancelled, because another thread released the lock")

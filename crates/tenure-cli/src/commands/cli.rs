@@ -16,7 +16,8 @@ const INTRODUCTION: &str = "\
 Examples:
   export TENURE_URL=redis://127.0.0.1:6379         # the store; by default, locks are local to this machine
   tenure run deploy -- ./deploy.sh                 # one at a time
-  tenure run --daily-at 02:00 nightly -- ./job.sh  # once a day, on one of many machines
+  tenure run --daily-at 02:00 --tz Europe/Berlin \\
+      --catch-up 6h nightly -- ./job.sh            # once a day, on one of many machines
   tenure who                                       # the locks that are held
   tenure jobs                                      # the last and next run of each job";
 

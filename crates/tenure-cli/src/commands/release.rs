@@ -2,7 +2,7 @@
 
 use clap::Args;
 use tenure::engine::{Holder, View};
-use tenure::{Ends, ErrorKind, Owner};
+use tenure::{ErrorKind, Guarantees, Owner};
 
 use crate::args::engine_url::EngineArgs;
 use crate::client::retry::RetryBudget;
@@ -94,7 +94,7 @@ pub(crate) async fn release(args: Release) -> Result<Exit, Failure> {
 async fn force_release(args: &Release, session: &mut Session) -> Result<Exit, Failure> {
     let Session { tenure, signals, engine, .. } = session;
     let key = quoted(&args.key);
-    let ends = tenure.guarantees().ends;
+    let guarantees = tenure.guarantees();
     let mut view = signals.interrupt(tenure.inspect(&args.key)).await??;
     if view.holders.is_empty() {
         return Err(Exit::Status(1).because(format!("no client holds {key} on {engine}")));
@@ -105,7 +105,7 @@ async fn force_release(args: &Release, session: &mut Session) -> Result<Exit, Fa
         return Err(Exit::Status(1).because(reason));
     }
     if !args.yes {
-        prompt::confirm(&question(&key, engine, &view, ends), &key, signals).await?;
+        prompt::confirm(&question(&key, engine, &view, guarantees), &key, signals).await?;
     }
     // Signals do not cancel the release once it is confirmed.
     let released =
@@ -115,7 +115,7 @@ async fn force_release(args: &Release, session: &mut Session) -> Result<Exit, Fa
         return Ok(Exit::OK);
     }
     for holder in &released {
-        streams::print(&format!("released {key}, held by {}", describe(holder, ends)))?;
+        streams::print(&format!("released {key}, held by {}", describe(holder, guarantees)))?;
     }
     log::message(
         "a running holder notices the loss within a third of its TTL, and may keep working until then",
@@ -135,10 +135,10 @@ fn add_advice(error: tenure::Error, view: &View) -> tenure::Error {
     }
 }
 
-fn question(key: &str, engine: &str, view: &View, ends: Ends) -> String {
+fn question(key: &str, engine: &str, view: &View, guarantees: &Guarantees) -> String {
     let mut text = format!("{key} on {engine} is held by\n");
     for holder in &view.holders {
-        text.push_str(&format!("  {}\n", describe(holder, ends)));
+        text.push_str(&format!("  {}\n", describe(holder, guarantees)));
     }
     let waiting = match view.waiters.len() {
         0 => "No client is waiting for it.".to_owned(),
@@ -149,15 +149,12 @@ fn question(key: &str, engine: &str, view: &View, ends: Ends) -> String {
 }
 
 /// Describes a holder for messages.
-fn describe(holder: &Holder, ends: Ends) -> String {
+fn describe(holder: &Holder, guarantees: &Guarantees) -> String {
     let owner = || holder.owner.map_or("a non-Tenure client".to_owned(), |owner| format!("owner {owner}"));
     let host = Host::parse(holder.host.as_deref()).describe().unwrap_or_else(owner);
     let since = holder.since_unix_ms.and_then(json::timestamp).map(|since| format!(", since {since}"));
-    let lifetime = if holder::lasts_until_exit(ends, holder.remaining) {
-        "until exit".to_owned()
-    } else {
-        format!("{}s left unless renewed", holder.remaining.as_secs())
-    };
+    let lifetime = holder::open_end(guarantees, holder.remaining)
+        .map_or_else(|| format!("{}s left unless renewed", holder.remaining.as_secs()), str::to_owned);
     let mode = holder::mode(holder.mode);
     let reason = holder::reason(holder).map(|reason| format!(", with the value {reason}"));
     format!("{host}{}, {mode}, {lifetime}{}", since.unwrap_or_default(), reason.unwrap_or_default())

@@ -5,8 +5,8 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
-use tenure::Ends;
 use tenure::engine::{Holder, Mode};
+use tenure::{Ends, Guarantees};
 
 use crate::output::names::{escape_controls, quoted};
 
@@ -77,9 +77,13 @@ pub(crate) fn reason(holder: &Holder) -> Option<String> {
     (holder.owner.is_some() && !text.is_empty()).then(|| format!("{}{rest}", quoted(&shown)))
 }
 
-/// Whether a lock lasts until its holder's process exits, so that its remaining time would mislead a reader.
-pub(crate) fn lasts_until_exit(ends: Ends, remaining: Duration) -> bool {
-    ends == Ends::Process && remaining > UNTIL_EXIT_THRESHOLD
+/// Returns words for how long a lock lasts, if its remaining time would mislead a reader.
+pub(crate) fn open_end(guarantees: &Guarantees, remaining: Duration) -> Option<&'static str> {
+    if guarantees.ends == Ends::Process && remaining > UNTIL_EXIT_THRESHOLD {
+        return Some("until exit");
+    }
+    // ZooKeeper does not tell when a session was last renewed, so the engine reports the whole TTL.
+    (guarantees.engine == "zookeeper").then_some("with session")
 }
 
 /// The name of a mode in tables and in JSON.

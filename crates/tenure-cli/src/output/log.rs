@@ -75,10 +75,19 @@ pub(crate) fn expected(verbosity: Verbosity, text: &str) {
 
 /// Also prints the library's warnings from now on.
 pub(crate) fn enable_library_warnings() {
+    enable_warnings("tenure");
+}
+
+/// Also prints the library's warnings about run-once jobs from now on.
+pub(crate) fn enable_job_warnings() {
+    enable_warnings("tenure::once");
+}
+
+fn enable_warnings(target: &str) {
     let format = tracing_subscriber::fmt().with_max_level(LevelFilter::WARN);
     let format = format.without_time().with_target(false).with_ansi(false).with_writer(|| ARGUMENTS.stderr());
     // Other crates may log secrets, such as a reply with cloud credentials that they cannot parse.
-    let own_crates = Targets::new().with_target("tenure", LevelFilter::WARN);
+    let own_crates = Targets::new().with_target(target, LevelFilter::WARN);
     // A second call fails, which is harmless.
     let _ = format.finish().with(own_crates).try_init();
 }

@@ -47,6 +47,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn combining_marks_are_printed_unless_they_would_combine_with_the_quote() {
+        for key in ["नमस्ते", "e\u{301}", "ที่นี่", "שָׁלוֹם"] {
+            assert_eq!(quoted(key), format!("\"{key}\""));
+            assert!(quoted(&format!("{key}\u{202e}")).contains(key));
+        }
+        assert_eq!(quoted("\u{301}e"), "$'\\u0301e'");
+    }
+
+    #[test]
     fn a_plain_word_needs_no_quotes() {
         assert_eq!(
             (quoted_if_needed("a/b"), quoted_if_needed("o'brien")),

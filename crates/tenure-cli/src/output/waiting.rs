@@ -44,9 +44,16 @@ pub(crate) async fn reporting<T>(
             time::sleep(delay).await;
             delay = if is_terminal { REDRAW_INTERVAL } else { LOG_INTERVAL };
             let Some((key, ahead)) = awaited() else { continue };
-            let holders =
-                tenure.engine().inspect_holders(&key).await.map(|view| view.holders).unwrap_or_default();
-            let text = text(&key, tenure.guarantees().engine, &holders, ahead, progress.elapsed());
+            let holders = tenure.engine().inspect_holders(&key).await.map(|view| view.holders);
+            // A job waits for its scheduled time every day, which is no reason for a mail from cron.
+            let awaits_time = locks.is_none() && holders.as_ref().is_ok_and(Vec::is_empty);
+            let engine = tenure.guarantees().engine;
+            let mut text = text(&key, engine, &holders.unwrap_or_default(), ahead, progress.elapsed());
+            if awaits_time && !is_terminal {
+                continue;
+            } else if awaits_time {
+                text.push_str("; the job is not due yet");
+            }
             if is_terminal { progress.draw(&format!("tenure: {text}")) } else { log::message(&text) }
         }
     };

@@ -134,7 +134,12 @@ impl<'a> Job<'a> {
         let acquired_at = Moment::now();
         match self.prepare(&held, session).await {
             Ok(()) => {}
-            Err(Abort::Lost) => return End::LostBeforeStart,
+            Err(Abort::Lost) => {
+                if matches!(held, Held::Run(_)) {
+                    self.release_unused(held).await;
+                }
+                return End::LostBeforeStart;
+            }
             Err(Abort::Signal(signal)) => {
                 self.release_unused(held).await;
                 return End::Exit(Exit::of_signal(signal.as_raw()));
@@ -231,6 +236,7 @@ impl<'a> Job<'a> {
             ("TENURE_ENGINE", session.url.to_string()),
         ];
         variables.extend(held.slot().map(|(number, _)| ("TENURE_SLOT", number.to_string())));
+        variables.extend(lease.scheduled_at().map(|time| ("TENURE_SCHEDULED_AT", time.to_string())));
         let variables = variables.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
         let start = Start { setup, variables };
         SupervisorHandle::start(supervisor, &start, input, liveness_file(&session.tenure))

@@ -79,8 +79,14 @@ fn each_kind_of_failure_has_its_cause_and_keeps_the_last_success() {
 
     let run = bench.sh(&["--tick=5", "job"], "echo > started; exec sleep 600");
     bench.until_written("started");
-    assert_eq!(status(&url, "job")["state"], "running");
-    jobs(&url, &["--check"]).exits(0);
+    let job = status(&url, "job");
+    assert_eq!([&job["state"], &job["consecutive_failures"]], [&json!("running"), &json!(3)]);
+    jobs(&url, &["--check"]).exits(1).shows("running  3 ");
+    let metrics = jobs(&url, &["--prometheus", "job", "never"]).exits(0);
+    for sample in ["failed{key=\"job\"} 1", "consecutive_failures{key=\"job\"} 3", "failed{key=\"never\"} 1"]
+    {
+        metrics.shows(&format!("tenure_job_{sample}\n"));
+    }
     jobs(&url, &["--forget", "job"]).exits(75).says(&run.pid());
     run.end_by(Signal::KILL);
     bench.redis(&["DEL", "job"]);
@@ -122,6 +128,16 @@ fn the_records_of_released_versions_are_shown() {
     ];
     assert_eq!(rows.iter().map(summary).collect::<Vec<_>>(), expected);
     assert_eq!(rows[0]["next_due_at"], "2026-12-22T02:00:00.000Z");
+}
+
+#[test]
+fn a_record_from_the_future_fails_the_check_until_a_run_is_forced() {
+    let bench = Bench::new();
+    let written = (std::time::UNIX_EPOCH.elapsed().unwrap() + Duration::from_secs(365 * 86_400)).as_millis();
+    bench.redis(&["SET", "tenure:{job}:note", &format!("{written}:run1 done 9 7@web-1;every=3600000")]);
+    jobs(&bench.url(), &["--check"]).exits(1).shows("recorded in the future");
+    bench.sh(&["--force", "job"], "true").exits(0);
+    jobs(&bench.url(), &["--check"]).exits(0);
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! `tenure run --once-per` and `--tick`: many machines start a job, and only one of them runs it.
 
+mod catch_up;
+mod faults;
 mod records;
 mod schedules;
 

@@ -57,6 +57,9 @@ fn programs(bench: &Bench) -> String {
 }
 
 fn on_a_machine(bench: &Bench, command: &str) -> Running {
+    // A nightly job is due only for some hours, so its time moves to the recent past.
+    let recently = format!("{}:00", (std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() / 3600 - 1) % 24);
+    let command = command.replace("03:00", "02:00").replace("02:00", &recently);
     let command = command.replace(PROGRAMS, &programs(bench));
     // Signals have to reach the command itself.
     let script = if command.contains("&&") { command } else { format!("exec {command}") };

@@ -39,6 +39,15 @@ fn a_history_of_a_released_version_is_judged() {
     assert_eq!((&json["sound"], &json["turns"]), (&true.into(), &8.into()), "{json}");
 }
 
+#[test]
+fn the_text_of_a_history_cannot_control_the_terminal() {
+    let history =
+        include_str!("torture/released-history.jsonl").replacen(r#""engine":""#, r#""engine":"\u001b[2J"#, 1);
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, history).unwrap();
+    tenure(&["judge"]).arg(file.path()).exits(0).shows("\\u{1b}[2J");
+}
+
 macro_rules! holds {
     ($($name:ident: $store:literal;)*) => {
         /// Runs every kind of lock and fault on each store, for the duration in `TENURE_TORTURE_FOR`.

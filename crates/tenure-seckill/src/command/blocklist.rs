@@ -162,7 +162,7 @@ fn add_buyers(row: &Row, columns: &[usize], buyers: &mut HashSet<Name>) -> Resul
     // A line with a single cell names a buyer, whatever the other lines look like.
     let columns = if row.0.len() == 1 { &[0] } else { columns };
     let describe = |column: usize, cause: &str| {
-        let shown: String = row.cell(column).chars().take(80).flat_map(char::escape_debug).collect();
+        let shown = row.cell(column).chars().take(80).collect::<String>().escape_debug().to_string();
         format!("line {}, column {}: \"{shown}\" is not a buyer: {cause}", row.line(), column + 1)
     };
     let mut errors = Vec::new();

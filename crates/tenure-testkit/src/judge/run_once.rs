@@ -1,11 +1,9 @@
 //! A run-once job runs at most once per tick. If failed runs are retried, it does not run again after a successful run.
+//! It is skipped only because of another run.
 //!
 //! Runs are ordered by their fencing tokens, because a paused process may report its run late.
-//!
-//! The store keeps only the record of the last run. If a run of a later tick has failed, a caller that retries failed
-//! runs cannot know that its own tick succeeded before, so that case is not a violation.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use tenure::Key;
 
@@ -15,14 +13,26 @@ use super::{Annotation, Attempt, Expectations, History, Outcome, Violation, What
 /// An attempt to run a job.
 struct Request<'a> {
     key: &'a Key,
+    client: u32,
     tick: u64,
     retry_failed: bool,
     succeeded: bool,
-    /// Whether the attempt is known to have written no record.
-    skipped: bool,
+    end: End,
 }
 
-/// Looks for a job that ran twice.
+/// How an attempt has ended, with the index of that event.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum End {
+    Unknown,
+    Ran,
+    Skipped(usize),
+    NotStarted(usize),
+}
+
+/// The attempts, by the index of the event that began them.
+type Requests<'a> = BTreeMap<usize, Request<'a>>;
+
+/// Looks for a job that ran twice, or was skipped without a reason.
 ///
 /// # Errors
 /// The first violation.
@@ -31,13 +41,18 @@ pub fn check(history: &History, _: &Expectations) -> Result<(), Violation> {
     if requests.is_empty() {
         return Ok(());
     }
+    check_runs(history, &requests)?;
+    check_skips(&requests)
+}
+
+fn check_runs(history: &History, requests: &Requests<'_>) -> Result<(), Violation> {
     let mut runs: HashMap<(&Key, u64), Vec<Lease>> = HashMap::new();
     for lease in leases(history) {
         let Some(request) = requests.get(&lease.asked_at) else { continue };
         let others = runs.entry((request.key, request.tick)).or_default();
         for other in others.iter() {
             let (first, second) = if other.token <= lease.token { (other, &lease) } else { (&lease, other) };
-            if !may_repeat(&requests, first, second) {
+            if !requests[&second.asked_at].retry_failed || requests[&first.asked_at].succeeded {
                 let what = format!(
                     "tick {} of the job {:?} ran twice: on client {} with token {}, and on client {} with token {}",
                     request.tick, request.key, first.client, first.token, second.client, second.token
@@ -50,19 +65,32 @@ pub fn check(history: &History, _: &Expectations) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Whether `second` was allowed to run the tick that `first` had run.
-fn may_repeat(requests: &HashMap<usize, Request<'_>>, first: &Lease, second: &Lease) -> bool {
-    let repeat = &requests[&second.asked_at];
-    let may_have_replaced_the_record = |(asked_at, other): (&usize, &Request<'_>)| {
-        let is_later = other.key == repeat.key && other.tick > repeat.tick;
-        is_later && *asked_at < second.acquired_at && !other.succeeded && !other.skipped
-    };
-    repeat.retry_failed
-        && (!requests[&first.asked_at].succeeded || requests.iter().any(may_have_replaced_the_record))
+fn check_skips(requests: &Requests<'_>) -> Result<(), Violation> {
+    let mut by_tick: HashMap<&Key, BTreeMap<(u64, usize), &Request<'_>>> = HashMap::new();
+    for (began, request) in requests.iter().filter(|(_, request)| !matches!(request.end, End::Skipped(_))) {
+        by_tick.entry(request.key).or_default().insert((request.tick, *began), request);
+    }
+    for (began, skip) in requests {
+        let End::Skipped(ended) = skip.end else { continue };
+        let is_reason = |other: &Request<'_>| match other.end {
+            End::Ran | End::Unknown => true,
+            // Only a success ends the retries of a tick.
+            _ if skip.retry_failed && other.tick == skip.tick => false,
+            // Other clients cannot tell a run that could not be withdrawn from one that has died.
+            End::NotStarted(at) => other.client != skip.client || at > *began,
+            End::Skipped(_) => false,
+        };
+        let mut candidates = by_tick.get(skip.key).into_iter().flat_map(|runs| runs.range((skip.tick, 0)..));
+        if !candidates.any(|((_, other_began), other)| *other_began < ended && is_reason(other)) {
+            let Request { client, tick, key, .. } = skip;
+            let what = format!("client {client} skipped tick {tick} of the job {key:?}, which had not run");
+            return Err(Violation::new(ended, what));
+        }
+    }
+    Ok(())
 }
 
-/// All attempts to run a job, by the index of the event that began them.
-fn requests(history: &History) -> HashMap<usize, Request<'_>> {
+fn requests(history: &History) -> Requests<'_> {
     let mut jobs: HashMap<Attempt, (u64, bool)> = HashMap::new();
     let mut succeeded: HashSet<Attempt> = HashSet::new();
     for annotation in history.annotations() {
@@ -72,19 +100,22 @@ fn requests(history: &History) -> HashMap<usize, Request<'_>> {
             succeeded.insert(*attempt);
         }
     }
-    let mut skipped: HashSet<Attempt> = HashSet::new();
-    for event in history.events() {
-        if let What::AcquireEnds { attempt, outcome: Outcome::Busy | Outcome::TimedOut } = &event.what {
-            skipped.insert(*attempt);
-        }
+    let mut ends: HashMap<Attempt, End> = HashMap::new();
+    for (at, event) in history.events().iter().enumerate() {
+        match &event.what {
+            What::Acquired { attempt, .. } => ends.insert(*attempt, End::Ran),
+            What::AcquireEnds { attempt, outcome: Outcome::Busy } => ends.insert(*attempt, End::Skipped(at)),
+            What::AcquireEnds { attempt, .. } => ends.insert(*attempt, End::NotStarted(at)),
+            _ => None,
+        };
     }
-    let mut requests = HashMap::new();
+    let mut requests = Requests::new();
     for (at, event) in history.events().iter().enumerate() {
         let (What::AcquireBegins { attempt, .. }, Some(key)) = (&event.what, &event.key) else { continue };
         let Some((tick, retry_failed)) = jobs.get(attempt).copied() else { continue };
         let succeeded = succeeded.contains(attempt);
-        let skipped = skipped.contains(attempt);
-        requests.insert(at, Request { key, tick, retry_failed, succeeded, skipped });
+        let end = ends.get(attempt).copied().unwrap_or(End::Unknown);
+        requests.insert(at, Request { key, client: event.client, tick, retry_failed, succeeded, end });
     }
     requests
 }

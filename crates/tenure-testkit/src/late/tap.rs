@@ -272,6 +272,10 @@ impl Engine for Tap {
         self.inner.renewal_group(stake)
     }
 
+    fn may_lack_clock(&self) -> bool {
+        self.inner.may_lack_clock()
+    }
+
     fn takeover_delay(&self) -> Option<Duration> {
         self.inner.takeover_delay()
     }

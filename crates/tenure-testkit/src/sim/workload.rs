@@ -3,6 +3,8 @@
 //! A call that the run's [`Mix`] leaves out draws no random number, so adding a call does not change the runs without
 //! it.
 
+mod jobs;
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,9 +14,10 @@ use rand::seq::IndexedRandom as _;
 use rand::{Rng, SeedableRng};
 use tenure::engine::{Mode, Released};
 use tenure::fence::FenceError;
-use tenure::{Begun, Error, ErrorKind, Key, Lease, Lock, LossCause};
+use tenure::{Error, ErrorKind, Key, Lease, Lock, LossCause};
 use tokio::time::{Instant, sleep};
 
+pub(crate) use self::jobs::JobRuns;
 pub(super) use super::handle::How;
 use super::handle::{Attempted, Handle, Primitive};
 use super::world::{Client, World};
@@ -172,31 +175,6 @@ impl World {
             Outcome::Unknown(error.to_string())
         } else {
             Outcome::Failed(error.to_string())
-        }
-    }
-
-    /// Runs the job's current tick, unless it has run. A tick lasts two TTLs.
-    async fn run_job(&self, client: &Client, random: &mut StdRng) {
-        let entry = self.begin_attempt(client, &self.job, Mode::Exclusive);
-        let attempt = entry.id;
-        let tick_nanos = u64::try_from(self.setup.term.as_nanos() * 2).unwrap_or(u64::MAX);
-        let tick = self.recorder.now().as_nanos() / tick_nanos;
-        let retry_failed = self.mix.retry_failed;
-        self.recorder.annotate(Annotation::Job { attempt, tick, retry_failed });
-        let job = client.tenure.once(&self.job).ttl(self.ttl(random)).tick(tick.to_string());
-        let begun = job.retry_failed(retry_failed).begin_within(self.setup.term).await;
-        let attempted = begun.map(|begun| match begun {
-            Begun::Now(run) if run.lease().is_held() => Ok(Handle::Job(Box::new(run))),
-            // `Run::run` would not start the job.
-            Begun::Now(_) => Err(Outcome::Unknown("the lease was lost before the job began".to_owned())),
-            Begun::Already(_) => Err(Outcome::Busy),
-        });
-        let Some(held) = entry.end_attempt(attempted) else { return };
-        if !held.during(sleep(part_of(self.mix.work, random))).await || random.random_bool(0.2) {
-            // A run that is dropped has failed.
-            held.begin_release();
-        } else if held.release().await.is_some() {
-            self.recorder.annotate(Annotation::JobSucceeded { attempt });
         }
     }
 

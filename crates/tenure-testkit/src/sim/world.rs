@@ -14,7 +14,7 @@ use tenure::{Background, Key, Owner, Tenure};
 
 use super::Setup;
 use super::clock::SimClock;
-use super::workload::{LeaseEnd, Mix};
+use super::workload::{JobRuns, LeaseEnd, Mix};
 use crate::broken::{Broken, Plot, Side};
 use crate::chaos::{Chaos, Connection};
 use crate::judge::{LeaseId, Recorder, Watched};
@@ -85,6 +85,7 @@ pub(crate) struct World {
     pub(super) registers: Mutex<HashMap<Key, Mark>>,
     /// What each holder knew when its lease ended, beyond the history's events.
     pub(crate) lease_ends: Mutex<HashMap<LeaseId, LeaseEnd>>,
+    pub(crate) job_runs: Mutex<JobRuns>,
 }
 
 impl World {
@@ -113,6 +114,7 @@ impl World {
             prefix,
             registers: Mutex::default(),
             lease_ends: Mutex::default(),
+            job_runs: Mutex::default(),
         }
     }
 

@@ -76,6 +76,28 @@ async fn a_daily_job_runs_once_per_day(h) needs [Notes] {
     assert_only_run_records(h).await;
 }
 
+/// A job that catches up is registered before its first run, and a run serves the time that has passed.
+async fn a_job_that_catches_up_is_registered_and_serves_its_time(h) needs [Notes] {
+    let tenure = h.tenure().await;
+    let key = key("catching-up");
+    let time = tenure.engine().time(&key).await.expect("a time").as_secs() / 3600 * 3600 - 2 * 3600;
+    let job = |catch_up| tenure.once(&key).daily_at(format!("{}:00", time / 3600 % 24)).catch_up(catch_up).ttl(LONG_TTL);
+    let status = async || tenure.job_status(&key).await.expect("a reply").expect("a record");
+    assert!(!job(HOUR).begin().await.expect("a reply").into_run().expect_err("it is too late").exists());
+    let registered = status().await;
+    assert!(!registered.has_run && !registered.needs_attention(), "{registered:?}");
+    let run = job(HOUR * 4).begin().await.expect("a reply").into_run().expect("it is due");
+    let served = run.scheduled_at().expect("a scheduled time").system_time();
+    assert_eq!(served, std::time::UNIX_EPOCH + Duration::from_secs(time));
+    let _ = run.fail().await.expect("ended");
+    let run = job(HOUR * 4).retry_failed(true).begin().await.expect("a reply").into_run().expect("it is retried");
+    assert_eq!(status().await.consecutive_failures, 1);
+    let _ = run.succeed().await.expect("ended");
+    let done = status().await;
+    assert!(done.next_due == Some(served + HOUR * 24) && !done.needs_attention(), "{done:?}");
+    assert_only_run_records(h).await;
+}
+
 /// A run counts as failed if its client lost the lock before it could record the outcome.
 async fn a_run_that_was_lost_has_failed(h) needs [Notes] {
     let one = h.tenure().await;

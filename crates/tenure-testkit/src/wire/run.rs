@@ -176,7 +176,7 @@ fn report(plan: &Plan, world: &World, network: &mut Network, tracing: Tracing) -
     }
     let history = world.recorder.history();
     let lease_ends = world.lease_ends.lock();
-    let evidence = Evidence::new(plan, &history, &network.ledger, &lease_ends, &world.recorder);
+    let evidence = Evidence::new(plan, &history, &network.ledger, &lease_ends, world);
     let lines = std::mem::take(&mut network.trace);
     Report {
         deployment: plan.deployment,

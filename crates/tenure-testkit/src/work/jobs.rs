@@ -50,8 +50,9 @@ impl Worker {
             let ends = |outcome| self.record(key, What::AcquireEnds { attempt, outcome });
             match job.begin_within(self.longest_term / 2 + slack).await {
                 Ok(Begun::Now(run)) if run.lease().is_held() => self.run(key, attempt, run).await,
-                // `Run::work` would not start the job.
-                Ok(Begun::Now(_)) => {
+                // `Run::run` would not start the job.
+                Ok(Begun::Now(run)) => {
+                    let _ = run.abandon().await;
                     ends(Outcome::Unknown("the lease was lost before the job began".to_owned()))
                 }
                 Ok(Begun::Already(_)) => ends(Outcome::Busy),

@@ -114,9 +114,12 @@ impl fmt::Debug for Key {
 #[must_use]
 pub fn quoted(key: &str) -> String {
     let key = &*printable(key);
-    let is_visible =
-        |character: char| matches!(character, '\'' | '"' | '\\') || character.escape_debug().len() == 1;
-    if key.chars().all(is_visible) {
+    // A combining mark is escaped only at the start, where it would combine with the quote.
+    let is_visible = |(index, character): (usize, char)| {
+        let is_mark = || index > 0 && format!("a{character}").escape_debug().count() == 2;
+        matches!(character, '\'' | '"' | '\\') || character.escape_debug().len() == 1 || is_mark()
+    };
+    if key.char_indices().all(is_visible) {
         if !key.contains(['"', '$', '`', '\\', '!']) {
             return format!("\"{key}\"");
         }
@@ -124,9 +127,9 @@ pub fn quoted(key: &str) -> String {
             return format!("'{key}'");
         }
     }
-    let escaped = key.chars().map(|character| match character {
+    let escaped = key.char_indices().map(|(index, character)| match character {
         '\'' | '\\' => format!("\\{character}"),
-        character if is_visible(character) => character.to_string(),
+        character if is_visible((index, character)) => character.to_string(),
         character => match u32::from(character) {
             code @ ..0x10000 => format!("\\u{code:04x}"),
             code => format!("\\U{code:08x}"),

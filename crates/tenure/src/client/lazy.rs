@@ -145,6 +145,10 @@ impl Engine for Lazy {
         self.engine()?.time(key).await
     }
 
+    fn may_lack_clock(&self) -> bool {
+        self.engine().is_ok_and(|engine| engine.may_lack_clock())
+    }
+
     fn takeover_delay(&self) -> Option<Duration> {
         self.engine().map_or(Some(Duration::ZERO), |engine| engine.takeover_delay())
     }

@@ -27,6 +27,7 @@ use crate::base::time::DEFAULT_TTL;
 use crate::contract::{Engine, Mode};
 use crate::core::Core;
 use crate::primitives::lock::Lock;
+use crate::primitives::once::withdrawal::WithdrawnRuns;
 
 /// How long dropping the last handle waits for releases in flight.
 const DROP_TIMEOUT: Duration = Duration::from_millis(500);
@@ -59,15 +60,18 @@ pub struct Tenure(Arc<Handle>);
 
 /// Stops the client when the last user-facing handle is dropped. Background jobs refer to the `Core` alone, so they do
 /// not keep the client running.
-struct Handle(Arc<Core>);
+struct Handle {
+    core: Arc<Core>,
+    withdrawn_runs: WithdrawnRuns,
+}
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        self.0.renewer.close();
-        if !self.0.background.drain_blocking(DROP_TIMEOUT) {
+        self.core.renewer.close();
+        if !self.core.background.drain_blocking(DROP_TIMEOUT) {
             tracing::warn!("a release was still in progress when the client was dropped");
         }
-        self.0.background.stop();
+        self.core.background.stop();
     }
 }
 
@@ -92,11 +96,16 @@ impl Tenure {
     fn assemble(engine: Arc<dyn Engine>, background: Background, configured_ttl: Option<Duration>) -> Tenure {
         let Guarantees { shortest_term: min_ttl, longest_term: max_ttl, .. } = engine.promises();
         let default_ttl = configured_ttl.unwrap_or(DEFAULT_TTL.min(max_ttl).max(min_ttl));
-        Tenure(Arc::new(Handle(Core::new(engine, background, default_ttl))))
+        let core = Core::new(engine, background, default_ttl);
+        Tenure(Arc::new(Handle { core, withdrawn_runs: WithdrawnRuns::default() }))
     }
 
     pub(crate) fn core(&self) -> &Arc<Core> {
-        &self.0.0
+        &self.0.core
+    }
+
+    pub(crate) fn withdrawn_runs(&self) -> &WithdrawnRuns {
+        &self.0.withdrawn_runs
     }
 
     /// Returns whether both handles belong to the same client.

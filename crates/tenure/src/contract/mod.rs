@@ -170,6 +170,14 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
         Err(error.operation("time").key(key).engine(self.promises().engine))
     }
 
+    /// Returns whether the store may have no clock. If it has none, [`time`](Engine::time) fails and the age of a run
+    /// record is unknown. Such an engine reports an age of zero for that case alone.
+    ///
+    /// The default is `false`, so an engine without `time` can still run periodic jobs.
+    fn may_lack_clock(&self) -> bool {
+        false
+    }
+
     /// Deletes one batch of data that is no longer needed: run records that [have expired](Record::is_expired) and
     /// whose key has no holder, and what the store keeps about keys that have been unused for `idle`.
     ///

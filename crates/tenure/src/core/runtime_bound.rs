@@ -132,6 +132,10 @@ impl Engine for RuntimeBound {
         self.engine.renewal_group(stake)
     }
 
+    fn may_lack_clock(&self) -> bool {
+        self.engine.may_lack_clock()
+    }
+
     fn takeover_delay(&self) -> Option<Duration> {
         self.engine.takeover_delay()
     }

@@ -12,12 +12,13 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::{Key, Owner, Token};
 use crate::base::time::{Moment, check_ttl};
 use crate::client::Tenure;
-use crate::contract::{Mode, Record, Released};
+use crate::contract::{Mode, Released};
 use crate::core::hold::{Hold, LossCause};
 use crate::core::local_queue::Turn;
 use crate::core::renewer;
 use crate::core::work::WorkGuard;
 use crate::primitives::guarded;
+use crate::primitives::once::ScheduledTime;
 use crate::primitives::watch::{EndSignal, LeaseWatch};
 
 /// Users filter logs by target, so it does not follow the module path.
@@ -66,6 +67,8 @@ struct Shared {
     callers: AtomicUsize,
     /// Created with the first watch, so that a lease without one pays nothing for it.
     end_signal: OnceLock<EndSignal>,
+    /// Set only for the run of a daily or cron job.
+    scheduled_at: OnceLock<Box<ScheduledTime>>,
     role: Role,
 }
 
@@ -110,7 +113,13 @@ impl Lease {
     pub(crate) fn new(tenure: Tenure, turn: Turn, role: Role) -> Lease {
         role.log_start(&turn);
         turn.hold.settings.meters.holders.increment(1.0);
-        let shared = Shared { turn, callers: AtomicUsize::new(1), end_signal: OnceLock::new(), role };
+        let shared = Shared {
+            turn,
+            callers: AtomicUsize::new(1),
+            end_signal: OnceLock::new(),
+            scheduled_at: OnceLock::new(),
+            role,
+        };
         Lease { shared: Some(Arc::new(shared)), tenure, user: User::Caller }
     }
 
@@ -130,7 +139,7 @@ impl Lease {
     /// Gives up this lease's share of the turn. If it was the last one, returns the turn, which the caller must end.
     ///
     /// The watches are notified here, so none of them reports the lock as held once the next holder has it.
-    fn take_turn(&mut self) -> Option<Turn> {
+    pub(crate) fn take_turn(&mut self) -> Option<Turn> {
         let shared = self.shared.take()?;
         if self.user == User::Caller {
             shared.callers.fetch_sub(1, Ordering::Relaxed);
@@ -189,6 +198,14 @@ impl Lease {
     #[must_use]
     pub fn owner(&self) -> Owner {
         self.turn().hold.owner()
+    }
+
+    /// Returns the scheduled time that a run serves, if this is the lease of a daily or cron [job](crate::Once).
+    /// Without `catch_up`, the run may have started before that time.
+    #[doc(alias("logical_date", "fire_time"))]
+    #[must_use]
+    pub fn scheduled_at(&self) -> Option<&ScheduledTime> {
+        self.shared().scheduled_at.get().map(AsRef::as_ref)
     }
 
     /// Like [`deadline`](Lease::deadline), on the client's clock. For a degraded lease, this returns the clock's
@@ -485,14 +502,8 @@ impl Lease {
         }
     }
 
-    /// Stores a run record with the key, provided that this lease still holds the lock.
-    pub(crate) async fn write_record(&self, record: &Record) -> Result<()> {
-        self.tenure.core().engine.note(&self.turn().hold.stake(), record).await
-    }
-
-    /// Returns the current TTL, which [`extend`](Lease::extend) changes.
-    pub(crate) fn ttl(&self) -> Duration {
-        self.turn().hold.ttl()
+    pub(crate) fn set_scheduled_at(&self, time: ScheduledTime) {
+        self.shared().scheduled_at.get_or_init(|| Box::new(time));
     }
 
     /// Returns the current time by the client's clock.

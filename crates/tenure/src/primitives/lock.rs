@@ -216,10 +216,15 @@ impl Lock {
         self.policy.is_some()
     }
 
-    /// Acquires the lock of a job, within `wait` if that is given. The job has already warned of a deadlock.
-    pub(crate) async fn acquire_for_job(&self, wait: Option<Duration>) -> Result<Lease> {
+    /// Acquires the lock of a job, within `wait` if that is given. The job has already warned of a deadlock. A caller
+    /// that watches its place passes a new private `queue`.
+    pub(crate) async fn acquire_for_job(
+        &self,
+        queue: Option<&Arc<LocalQueue>>,
+        wait: Option<Duration>,
+    ) -> Result<Lease> {
         let wait_mode = if wait == Some(Duration::ZERO) { WaitMode::TryOnce } else { WaitMode::Wait };
-        let attempt = self.observed("acquire", self.join_queue(wait_mode, wait)).await?;
+        let attempt = self.observed("acquire", self.join(queue, wait_mode, wait)).await?;
         attempt.map_err(|busy| busy.into_error().prefixed("the job's lock is "))
     }
 
@@ -509,7 +514,20 @@ impl Lock {
     }
 
     /// Joins the local queue and waits for a turn.
-    async fn join_queue(&self, wait_mode: WaitMode, timeout: Option<Duration>) -> Result<Attempt> {
+    fn join_queue(
+        &self,
+        wait_mode: WaitMode,
+        timeout: Option<Duration>,
+    ) -> impl Future<Output = Result<Attempt>> {
+        self.join(None, wait_mode, timeout)
+    }
+
+    async fn join(
+        &self,
+        own_queue: Option<&Arc<LocalQueue>>,
+        wait_mode: WaitMode,
+        timeout: Option<Duration>,
+    ) -> Result<Attempt> {
         let Prepared { queues, settings } = self.prepare()?;
         let core = self.tenure.core();
         let _admission = settings.gate.as_ref().map_or(Ok(None), |gate| gate.begin())?;
@@ -517,9 +535,9 @@ impl Lock {
             core.releases.ended(core, self.key()?).await;
         }
         let private_queue;
-        let queue = match queues {
-            Queues::Shared(queue) => queue,
-            Queues::Private(latest) => {
+        let queue = match (own_queue, queues) {
+            (Some(queue), _) | (None, Queues::Shared(queue)) => queue,
+            (None, Queues::Private(latest)) => {
                 private_queue = core.private_queue(self.key()?, self.mode);
                 *latest.lock() = Arc::downgrade(&private_queue);
                 &private_queue

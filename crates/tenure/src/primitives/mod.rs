@@ -9,16 +9,12 @@
 //! | [`slot`] | Numbered permits, such as worker IDs |
 //! | [`lock_set`] | Several locks, acquired all or none |
 //! | [`election`] | Leader election |
-//! | [`once`], `daily`, `cron`, `zone` | A job that runs once per period, tick or scheduled time. Its stored state is a [`run_record`]. |
+//! | [`once`] | A job that runs once per period, tick or scheduled time |
 //!
 //! Three modules add the same methods to each primitive: [`run`] runs a closure under its lock, [`watch`] observes its
 //! lease, and [`spawn_blocking`] keeps its lock for a thread. Both kinds of work go through [`guarded`], which reports
 //! a loss, and [`nesting`], which warns of a deadlock.
 
-#[cfg(feature = "daily")]
-mod cron;
-#[cfg(feature = "daily")]
-mod daily;
 pub(crate) mod election;
 mod guarded;
 pub(crate) mod lease;
@@ -27,11 +23,8 @@ pub(crate) mod lock_set;
 mod nesting;
 pub(crate) mod once;
 mod run;
-pub(crate) mod run_record;
 pub(crate) mod rw_lock;
 pub(crate) mod semaphore;
 mod slot;
 mod spawn_blocking;
 pub(crate) mod watch;
-#[cfg(feature = "daily")]
-mod zone;

@@ -1,6 +1,10 @@
 //! Jobs that run once per period.
 
 mod callers;
+mod catch_up;
+mod faults;
+mod faulty_store;
+mod model;
 mod records;
 
 use std::time::Duration;

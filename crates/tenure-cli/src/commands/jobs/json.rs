@@ -12,6 +12,7 @@ use crate::output::json;
 struct Line<'a> {
     key: &'a str,
     state: String,
+    consecutive_failures: u32,
     exit_status: Option<u8>,
     cause: Option<&'a str>,
     started_at: Option<String>,
@@ -23,22 +24,25 @@ struct Line<'a> {
     schedule: Option<&'a str>,
     next_due_at: Option<String>,
     overdue: bool,
+    from_future: bool,
 }
 
 pub(super) fn line(job: &JobStatus) -> String {
     json::line(&Line {
         key: job.key.as_str(),
-        state: job.state.to_string(),
+        state: if job.has_run { job.state.to_string() } else { "registered".to_owned() },
+        consecutive_failures: job.consecutive_failures,
         exit_status: job.exit_status,
         cause: job.cause.as_deref(),
         started_at: job.started_at.and_then(timestamp),
         duration_ms: job.duration.map(json::millis),
-        host: Host::parse(Some(&job.host)),
+        host: Host::parse(job.has_run.then_some(&job.host)),
         tick: job.tick.as_deref(),
         last_success_at: job.succeeded_at.and_then(timestamp),
         schedule: job.schedule.as_deref(),
         next_due_at: job.next_due.and_then(timestamp),
         overdue: job.is_overdue,
+        from_future: job.is_from_future,
     })
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use tenure::{JobStatus, RunState, Tenure};
+use tenure::{JobStatus, Tenure};
 
 use crate::args::engine_url::EngineArgs;
 use crate::args::heading;
@@ -34,8 +34,8 @@ Examples:
   tenure jobs --forget old-report     # discard the record of a job that no longer exists
   tenure run --force nightly -- ./job # run a job now, and record that
 
-A job is overdue if its next run is late by more than its slack, or than the default slack if that is longer. The \
-schedule is that of the job's last run. A job that runs by --tick is never overdue.
+A failure stands until a run succeeds. A job is overdue if its next run is late by more than its --catch-up. Without \
+that option, the limit is its slack, or the default slack if that is longer. A job that runs by --tick is never overdue.
 
 Exit statuses:
   0      success
@@ -114,6 +114,7 @@ async fn list(args: &Jobs, tenure: &Tenure, engine: &str) -> Result<Exit, Failur
             report.add(&job)?;
         } else {
             log::message(&no_record(key, engine));
+            report.add_missing(key)?;
             is_record_missing = true;
         }
     }
@@ -170,7 +171,7 @@ impl Report {
     }
 
     fn add(&mut self, job: &JobStatus) -> Result<(), Failure> {
-        let is_unhealthy = job.state == RunState::Failed || job.is_overdue;
+        let is_unhealthy = job.needs_attention();
         self.total += 1;
         self.unhealthy += u64::from(is_unhealthy);
         match &mut self.output {
@@ -178,6 +179,14 @@ impl Report {
             Output::Table(table) => table.add(job),
             Output::Json => streams::print(&json::line(job)),
             Output::Prometheus(exposition) => exposition.add(job),
+        }
+    }
+
+    /// An alert rule sees neither messages nor the exit status, so a job without a record needs samples.
+    fn add_missing(&mut self, key: &str) -> Result<(), Failure> {
+        match &mut self.output {
+            Output::Prometheus(exposition) => exposition.add_missing(key),
+            Output::Table(_) | Output::Json => Ok(()),
         }
     }
 }

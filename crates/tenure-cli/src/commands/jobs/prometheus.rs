@@ -21,15 +21,23 @@ struct Metric {
     value: fn(&JobStatus) -> Option<f64>,
 }
 
-const METRICS: [Metric; 8] = [
+const FAILED: &str = "tenure_job_failed";
+const OVERDUE: &str = "tenure_job_overdue";
+
+const METRICS: [Metric; 9] = [
     Metric {
-        name: "tenure_job_failed",
-        help: "1 if the job's last run has failed.",
-        value: |job| Some(f64::from(job.state == RunState::Failed)),
+        name: FAILED,
+        help: "1 if a run of the job has failed since its last success, or if the job has no record.",
+        value: |job| Some(f64::from(job.consecutive_failures > 0)),
     },
     Metric {
-        name: "tenure_job_overdue",
-        help: "1 if the job's next run is late by more than its slack, or than the default slack if that is longer.",
+        name: "tenure_job_consecutive_failures",
+        help: "Number of runs that have failed since the job's last success.",
+        value: |job| Some(f64::from(job.consecutive_failures)),
+    },
+    Metric {
+        name: OVERDUE,
+        help: "1 if the job's next run is overdue, or if its record is missing or dated in the future.",
         value: |job| Some(f64::from(job.is_overdue)),
     },
     Metric {
@@ -73,9 +81,17 @@ impl Exposition {
     }
 
     pub(super) fn add(&mut self, job: &JobStatus) -> Result<(), Failure> {
-        let key = metric_label(job.key.as_str());
-        for (Metric { name, value, .. }, samples) in METRICS.iter().zip(&mut self.0) {
-            if let Some(value) = value(job) {
+        self.add_samples(job.key.as_str(), |metric| (metric.value)(job))
+    }
+
+    pub(super) fn add_missing(&mut self, key: &str) -> Result<(), Failure> {
+        self.add_samples(key, |metric| [FAILED, OVERDUE].contains(&metric.name).then_some(1.0))
+    }
+
+    fn add_samples(&mut self, key: &str, value: impl Fn(&Metric) -> Option<f64>) -> Result<(), Failure> {
+        let key = metric_label(key);
+        for (metric @ Metric { name, .. }, samples) in METRICS.iter().zip(&mut self.0) {
+            if let Some(value) = value(metric) {
                 let sample = format!("{name}{{key=\"{key}\"}} {value}\n");
                 samples.write_all(sample.as_bytes()).map_err(buffer_failure)?;
             }

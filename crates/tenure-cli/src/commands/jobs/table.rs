@@ -9,8 +9,8 @@ use crate::output::holder::Host;
 use crate::output::names::{escape_controls, quoted, quoted_if_needed};
 use crate::output::{columns, duration, streams};
 
-const HEADINGS: [&str; 8] =
-    ["KEY", "RESULT", "STARTED", "TOOK", "HOST", "LAST SUCCESS", "NEXT DUE", "SCHEDULE"];
+const HEADINGS: [&str; 9] =
+    ["KEY", "RESULT", "FAILURES", "STARTED", "TOOK", "HOST", "LAST SUCCESS", "NEXT DUE", "SCHEDULE"];
 /// A longer listing is printed as several tables, each of which is sorted and aligned.
 const MAX_ROWS: usize = 10_000;
 /// The cell for an unknown or absent value.
@@ -18,7 +18,7 @@ const NONE: &str = "-";
 
 #[derive(Default)]
 pub(super) struct Table {
-    rows: Vec<[String; 8]>,
+    rows: Vec<[String; 9]>,
 }
 
 impl Table {
@@ -38,12 +38,13 @@ impl Table {
     }
 }
 
-fn cells(job: &JobStatus, now: SystemTime) -> [String; 8] {
+fn cells(job: &JobStatus, now: SystemTime) -> [String; 9] {
     let relative = |time: SystemTime| match now.duration_since(time) {
         Ok(past) => format!("{} ago", duration::brief(past)),
         Err(future) => format!("in {}", duration::brief(future.duration())),
     };
     let next_due = match job.next_due.map(relative) {
+        _ if job.is_from_future => Some("OVERDUE, recorded in the future".to_owned()),
         Some(due) if job.is_overdue => Some(format!("OVERDUE, {due}")),
         None if job.is_overdue => Some("OVERDUE".to_owned()),
         due => due,
@@ -52,9 +53,10 @@ fn cells(job: &JobStatus, now: SystemTime) -> [String; 8] {
     [
         Some(quoted_if_needed(job.key.as_str())),
         Some(result(job)),
+        Some(job.consecutive_failures.to_string()),
         job.started_at.map(relative),
         job.duration.map(duration::brief),
-        Host::parse(Some(&job.host)).host.as_deref().map(escape_controls),
+        Host::parse(job.has_run.then_some(&job.host)).host.as_deref().map(escape_controls),
         job.succeeded_at.map(relative),
         next_due,
         job.schedule.clone().or_else(tick),
@@ -64,6 +66,7 @@ fn cells(job: &JobStatus, now: SystemTime) -> [String; 8] {
 
 fn result(job: &JobStatus) -> String {
     match (job.state, &job.cause, job.exit_status) {
+        _ if !job.has_run => "registered".to_owned(),
         (RunState::Running, ..) => "running".to_owned(),
         (RunState::Done, ..) => "succeeded".to_owned(),
         (RunState::Failed, Some(cause), _) => format!("FAILED: {}", escape_controls(cause)),

@@ -48,6 +48,11 @@ impl RunMetrics {
         self.granted.set(Some((Moment::now(), SystemTime::now())));
     }
 
+    /// Records that the lock was lost before the command had started.
+    pub(super) fn not_started(&self) {
+        self.granted.set(None);
+    }
+
     pub(super) fn was_granted(&self) -> bool {
         self.granted.get().is_some()
     }

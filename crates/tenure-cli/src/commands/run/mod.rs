@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use tenure::{Moment, Once, Tenure};
+use tenure::{Begun, Moment, Tenure};
 
 use crate::args::engine_url::EngineArgs;
 use crate::args::lock::LockArgs;
@@ -23,9 +23,11 @@ use crate::supervisor::job::{CommandArgs, End, Job};
 use crate::supervisor::protocol::OnLost;
 use crate::supervisor::standby::Standby;
 
+mod caller;
 mod metrics;
 mod once;
 
+use caller::Caller;
 use metrics::RunMetrics;
 use once::OnceArgs;
 
@@ -40,14 +42,16 @@ Examples:
   tenure run --no-wait jobs/nightly -- ./nightly.sh  # exit with 75 if the lock is busy
   tenure run --wait 10m --max-hold 1h k -- make      # limit the wait and the run time
   tenure run --busy-code 0 --no-wait k -- ./job      # for cron: a busy lock is not a failure
-  tenure run --daily-at 02:00 nightly -- ./job       # once a day, on one of many machines
-  tenure run --schedule '0 2 1 * *' bills -- ./bill  # once a month, on one of many machines
   tenure run --once-per 1h sync -- ./sync.sh         # once an hour, on one of many machines
   tenure run --shared index -- ./search              # share the lock with other readers
   tenure run --permits 1 --of 4 gpu -- ./render      # at most four at a time
   tenure run --permits 1 --of 8 --slot ids -- ./app  # a unique worker id in TENURE_SLOT
   tenure run --and account/7 account/3 -- ./pay      # both keys or neither
   TENURE_URL_FILE=/etc/tenure/url tenure run k -- ./job
+
+Once a day or once a month, on one of many machines, and at most six hours late:
+  tenure run --daily-at 02:00 --tz Europe/Berlin --catch-up 6h nightly -- ./job
+  tenure run --schedule '0 2 1 * *' --tz Europe/Berlin --catch-up 6h bills -- ./bill
 
 Exit statuses:
   The command's own status, or 128+N if signal N terminated it. Otherwise:
@@ -185,13 +189,15 @@ async fn run_under_lock(
     {
         return Ok(job.could_not_start(&error));
     }
+    args.once.prepare_messages();
+    let once = once.map(|job| Caller::new(job, &session.tenure));
     let mut retries = session.retries;
     let mut restarts = 0;
     loop {
         let began = Moment::now();
         // A signal drops the acquisition, which leaves the queue.
         let acquired =
-            match session.signals.interrupt(acquire(args, once.clone(), &session.tenure, retries)).await? {
+            match session.signals.interrupt(acquire(args, once.as_ref(), &session.tenure, retries)).await? {
                 // Scripts expect the status of the loss if the store stays unavailable.
                 Err(failure) if restarts > 0 && failure.exit == Exit::Unavailable => {
                     return Err(Failure { exit: Exit::Lost, ..failure });
@@ -202,9 +208,12 @@ async fn run_under_lock(
         metrics.granted();
         match job.run(held, std::mem::take(&mut standby), session).await {
             End::Exit(exit) => return Ok(exit),
-            // A run-once job has recorded its start, so it would take its own record for a failed run.
-            End::LostBeforeStart if once.is_none() => retries.deduct(Moment::now().since(began)),
-            End::LostBeforeStart | End::Lost | End::LostAndInterrupted(_) => return Ok(Exit::Lost),
+            End::LostBeforeStart => retries.deduct(Moment::now().since(began)),
+            End::Lost | End::LostAndInterrupted(_) => return Ok(Exit::Lost),
+        }
+        metrics.not_started();
+        if let Some(caller) = &once {
+            caller.lose_place();
         }
         if retries.wait.is_zero() || restarts == MAX_RESTARTS {
             return Ok(Exit::Lost);
@@ -217,20 +226,21 @@ async fn run_under_lock(
 /// Returns `None` if a run-once job has already run.
 async fn acquire(
     args: &Run,
-    once: Option<Once>,
+    once: Option<&Caller>,
     tenure: &Tenure,
     mut retries: RetryBudget,
 ) -> Result<Option<Held>, Failure> {
     let key = &args.lock.key;
     args.lock.check_wait(tenure).await?;
-    if let Some(job) = once {
-        let beginning =
-            retries.retry(|remaining| once::begin(&job, args.lock.wait_limit().map(|_| remaining)));
-        let begun = match waiting::reporting(tenure, key, None, beginning).await {
-            Ok(begun) => begun,
-            Err(error) => return Err(with_holder(tenure, error).await),
+    if let Some(caller) = once {
+        let beginning = retries.retry(|remaining| caller.begin(args.lock.wait_limit().map(|_| remaining)));
+        return match waiting::reporting(tenure, key, None, beginning).await {
+            Ok(Begun::Now(run)) => Ok(Some(Held::Run(run))),
+            Ok(Begun::Already(last)) => {
+                args.once.report_skip(key, &last, caller, args.command.verbosity()).map(|()| None)
+            }
+            Err(error) => Err(with_holder(tenure, error).await),
         };
-        return Ok(args.once.hold_or_skip(key, begun, args.command.verbosity()));
     }
     let locks = args.lock.locks(tenure, "run", &args.value);
     let acquiring = acquire_locks(tenure, &args.lock, &locks, retries);

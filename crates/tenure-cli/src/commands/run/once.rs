@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use tenure::{Begun, Once, Tenure};
+use jiff::tz::TimeZone;
+use tenure::{LastRun, Once, Tenure};
 
+use super::caller::Caller;
 use crate::args::{duration, heading};
-use crate::client::held::Held;
 use crate::exit::{Exit, Failure};
 use crate::output::last_run::RunSummary;
 use crate::output::log::{self, Verbosity};
@@ -19,6 +20,7 @@ use crate::output::names::quoted;
 const INCOMPATIBLE: [&str; 5] = ["and", "shared", "permits", "of", "slot"];
 
 const DAY: Duration = Duration::from_secs(86_400);
+const CRON_FIELDS: usize = 5;
 
 /// The schedule of a run-once job.
 #[derive(Args)]
@@ -26,8 +28,8 @@ pub(crate) struct OnceArgs {
     /// Run the command at most once a day across all machines. Each day begins at TIME, such as 02:00.
     ///
     /// The first invocation of the day runs the command, according to the store's clock. Later invocations skip it and
-    /// exit with status 0. A late run does not affect the next day, so invoking tenure hourly makes up for a missed
-    /// run.
+    /// exit with status 0. A late run does not affect the next day. If you invoke tenure more often than daily, pass
+    /// --catch-up. The command gets the scheduled time in TENURE_SCHEDULED_AT.
     ///
     /// If daylight saving time skips TIME, the day begins at the next time that exists. If TIME occurs twice, it counts
     /// once. If you edit TIME, a day that has had its run does not get another.
@@ -37,12 +39,24 @@ pub(crate) struct OnceArgs {
 
     /// Run the command at most once for each time of the schedule CRON, such as '0 2 * * MON'.
     ///
-    /// CRON has the five fields of a crontab. A run is due if a scheduled time has passed since the last run started,
-    /// according to the store's clock. Otherwise tenure skips the command and exits with status 0. tenure starts
-    /// nothing by itself, so invoke it at the scheduled times, or more often to make up for a missed run.
+    /// CRON has the five fields of a crontab. Without --catch-up, a run is due if a scheduled time has passed since the
+    /// last run started, according to the store's clock. Otherwise tenure skips the command and exits with status 0.
+    /// tenure starts nothing by itself, so invoke it at the scheduled times. The command gets the scheduled time in
+    /// TENURE_SCHEDULED_AT.
     #[arg(long, value_name = "CRON", groups = ["once", "calendar"], conflicts_with = "keep_for",
           conflicts_with_all = INCOMPATIBLE, help_heading = heading::RUN_ONCE)]
     schedule: Option<String>,
+
+    /// Run only for a time of --daily-at or --schedule that has passed at most DURATION ago, such as 6h.
+    ///
+    /// A run serves the latest scheduled time that has passed, unless a run has served it. You can therefore invoke
+    /// tenure as often as you like, to make up for a missed run. If the next time is within --slack, tenure waits for
+    /// it, at most for --wait. A skip registers the schedule for `tenure jobs`, which reports the job as overdue
+    /// DURATION after a missed time. DURATION must be at least 1s.
+    #[arg(long, value_name = "DURATION", requires = "calendar", conflicts_with_all = ["once_per", "tick"],
+          conflicts_with_all = INCOMPATIBLE, value_parser = duration::positive, allow_hyphen_values = true,
+          help_heading = heading::RUN_ONCE)]
+    catch_up: Option<Duration>,
 
     /// Interpret --daily-at or --schedule in the time zone ZONE, such as Europe/Berlin [default: UTC]
     ///
@@ -54,7 +68,8 @@ pub(crate) struct OnceArgs {
 
     /// Replace the time zone that is stored with the key, instead of exiting with status 64.
     ///
-    /// One invocation with this option is enough, even if it skips the command. No daily run is repeated or lost.
+    /// One invocation with this option is enough, even if it skips the command. With --daily-at, no run is repeated or
+    /// lost. With --schedule, the times in the new zone are new times.
     #[arg(long, requires = "calendar", conflicts_with_all = ["once_per", "tick"], conflicts_with_all = INCOMPATIBLE,
           help_heading = heading::RUN_ONCE)]
     change_tz: bool,
@@ -71,17 +86,18 @@ pub(crate) struct OnceArgs {
     /// Allow a run to start up to SLACK early, because schedulers are not exact [default: 10%, and at most 5m
     /// with --daily-at or --schedule]
     ///
-    /// SLACK is a duration, such as 5m, or a percentage of the period, such as 20%. --schedule needs a duration.
+    /// SLACK is a duration, such as 5m, or a percentage of the period, such as 20%. --schedule needs a duration. With
+    /// --catch-up, an early invocation waits for the scheduled time instead.
     #[arg(long, value_name = "SLACK", requires = "once", conflicts_with = "tick", conflicts_with_all = INCOMPATIBLE,
           value_parser = parse_slack, allow_hyphen_values = true, help_heading = heading::RUN_ONCE)]
     slack: Option<Slack>,
 
     /// Run the command at most once for the schedule tick ID, such as 2026-12-17T02:00Z.
     ///
-    /// If this tick or a later one has already run, tenure skips the command and exits with status 0. Ticks that
-    /// differ in one number, such as build-9 and build-10, are compared numerically, two versions such as v1.10.0 as
-    /// versions, and all other pairs lexicographically. A later tick waits for a run in progress. Write times
-    /// in UTC (`date -u +%FT%H:%MZ`), because daylight saving time repeats an hour of local time.
+    /// If this tick or a later one has already run, tenure skips the command and exits with status 0. Versions such
+    /// as v1.10.0 are compared as versions, ticks that first differ in a number, such as V9__init and V10__users, by
+    /// that number, and all other pairs lexicographically. A later tick waits for a run in progress. Write times in UTC
+    /// (`date -u +%FT%H:%MZ`), because daylight saving time repeats an hour of local time.
     #[arg(long, value_name = "ID", group = "once", conflicts_with_all = INCOMPATIBLE,
           help_heading = heading::RUN_ONCE)]
     tick: Option<String>,
@@ -91,7 +107,7 @@ pub(crate) struct OnceArgs {
           help_heading = heading::RUN_ONCE)]
     rewind: bool,
 
-    /// Run again if the previous run failed. If a run is in progress, wait for its result.
+    /// Run again if the run for this tick, time or period has failed. If a run is in progress, wait for its result.
     ///
     /// A run succeeds if the command exits with status 0. A lost lock, a signal and a crash all count as failures.
     #[arg(long, requires = "once", conflicts_with_all = INCOMPATIBLE,
@@ -141,6 +157,9 @@ impl OnceArgs {
         if let Some(duration) = self.keep_for {
             job = job.keep_for(duration);
         }
+        if let Some(duration) = self.catch_up {
+            job = job.catch_up(duration);
+        }
         let zone = self.tz.as_deref().unwrap_or_default();
         let (job, period) = match (&self.tick, &self.daily_at, &self.schedule, self.once_per) {
             (Some(tick), ..) => (job.tick(tick), None),
@@ -159,37 +178,60 @@ impl OnceArgs {
         }))
     }
 
-    /// Returns the lease of a run that has begun. If the job has already run, reports that and returns `None`.
-    pub(super) fn hold_or_skip(&self, key: &str, begun: Begun, verbosity: Verbosity) -> Option<Held> {
-        let last = match begun {
-            Begun::Now(run) => return Some(Held::Run(run)),
-            Begun::Already(last) => last,
-        };
-        let skipped = format!("skipped: the last run of {} {}", quoted(key), RunSummary::of(&last));
+    /// Warns of a schedule that is probably meant in local time, and lets a run report the times that it has missed.
+    pub(super) fn prepare_messages(&self) {
+        if self.lacks_zone() {
+            let offset = TimeZone::system().to_offset(jiff::Timestamp::now());
+            if !offset.is_zero() {
+                log::notice(&format!(
+                    "warning: the schedule is in UTC, but this machine's time zone is UTC{offset}; pass --tz with the \
+                     zone that your scheduler uses, or --tz UTC"
+                ));
+            }
+        }
+        if self.catch_up.is_some() && !log::is_quiet() {
+            log::enable_job_warnings();
+        }
+    }
+
+    /// As in the library, a zone may also follow the time or the fields of the schedule.
+    fn lacks_zone(&self) -> bool {
+        let Some(text) = self.daily_at.as_ref().or(self.schedule.as_ref()) else { return false };
+        self.tz.is_none() && matches!(text.split_whitespace().count(), 1 | CRON_FIELDS)
+    }
+
+    /// Reports that the job is skipped. Fails if its tick has not run only because of a fault.
+    pub(super) fn report_skip(
+        &self,
+        key: &str,
+        last: &LastRun,
+        caller: &Caller,
+        verbosity: Verbosity,
+    ) -> Result<(), Failure> {
+        let key = quoted(key);
+        let last_run = format!("the last run of {key} {}", RunSummary::of(last));
         match &self.tick {
             // An older tick is always reported. Otherwise a repeated hour of local time would be skipped silently.
             Some(tick) if last.tick.as_ref() != Some(tick) => {
-                let is_time = tick.contains(':');
-                let advice = if is_time {
-                    "; write ticks in UTC, because daylight saving time repeats an hour of local time"
+                let advice = if tick.contains(':') {
+                    "write ticks in UTC, because daylight saving time repeats an hour of local time"
                 } else {
-                    "; if that run's tick was a mistake, pass --rewind once"
+                    "if that run's tick was a mistake, pass --rewind once"
                 };
+                let tick = quoted(tick);
+                if caller.was_overtaken_by(last) {
+                    return Err(Exit::Unavailable.because(format!(
+                        "tick {tick} lost its place in the queue, and {last_run}; pass --rewind if it must still run"
+                    )));
+                }
                 log::message(&format!(
-                    "{skipped}; tick {} is not later than that run's{advice}",
-                    quoted(tick)
+                    "skipped: {last_run}; tick {tick} is not later than that run's; {advice}"
                 ));
             }
-            _ => log::expected(verbosity, &skipped),
+            _ if last.exists() => log::expected(verbosity, &format!("skipped: {last_run}")),
+            _ => log::expected(verbosity, &format!("skipped: {key} has no scheduled time within --catch-up")),
         }
-        None
-    }
-}
-
-pub(super) async fn begin(job: &Once, wait: Option<Duration>) -> tenure::Result<Begun> {
-    match wait {
-        Some(wait) => job.begin_within(wait).await,
-        None => job.begin().await,
+        Ok(())
     }
 }
 

@@ -6,7 +6,7 @@ use clap::Args;
 use futures_util::StreamExt as _;
 use futures_util::stream;
 use tenure::engine::View;
-use tenure::{Ends, Key, Tenure};
+use tenure::{Guarantees, Key, Tenure};
 
 use crate::args::engine_url::EngineArgs;
 use crate::args::heading;
@@ -36,9 +36,10 @@ Examples:
   tenure who --physical jobs/nightly      # also show the key's names in the store
 
 SINCE is the time of the acquisition on the holder's clock, and LEFT is the remaining TTL. On SQLite, a lock \
-that has been renewed lasts as long as its process, and LEFT is `until exit`. For the KEY of a \
-run-once job, the last run is also shown; `tenure jobs` has more. If no lock is held, a message on standard error says \
-so. On Kubernetes and S3, a message there names the server and the namespace or bucket.
+that has been renewed lasts as long as its process, and LEFT is `until exit`. ZooKeeper does not report the \
+remaining time, so LEFT is `with session`. For the KEY of a run-once job, the last run is also shown; \
+`tenure jobs` has more. If no lock is held, a message on standard error says so. On Kubernetes and S3, a message \
+there names the server and the namespace or bucket.
 
 Exit statuses:
   0      success, even if no lock is held
@@ -86,8 +87,7 @@ pub(crate) struct Snapshot {
     complete: bool,
     /// Whether the environment, and not only the URL, decides which store was asked.
     has_location: bool,
-    /// How the engine ends the lock of a crashed holder.
-    ends: Ends,
+    guarantees: Guarantees,
     /// For a named key, completes when the key may have changed.
     wake: Option<tenure::engine::Wake>,
 }
@@ -121,8 +121,8 @@ async fn print_once(args: &Who, session: &mut Session) -> Result<Exit, Failure> 
 
 /// Inspects the named key, or all keys that are held.
 async fn snapshot(args: &Who, tenure: &Tenure) -> tenure::Result<Snapshot> {
-    let engine = tenure.guarantees().engine;
-    let ends = tenure.guarantees().ends;
+    let guarantees = tenure.guarantees().clone();
+    let engine = guarantees.engine;
     let has_location = cloud::location(tenure).is_some();
     let row = |key: &Key, view: &View| {
         let row = Row::of(key, engine, view);
@@ -132,7 +132,7 @@ async fn snapshot(args: &Who, tenure: &Tenure) -> tenure::Result<Snapshot> {
         let key = Key::new(name)?;
         let view = tenure.inspect(&key).await?;
         let rows = [row(&key, &view)].into();
-        return Ok(Snapshot { rows, complete: true, has_location, ends, wake: Some(view.wake) });
+        return Ok(Snapshot { rows, complete: true, has_location, guarantees, wake: Some(view.wake) });
     }
     let listing = tenure.list_held(&args.starts_with, args.limit).await?;
     let lookups = listing.keys.iter().map(|key| async move { (key, tenure.inspect(key).await) });
@@ -149,7 +149,7 @@ async fn snapshot(args: &Who, tenure: &Tenure) -> tenure::Result<Snapshot> {
             rows.extend([row(key, &view)]);
         }
     }
-    Ok(Snapshot { rows, complete: listing.complete, has_location, ends, wake: None })
+    Ok(Snapshot { rows, complete: listing.complete, has_location, guarantees, wake: None })
 }
 
 impl Snapshot {
@@ -164,7 +164,7 @@ impl Snapshot {
         }
         let has_content = |row: &&Row| args.physical || !row.holders.is_empty() || row.last_run.is_some();
         let shown: Vec<&Row> = self.rows.values().filter(has_content).collect();
-        if shown.is_empty() { String::new() } else { table::of(&shown, self.ends) }
+        if shown.is_empty() { String::new() } else { table::of(&shown, &self.guarantees) }
     }
 
     /// Explains an empty or truncated table, and names the store if the user cannot tell it from the URL.

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use tenure::Ends;
+use tenure::Guarantees;
 
 use super::row::{HolderRow, Row};
 use crate::output::columns;
-use crate::output::holder::lasts_until_exit;
+use crate::output::holder::open_end;
 use crate::output::names::{escape_controls, quoted, quoted_if_needed};
 
 const HEADINGS: [&str; 7] = ["KEY", "HOST", "PID", "SINCE", "LEFT", "MODE", "WAITING"];
@@ -14,17 +14,17 @@ const HEADINGS: [&str; 7] = ["KEY", "HOST", "PID", "SINCE", "LEFT", "MODE", "WAI
 /// The cell for an unknown or absent value.
 const NONE: &str = "-";
 
-pub(super) fn of(rows: &[&Row], ends: Ends) -> String {
+pub(super) fn of(rows: &[&Row], guarantees: &Guarantees) -> String {
     let mut lines = vec![HEADINGS.map(str::to_owned)];
     // For each line, the details that follow it: the holder's value, the last run of a job, and the names in the store.
     let mut details = vec![String::new()];
     for row in rows {
         if row.holders.is_empty() {
-            lines.push(cells(row, None, ends));
+            lines.push(cells(row, None, guarantees));
             details.push(String::new());
         }
         for holder in &row.holders {
-            lines.push(cells(row, Some(holder), ends));
+            lines.push(cells(row, Some(holder), guarantees));
             details.push(holder.reason.iter().map(|reason| format!("\n  with the value {reason}")).collect());
         }
         let ran = row.last_run.iter().map(|ran| format!("\n  the last run {ran}"));
@@ -38,7 +38,7 @@ pub(super) fn of(rows: &[&Row], ends: Ends) -> String {
     aligned.into_iter().zip(details).map(|(line, names)| line + &names).collect::<Vec<_>>().join("\n")
 }
 
-fn cells(row: &Row, holder: Option<&HolderRow>, ends: Ends) -> [String; 7] {
+fn cells(row: &Row, holder: Option<&HolderRow>, guarantees: &Guarantees) -> [String; 7] {
     let none = || NONE.to_owned();
     let Some(holder) = holder else {
         let free = "nobody".to_owned();
@@ -57,8 +57,7 @@ fn cells(row: &Row, holder: Option<&HolderRow>, ends: Ends) -> [String; 7] {
         _ => holder.mode.to_owned(),
     };
     let remaining = Duration::from_millis(holder.remaining_ms);
-    let left =
-        if lasts_until_exit(ends, remaining) { "until exit".to_owned() } else { format_remaining(remaining) };
+    let left = open_end(guarantees, remaining).map_or_else(|| format_remaining(remaining), str::to_owned);
     // The table omits the milliseconds.
     let since = holder.since.as_ref().map(|since| format!("{}Z", since.split('.').next().unwrap_or(since)));
     [
@@ -90,6 +89,11 @@ mod tests {
     use crate::commands::who::row::tests::view;
     use tenure::Key;
 
+    fn guarantees(engine: &str) -> Guarantees {
+        let mut known = tenure::engine::known().into_iter().map(|known| known.promises);
+        known.find(|guarantees| guarantees.engine == engine).unwrap()
+    }
+
     #[test]
     fn golden_table() {
         let held = Row::of(&Key::new("jobs/1").unwrap(), "redis", &view()).with_physical_names(&view());
@@ -103,7 +107,8 @@ jobs/1       (not a Tenure client)  -    -                     27s   exclusive  
   stored as p:jobs/1
 $'a\\u202eb'  nobody                 -    -                     -     -          0
   the last run started 1m05s ago by process 42 on db-1 for tick \"7\" and succeeded";
-        assert_eq!(of(&[&held, &free], Ends::Term), expected);
+        assert_eq!(of(&[&held, &free], &guarantees("redis")), expected);
+        assert!(of(&[&held], &guarantees("zookeeper")).contains("  with session  "));
     }
 
     #[test]

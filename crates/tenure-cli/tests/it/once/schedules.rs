@@ -40,7 +40,30 @@ fn a_counter_may_gain_a_digit_and_an_unclear_order_is_an_error() {
     bench.sh(&["--daily-at=02:00", "formerly-daily"], "true").exits(0);
     run("100", "formerly-daily").exits(0).prints("ran\n");
     run("V9__init", "schema").exits(0).prints("ran\n");
-    run("V10__users", "schema").exits(64).prints("").says("V9__init").says("V10__users").says("--rewind");
+    run("V10__users", "schema").exits(0).prints("ran\n");
+    run("V9__init", "schema").exits(0).prints("");
+    for (last, this) in [("9a", "10b"), ("10b", "9a")] {
+        run(last, last).exits(0).prints("ran\n");
+        run(this, last).exits(64).prints("").says(last).says(this).says("--rewind");
+    }
+}
+
+#[test]
+fn a_schedule_without_a_zone_gets_a_warning_outside_utc() {
+    let bench = Bench::new();
+    let run = |zone: &str, key: &str, words: &[&str]| {
+        tenure(&["run", "--engine", &bench.url()])
+            .args(words)
+            .args([key, "--", "true"])
+            .env("TZ", zone)
+            .exits(0)
+    };
+    run("America/Los_Angeles", "a", &["--schedule=0 9-17 * * 1-5"]).says("--tz");
+    run("Asia/Kolkata", "b", &["--daily-at=02:00"]).says("UTC+05:30");
+    run("UTC", "b", &["--daily-at=02:00"]).is_silent();
+    for words in [&["--daily-at=02:00", "--tz=UTC"][..], &["--schedule=@daily UTC"], &["--once-per=1h"]] {
+        run("Asia/Kolkata", "c", words).is_silent();
+    }
 }
 
 #[test]

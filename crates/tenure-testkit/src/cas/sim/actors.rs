@@ -14,7 +14,7 @@ use super::foreign;
 use super::link::Health;
 use super::mistakes::Mistake;
 use super::world::{Process, World};
-use crate::judge::{Annotation, Attempt, What};
+use crate::judge::{Annotation, Attempt, Outcome, What};
 
 const MUTEX_KEY: &str = "mutex";
 const ELECTION_KEY: &str = "election";
@@ -164,7 +164,18 @@ impl Actor {
         let tick = self.world.elapsed().as_secs() / TICK.as_secs();
         self.world.recorder.annotate(Annotation::Job { attempt, tick, retry_failed: false });
         let job = self.process.tenure.once(JOB_KEY).tick(tick.to_string()).ttl(ttl);
-        let Begun::Now(run) = job.begin_within(WAIT).await? else { return Ok(()) };
+        let end = |outcome| {
+            self.record(
+                &Key::new(JOB_KEY).expect("the key is valid"),
+                What::AcquireEnds { attempt, outcome },
+            );
+        };
+        let begun =
+            job.begin_within(WAIT).await.inspect_err(|error| end(Outcome::Unknown(error.to_string())))?;
+        let Begun::Now(run) = begun else {
+            end(Outcome::Busy);
+            return Ok(());
+        };
         let plan = self.world.choose(&[Plan::Brief, Plan::Brief, Plan::Brief, Plan::Brief, Plan::Die]);
         self.hold(&[(attempt, run.lease())], ttl, plan).await;
         run.succeed().await.map(drop)

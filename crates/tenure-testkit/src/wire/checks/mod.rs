@@ -22,7 +22,8 @@ use super::plan::{Fault, Plan};
 use super::{Deployment, Finding};
 use crate::judge::history::Renewal;
 use crate::judge::leases::{Lease, leases};
-use crate::judge::{Event, History, INVARIANTS, LeaseId, Recorder, What};
+use crate::judge::{Event, History, INVARIANTS, LeaseId, What};
+use crate::sim::World;
 use crate::sim::workload::LeaseEnd;
 
 /// How long a Redis connection may take to detect that its server's role has changed.
@@ -46,7 +47,14 @@ const CHECKS: &[Check] = &[
     ("false_was_lost", releases::false_was_lost),
     ("false_released", releases::false_released),
     ("false_busy", busy::false_busy),
+    ("hidden_failure", hidden_failure),
 ];
+
+/// A failure of the job stands until a run succeeds, unless its record is lost with the data.
+fn hidden_failure(evidence: &Evidence<'_>) -> Option<Violation> {
+    let at = evidence.hidden_failure.filter(|_| evidence.ledger.data_losses.is_empty())?;
+    Some((at, "the job was reported as healthy, although no run had succeeded since its failure".to_owned()))
+}
 
 /// Everything that is known about a run.
 pub(super) struct Evidence<'a> {
@@ -55,6 +63,7 @@ pub(super) struct Evidence<'a> {
     ledger: &'a Ledger,
     leases: Vec<Lease>,
     lease_ends: &'a HashMap<LeaseId, LeaseEnd>,
+    hidden_failure: Option<Moment>,
     renewals: Vec<Renewal>,
     noticed_server_changes: Vec<(u32, Moment)>,
 }
@@ -65,7 +74,7 @@ impl<'a> Evidence<'a> {
         history: &'a History,
         ledger: &'a Ledger,
         lease_ends: &'a HashMap<LeaseId, LeaseEnd>,
-        recorder: &Recorder,
+        world: &World,
     ) -> Evidence<'a> {
         Evidence {
             plan,
@@ -73,8 +82,9 @@ impl<'a> Evidence<'a> {
             ledger,
             leases: leases(history),
             lease_ends,
-            renewals: recorder.renewals(),
-            noticed_server_changes: recorder.noticed_server_changes().clone(),
+            hidden_failure: world.job_runs.lock().hidden_failure,
+            renewals: world.recorder.renewals(),
+            noticed_server_changes: world.recorder.noticed_server_changes().clone(),
         }
     }
 

@@ -128,6 +128,23 @@ async fn without_a_clock_only_ticks_run() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_a_clock_only_a_job_with_ticks_has_a_status() {
+    let Some(server) = server(EtcdOptions::default()) else { return };
+    let tenure = client(&server).await;
+    assert!(runs(tenure.once("periodic").every(HOUR)).await && runs(tenure.once("daily").daily()).await);
+    assert!(runs(tenure.once("ticks").tick("1")).await);
+    let tenure = client_behind(&Front::start(server.address(), Http::HangUp).await).await;
+    for key in ["periodic", "daily"] {
+        for status in [tenure.job_status(key).await, tenure.list_jobs(key).next().await] {
+            assert_error(&status.unwrap_err(), ErrorKind::Unsupported, "--listen-client-http-urls");
+        }
+        assert!(tenure.forget_job(key, HANG).await.unwrap());
+    }
+    let status = tenure.list_jobs("").next().await.unwrap().unwrap();
+    assert!(status.started_at.is_none() && !status.needs_attention(), "{status:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_whose_clock_cannot_be_read_for_now_is_an_outage() {
     let Some(server) = server(EtcdOptions::default()) else { return };
     let front = Front::start(server.address(), Http::Reply("HTTP/1.1 503 Unavailable\r\n\r\n")).await;

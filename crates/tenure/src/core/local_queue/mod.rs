@@ -59,6 +59,7 @@ mod timeout;
 mod turn;
 mod waiting;
 
+pub(crate) use self::progress::Place;
 pub(crate) use self::queue::LocalQueue;
 pub(super) use self::registry::LocalQueues;
 pub(crate) use self::turn::Turn;

@@ -6,6 +6,7 @@
 use super::LocalQueue;
 use super::timeout::Requests;
 use crate::base::error::{Error, Result};
+use crate::base::time::Moment;
 use crate::core::queue_entry::{Blocker, QueueEntry};
 use crate::core::waiters::{Report, StoreWait, Waiters};
 
@@ -17,6 +18,28 @@ pub(super) struct Progress {
     /// Set while the acquisition waits for a lock that the store has reported as held.
     store_wait: Option<StoreWait>,
     pub(super) requests: Requests,
+    place: Place,
+}
+
+/// What has become of the first place that a private queue took in the store's queue.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Place {
+    #[default]
+    NotTaken,
+    /// The store still had the entry when a request of this time arrived.
+    KeptUntil(Moment),
+    /// The acquisition had to start again.
+    Lost,
+}
+
+impl LocalQueue {
+    pub(crate) fn place(&self) -> Place {
+        let state = self.lock();
+        match (state.progress.place, state.progress.entry()) {
+            (Place::KeptUntil(_), Some(entry)) => Place::KeptUntil(entry.last_waiting_at()),
+            (place, _) => place,
+        }
+    }
 }
 
 impl Progress {
@@ -69,6 +92,9 @@ impl Waiters for LocalQueue {
         let mut state = self.lock();
         match report {
             Report::Sent(owner, time) => {
+                if state.progress.place != Place::NotTaken {
+                    state.progress.place = Place::Lost;
+                }
                 state.progress.requests.owner = Some(owner);
                 state.progress.requests.unanswered_since.get_or_insert(time);
             }
@@ -82,6 +108,9 @@ impl Waiters for LocalQueue {
                 }
             }
             Report::Blocked { blocker, wait } => {
+                if let (Place::NotTaken, Some(StoreWait::Queued(entry))) = (state.progress.place, &wait) {
+                    state.progress.place = Place::KeptUntil(entry.last_waiting_at());
+                }
                 state.progress.blocker = blocker;
                 state.progress.store_wait = wait;
                 self.dismiss_single_attempts(state, || Ok(None));

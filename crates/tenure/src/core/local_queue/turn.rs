@@ -18,7 +18,7 @@ use crate::core::{Core, renewer};
 
 /// One task's use of a hold, with its own fencing token. Dropping a turn ends it.
 pub(crate) struct Turn {
-    core: Arc<Core>,
+    pub(crate) core: Arc<Core>,
     queue: Arc<LocalQueue>,
     pub(crate) hold: Arc<Hold>,
     pub(crate) token: Token,

@@ -163,6 +163,10 @@ impl Engine for Etcd {
         time.map_err(|error| error.operation("time").key(key).within(ENGINE))
     }
 
+    fn may_lack_clock(&self) -> bool {
+        true
+    }
+
     async fn prune(&self, idle: Duration, after: Option<Cursor>) -> Result<PrunePage> {
         self.batched.prune(idle, after).await
     }

@@ -1,171 +1,215 @@
-//! Decides whether a caller runs its job, and waits for the job's lock.
+//! Carries out the [decision](super::decision) for one caller: waits for a scheduled time or for the job's lock, and
+//! records the start of the run.
 //!
 //! A caller that cannot skip the job joins the lock's queue, so callers are served in order of arrival. While it waits,
 //! it rereads the record, and leaves the queue as soon as it can skip. Each caller has an owner of its own, because the
 //! record names its owner, and a local handoff would give several runs the same one.
+//!
+//! A caller may be cancelled at any await. From the write of its record on, an [`Unstarted`] withdraws the run.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::Once;
-use super::run::{Begun, Previous, Recorder, Run};
-use super::schedule::{Rule, Schedule, is_comparable};
+use super::decision::{Amendment, Decision, MAX_MISSED_TIMES, Plan, Request, Skip, Upcoming, decide};
+use super::record::{JobLock, RunRecord};
+use super::recorder::{Previous, Recorder};
+use super::run::{Begun, Run};
+use super::schedule::Rule;
+use super::withdrawal::Unstarted;
+use super::{LOG_TARGET, Once};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::time::Moment;
+use crate::contract::Mode;
+use crate::core::local_queue::{LocalQueue, Place};
+use crate::core::{Core, renewer};
 use crate::primitives::lease::Lease;
-use crate::primitives::run_record::{JobLock, LastRun, RunRecord, RunState, StoredRun};
+use crate::primitives::lock::Lock;
 
 /// The first and the longest pause between two reads of the record by a waiting caller. The holder is often about to
 /// record its start, which lets the caller skip.
 const FIRST_POLL_DELAY: Duration = Duration::from_millis(5);
 const MAX_POLL_DELAY: Duration = Duration::from_secs(1);
+/// How often a caller looks whether the store has confirmed its place in the queue. That sends no request.
+const PLACE_POLL_DELAY: Duration = Duration::from_millis(20);
 /// The delay between two attempts to begin during an outage. Jitter shortens it by up to half.
 const OUTAGE_RETRY_DELAY: Duration = Duration::from_millis(200);
-/// The maximum number of times that a caller starts again because a write of its record may still arrive.
+/// The maximum number of times that a caller starts again under a new owner.
 const MAX_RESTARTS: u32 = 3;
 
-/// What a caller has found out before it writes anything.
-enum Finding {
-    Skip(LastRun),
-    Locked(Box<Locked>),
+/// One call that begins a job.
+struct Caller<'a> {
+    request: &'a Request,
+    lock: &'a Lock,
+    deadline: Option<Moment>,
+    has_been_due: bool,
+    /// Whether a fault has cost the caller its place in the queue, or its turn, since the job was due.
+    has_lost_place: bool,
+}
+
+/// The outcome of one attempt.
+enum Attempt {
+    Started(Run),
+    Skipped(Skip),
+    /// The run was withdrawn after this error, and the caller may try again under a new owner.
+    Withdrawn(Error),
     /// The wait for the lock has failed, after it has waited for an outage as the policy says.
     NotAcquired(Error),
 }
 
-/// The job's lock, with the record that was read under it.
-struct Locked {
-    lease: Lease,
-    previous: Previous,
-    schedule: Schedule,
-    tick: String,
+/// How a wait for the job's lock has ended.
+enum Wait {
+    Acquired(Lease),
+    Skipped(Skip),
+    QueueFull,
+    Failed(Error),
 }
 
-/// The outcome of one try to begin a run under the job's lock.
-enum Start {
-    Decided(Begun),
-    /// A write of the record failed with this error and may still arrive, so the caller must use a new owner.
-    Restart(Error),
+pub(super) async fn begin(once: &Once, timeout: Option<Duration>) -> Result<Begun> {
+    let Once { lock, request } = once;
+    let deadline = timeout.map(|timeout| lock.tenure().core().background.now() + timeout);
+    let caller = Caller { request, lock, deadline, has_been_due: false, has_lost_place: false };
+    caller.check()?;
+    if deadline.is_none() && (request.retry_failed || request.force) {
+        lock.warn_of_deadlock();
+    }
+    caller.begin().await
 }
 
-impl Once {
-    pub(super) async fn begin_with_timeout(&self, timeout: Option<Duration>) -> Result<Begun> {
-        let deadline = timeout.map(|timeout| self.now() + timeout);
-        self.check()?;
-        if deadline.is_none() && (self.retry_failed || self.force) {
-            self.lock.warn_of_deadlock();
-        }
-        let mut restarts = 0;
-        let mut unanswered = None;
-        loop {
-            let start = match self.find_through_outage(deadline).await? {
-                Finding::Skip(last) => Start::Decided(Begun::Already(last)),
-                Finding::Locked(locked) => self.begin_under(*locked).await?,
-                Finding::NotAcquired(error) => return Err(error),
-            };
-            match start {
-                Start::Decided(begun) => {
-                    // A restart costs the caller its place in the queue, which must not skip its tick in silence.
-                    return unanswered.filter(|_| self.was_overtaken(&begun)).map_or(Ok(begun), Err);
-                }
-                Start::Restart(error) if restarts == MAX_RESTARTS => return Err(error),
-                Start::Restart(error) => {
-                    restarts += 1;
-                    unanswered = Some(error);
-                }
-            }
-        }
-    }
-
-    fn was_overtaken(&self, begun: &Begun) -> bool {
-        matches!((begun, &self.schedule.rule), (Begun::Already(last), Rule::Tick(tick)) if last.tick.as_ref() != Some(tick))
-    }
-
+impl Caller<'_> {
     fn check(&self) -> Result<()> {
         let invalid = |what: &str| Err(Error::new(ErrorKind::Invalid, what));
         self.lock.tenure().check_run_records()?;
         if self.lock.allows_degraded_lease() {
             return invalid("a run-once job must not have the policy RunWithoutLock");
         }
-        if matches!(self.schedule.rule, Rule::Unset) && !self.force {
+        if matches!(self.request.schedule.rule, Rule::Unset) && !self.request.force {
             return invalid("the job has no schedule: set a period or a tick");
         }
-        self.schedule.check()?;
+        self.request.schedule.check()?;
         self.lock.validate()
     }
 
+    fn core(&self) -> &Arc<Core> {
+        self.lock.tenure().core()
+    }
+
     fn now(&self) -> Moment {
-        self.lock.tenure().core().background.now()
+        self.core().background.now()
     }
 
-    async fn store_time(&self) -> Result<Duration> {
-        self.lock.tenure().core().engine.time(self.lock.key()?).await
+    /// Limits a delay to the time that the caller may still wait.
+    fn limited(&self, delay: Duration) -> Duration {
+        self.deadline.map_or(delay, |deadline| delay.min(deadline.since(self.now())))
     }
 
-    /// Repeats [`find`](Once::find) for as long as the policy waits for an unavailable store.
-    ///
-    /// A failed write of the record is not repeated in this way. The next read could take that record for a failed run,
-    /// and report a job that never ran as skipped.
-    async fn find_through_outage(&self, deadline: Option<Moment>) -> Result<Finding> {
+    async fn begin(mut self) -> Result<Begun> {
+        let mut restarts = 0;
+        let mut awaited_time = None;
+        loop {
+            let skip = match self.attempt_through_outage().await? {
+                Attempt::Started(run) => return Ok(Begun::Now(run)),
+                Attempt::Skipped(skip) => skip,
+                Attempt::Withdrawn(_) if restarts < MAX_RESTARTS => {
+                    restarts += 1;
+                    self.has_lost_place = true;
+                    continue;
+                }
+                Attempt::Withdrawn(error) | Attempt::NotAcquired(error) => return Err(error),
+            };
+            match skip.upcoming {
+                _ if skip.is_for_later_tick && self.has_lost_place => return Err(overtaken(&skip)),
+                // A caller waits for one scheduled time, but again if the store's clock is slower than its own.
+                Some(Upcoming { time, delay })
+                    if *awaited_time.get_or_insert(time) == time && !self.limited(delay).is_zero() =>
+                {
+                    self.sleep(self.limited(delay)).await?;
+                }
+                _ => return Ok(Begun::Already(skip.last)),
+            }
+        }
+    }
+
+    /// Sleeps by the client's clock, which keeps running while the machine is suspended. Fails if the client is closed.
+    async fn sleep(&self, delay: Duration) -> Result<()> {
+        let end = self.now() + delay;
+        while self.now() < end {
+            tokio::time::sleep(end.since(self.now()).min(MAX_POLL_DELAY)).await;
+            self.core().check_open()?;
+        }
+        Ok(())
+    }
+
+    /// Repeats [`attempt`](Caller::attempt) for as long as the policy waits for an unavailable store.
+    async fn attempt_through_outage(&mut self) -> Result<Attempt> {
         let mut outage_began = None;
         loop {
-            let error = match self.find(deadline).await {
+            let error = match self.attempt().await {
                 Err(error) if error.is_unavailable() => error,
-                finding => return finding,
+                attempt => return attempt,
             };
+            self.lose_place();
             let now = self.now();
             let outage_deadline =
                 *outage_began.get_or_insert(now) + self.lock.outage_wait().unwrap_or_default();
-            let remaining =
-                deadline.map_or(outage_deadline, |deadline| deadline.min(outage_deadline)).since(now);
+            let remaining = self.limited(outage_deadline.since(now));
             if remaining.is_zero() {
                 return Err(error);
             }
-            let delay =
-                self.lock.tenure().core().background.jitter(OUTAGE_RETRY_DELAY / 2..OUTAGE_RETRY_DELAY);
+            let delay = self.core().background.jitter(OUTAGE_RETRY_DELAY / 2..OUTAGE_RETRY_DELAY);
             tokio::time::sleep(delay.min(remaining)).await;
         }
     }
 
-    /// Reads the record. If the job may be due, waits for its lock and reads the record again.
-    async fn find(&self, deadline: Option<Moment>) -> Result<Finding> {
-        let tenure = self.lock.tenure();
-        if tenure.guarantees().engine == "etcd" && self.schedule.is_timed() && !self.force {
-            // etcd may have no clock, and reading its clock precisely takes too long to do under the lock.
-            self.store_time().await?;
+    /// An engine without a queue has no order that a fault could disturb.
+    fn lose_place(&mut self) {
+        self.has_lost_place |= self.has_been_due && self.core().guarantees.fifo;
+    }
+
+    /// Reads the record. If the job is due or the record needs an amendment, acquires the lock and decides again.
+    async fn attempt(&mut self) -> Result<Attempt> {
+        if let Some(skip) = self.skip_without_lock().await? {
+            if skip.amendment.is_none() {
+                return Ok(Attempt::Skipped(skip));
+            }
+            return match self.lock.acquire_for_job(None, Some(Duration::ZERO)).await {
+                Err(error) if error.is_timed_out() => Ok(Attempt::Skipped(skip)),
+                acquired => self.attempt_under(acquired?).await,
+            };
         }
-        if let Some(last) = self.skip_without_lock().await? {
-            return Ok(Finding::Skip(last));
-        }
-        let lease = loop {
+        self.has_been_due = true;
+        loop {
             // A single attempt gets the whole request timeout, so a short wait never fails on a free lock. It also
             // reports a store that is full for good, and needs no timer on the caller's runtime.
-            let busy = match self.lock.acquire_for_job(Some(Duration::ZERO)).await {
+            let busy = match self.lock.acquire_for_job(None, Some(Duration::ZERO)).await {
                 Err(error) if error.is_timed_out() => error,
-                attempt => break attempt?,
+                acquired => return self.attempt_under(acquired?).await,
             };
-            let acquired = tokio::select! {
-                biased;
-                acquired = self.wait_in_queue(deadline, busy) => acquired,
-                // The other future is dropped before this branch runs.
-                last = self.wait_until_skipped() => return self.skip_after_wait(last?).await,
+            let skip = match self.wait(busy).await? {
+                Wait::Acquired(lease) => return self.attempt_under(lease).await,
+                Wait::QueueFull => continue,
+                Wait::Skipped(skip) => skip,
+                Wait::Failed(error) if error.is_timed_out() => match self.skip_without_lock().await? {
+                    Some(skip) => skip,
+                    None => return Ok(Attempt::NotAcquired(error)),
+                },
+                Wait::Failed(error) => return Ok(Attempt::NotAcquired(error)),
             };
-            match acquired {
-                Ok(Some(lease)) => break lease,
-                Ok(None) => {}
-                Err(error) if error.is_timed_out() => {
-                    return match self.skip_without_lock().await? {
-                        Some(last) => self.skip_after_wait(last).await,
-                        None => Ok(Finding::NotAcquired(error)),
-                    };
-                }
-                Err(error) => return Ok(Finding::NotAcquired(error)),
-            }
+            return self.skip_after_wait(skip).await;
+        }
+    }
+
+    /// Waits for a lock that was found `busy`, or until the caller can skip the job.
+    async fn wait(&mut self, busy: Error) -> Result<Wait> {
+        let queue = self.core().private_queue(self.lock.key()?, Mode::Exclusive);
+        let wait = tokio::select! {
+            biased;
+            wait = self.wait_in_queue(&queue, busy) => wait,
+            skip = self.wait_until_skipped(&queue) => Wait::Skipped(skip?),
         };
-        // No other caller can write the record now.
-        let view = tenure.inspect_holders(self.lock.key()?).await?;
-        let previous = Previous { run: RunRecord::read(&view, JobLock::HeldByReader)?, read_at: lease.now() };
-        let schedule = self.effective_schedule(previous.run.as_ref())?;
-        let tick = schedule.current_tick(self.store_time()).await?;
-        Ok(Finding::Locked(Box::new(Locked { lease, previous, schedule, tick })))
+        if queue.place() == Place::Lost || matches!(wait, Wait::QueueFull) {
+            self.lose_place();
+        }
+        Ok(wait)
     }
 
     /// Skips the job once the wait that this caller gave up has left the store's queue. The process may exit next, and
@@ -173,124 +217,152 @@ impl Once {
     ///
     /// The removal runs in the background, so it survives cancellation. The engine's request timeout bounds each of its
     /// requests, and the retries of a failed removal are not awaited.
-    async fn skip_after_wait(&self, last: LastRun) -> Result<Finding> {
-        let core = self.lock.tenure().core();
-        core.releases.ended(core, self.lock.key()?).await;
-        Ok(Finding::Skip(last))
+    async fn skip_after_wait(&self, skip: Skip) -> Result<Attempt> {
+        self.core().releases.ended(self.core(), self.lock.key()?).await;
+        Ok(Attempt::Skipped(skip))
     }
 
-    /// Waits for a lock that was found `busy`. Returns `None`, after a pause, if its queue is full.
-    async fn wait_in_queue(&self, deadline: Option<Moment>, busy: Error) -> Result<Option<Lease>> {
+    async fn wait_in_queue(&self, queue: &Arc<LocalQueue>, busy: Error) -> Wait {
         // An error shows this time, so it is rounded to milliseconds.
         let rounded = |time: Duration| time - Duration::from_nanos((time.subsec_nanos() % 1_000_000).into());
-        let remaining = deadline.map(|deadline| rounded(deadline.since(self.now())));
+        let remaining = self.deadline.map(|deadline| rounded(deadline.since(self.now())));
         if remaining == Some(Duration::ZERO) {
-            return Err(busy);
+            return Wait::Failed(busy);
         }
-        match self.lock.acquire_for_job(remaining).await {
+        match self.lock.acquire_for_job(Some(queue), remaining).await {
+            Ok(lease) => Wait::Acquired(lease),
             // Most callers in the queue are about to skip the job. The limits of a policy are the user's choice.
             Err(error) if error.kind() == ErrorKind::Full && !self.lock.has_policy() => {
-                tokio::time::sleep(remaining.map_or(MAX_POLL_DELAY, |wait| wait.min(MAX_POLL_DELAY))).await;
-                Ok(None)
+                tokio::time::sleep(self.limited(MAX_POLL_DELAY)).await;
+                Wait::QueueFull
             }
-            acquired => acquired.map(Some),
+            Err(error) => Wait::Failed(error),
         }
     }
 
-    async fn wait_until_skipped(&self) -> Result<LastRun> {
+    async fn wait_until_skipped(&self, queue: &LocalQueue) -> Result<Skip> {
         let mut delay = FIRST_POLL_DELAY;
-        loop {
+        let skip = loop {
             tokio::time::sleep(delay).await;
             delay = (delay * 2).min(MAX_POLL_DELAY);
             match self.skip_without_lock().await {
-                Ok(Some(last)) => return Ok(last),
+                Ok(Some(skip)) => break skip,
                 Ok(None) => {}
                 // The acquisition decides what an outage means, and the caller keeps its place meanwhile.
                 Err(error) if error.is_unavailable() => {}
                 Err(error) => return Err(error),
             }
+        };
+        // The later tick had arrived first only if this caller is still in the queue, which its next refresh shows.
+        let seen_at = self.now();
+        while skip.is_for_later_tick && matches!(queue.place(), Place::KeptUntil(at) if at < seen_at) {
+            tokio::time::sleep(PLACE_POLL_DELAY).await;
         }
+        Ok(skip)
     }
 
-    /// Returns the last run if the caller can skip the job without acquiring its lock.
-    async fn skip_without_lock(&self) -> Result<Option<LastRun>> {
-        if self.force {
+    /// Returns `None` if the caller must wait for the job's lock.
+    async fn skip_without_lock(&self) -> Result<Option<Skip>> {
+        if self.request.force {
             return Ok(None);
         }
-        let view = self.lock.tenure().inspect_holders(self.lock.key()?).await?;
-        let tick = self.schedule.current_tick(self.store_time()).await?;
-        let Some(last) = RunRecord::read(&view, JobLock::AsInView)? else { return Ok(None) };
-        let is_skipped = self.is_duplicate(&last, &tick)? && self.schedule.in_own_zone(&last).is_none();
-        Ok(is_skipped.then(|| last.last_run()))
+        let needs_lock = |skip: &Skip| skip.amendment.as_ref().is_some_and(|amendment| amendment.is_required);
+        Ok(match self.read_and_decide(JobLock::AsInView).await?.0 {
+            Decision::Skip(skip) if !needs_lock(&skip) => Some(skip),
+            Decision::Skip(_) | Decision::Run(_) => None,
+        })
     }
 
-    /// Returns the schedule of this run. A forced run without a schedule continues that of the last run.
-    fn effective_schedule(&self, last: Option<&StoredRun>) -> Result<Schedule> {
-        match (&self.schedule.rule, last) {
-            (Rule::Unset, Some(last)) => Ok(Schedule::of(last)),
-            (Rule::Unset, None) => Err(Error::new(ErrorKind::Invalid, "the job has no run record")
-                .advice("check the key, or set the job's schedule too")),
-            _ => Ok(self.schedule.clone()),
+    /// Returns the decision, and the record on which it rests.
+    async fn read_and_decide(&self, job_lock: JobLock) -> Result<(Decision, Previous)> {
+        let tenure = self.lock.tenure();
+        let key = self.lock.key()?;
+        let mut stored = RunRecord::read(&tenure.inspect_holders(key).await?, job_lock)?;
+        let read_at = self.now();
+        let before_withdrawn = stored.as_ref().and_then(|stored| tenure.withdrawn_runs().before(stored));
+        if let Some(previous) = &before_withdrawn {
+            stored =
+                previous.stored.as_ref().and_then(|stored| stored.later(read_at.since(previous.read_at)));
         }
+        let schedule = self.request.schedule_after(stored.as_ref())?;
+        let now = match tenure.store_time(key, &schedule).await {
+            // A repair must be possible without a clock, and the time would only go into the record.
+            Err(_) if self.request.force && !schedule.is_calendar() => None,
+            now => now?,
+        };
+        let stored = stored.map(|stored| stored.with_store_time(now));
+        let mut decision = decide(self.request, stored.as_ref(), now)?;
+        if let (Decision::Skip(skip), Some(_)) = (&mut decision, before_withdrawn) {
+            skip.amendment
+                .get_or_insert_with(|| Box::new(Amendment { record: stored.clone(), is_required: false }));
+        }
+        Ok((decision, Previous { stored, read_at }))
     }
 
-    /// Begins a run if one is due.
-    async fn begin_under(&self, Locked { lease, previous, schedule, tick }: Locked) -> Result<Start> {
+    async fn attempt_under(&mut self, lease: Lease) -> Result<Attempt> {
+        // No other caller can write the record now. If the lock is lost, the store rejects this caller's write.
+        let (decision, previous) = self.read_and_decide(JobLock::HeldByReader).await?;
         let recorder = Recorder::new(lease);
-        if let Some(last) = &previous.run
-            && self.is_duplicate(last, &tick)?
-        {
-            if let Some(moved) = self.schedule.in_own_zone(last) {
-                recorder.restore(&Previous { run: Some(moved), read_at: previous.read_at }).await?;
+        let mut skip = match decision {
+            Decision::Run(plan) => return self.start(recorder, *plan, previous).await,
+            Decision::Skip(skip) => skip,
+        };
+        if !recorder.lease.is_held() {
+            self.lose_place();
+        }
+        if let Some(amendment) = skip.amendment.take() {
+            recorder.restore(&Previous { stored: amendment.record, ..previous }).await?;
+        }
+        let _ = recorder.lease.release().await?;
+        Ok(Attempt::Skipped(skip))
+    }
+
+    async fn start(&self, recorder: Recorder, plan: Plan, previous: Previous) -> Result<Attempt> {
+        let Plan { tick, details, scheduled_at, missed_times } = plan;
+        if let Some(time) = scheduled_at {
+            recorder.lease.set_scheduled_at(time);
+        }
+        let record = RunRecord::started(&tick, details);
+        let unstarted = Unstarted::new(Run::new(recorder, record.clone(), self.now(), previous));
+        let error = match unstarted.run().recorder.write(&record).await {
+            // A custom engine, or a database with outdated routines, ignores the numbers of writes. There, a late copy
+            // of this record would replace that of the run's success, and the job would run again. Every store rejects
+            // that copy once its owner has released the lock, so the run starts under a new owner.
+            Ok(Some(unanswered)) if self.request.retry_failed => {
+                let _ = unstarted.withdraw().await?;
+                return Ok(Attempt::Withdrawn(unanswered));
             }
-            let _ = recorder.release().await?;
-            return Ok(Start::Decided(Begun::Already(last.last_run())));
-        }
-        let began = self.now();
-        let succeeded_ago = previous.run.as_ref().and_then(StoredRun::succeeded_ago);
-        let succeeded_ago = succeeded_ago.map(|ago| ago + began.since(previous.read_at));
-        let record = RunRecord::started(&tick, schedule.details(), succeeded_ago);
-        // A custom engine, or a database with outdated routines, ignores the numbers of writes. There, a late copy of
-        // this record would replace that of the run's success, and the job would run again. Every store rejects that
-        // copy once its owner has released the lock, so the run starts under a new owner.
-        if let Some(unanswered) = recorder.write(&record).await?
-            && self.retry_failed
-        {
-            // Otherwise other callers would see a failed run, and could repeat an earlier tick that has succeeded.
-            recorder.restore(&previous).await?;
-            let _ = recorder.release().await?;
-            return Ok(Start::Restart(unanswered));
-        }
-        Ok(Start::Decided(Begun::Now(Run::new(recorder, record, began, previous))))
+            Ok(_) if unstarted.run().lease().loss().is_none() => {
+                self.log_missed_times(missed_times);
+                return Ok(Attempt::Started(unstarted.into_run()));
+            }
+            Ok(_) => renewer::lost(),
+            Err(error) if error.may_have_taken_effect() => error,
+            Err(error) => {
+                drop(unstarted.into_run());
+                error
+            }
+        };
+        self.core().check_open()?;
+        if error.is_lost() { Ok(Attempt::Withdrawn(error)) } else { Err(error) }
     }
 
-    /// Returns whether a run for `this_tick` would duplicate the last run.
-    fn is_duplicate(&self, last: &StoredRun, this_tick: &str) -> Result<bool> {
-        if !self.change_zone {
-            self.schedule.check_zone(last)?;
-        }
-        if self.force {
-            self.check_forced_tick(last, this_tick)?;
-            return Ok(false);
-        }
-        match last.state() {
-            RunState::Running | RunState::Failed if self.retry_failed => Ok(false),
-            // Callers would otherwise pile up behind a run that has outlasted its period. Without an owner, the run may
-            // have died long ago.
-            RunState::Running if self.schedule.is_timed() && last.has_owner() => Ok(true),
-            _ if self.rewind && !self.schedule.is_timed() => Ok(last.tick() == this_tick),
-            _ => self.schedule.is_covered(last, this_tick),
-        }
+    fn log_missed_times(&self, missed: usize) {
+        let (Ok(key), 1..) = (self.lock.key(), missed) else { return };
+        let count = match missed {
+            1 => "1 scheduled time".to_owned(),
+            MAX_MISSED_TIMES => format!("at least {missed} scheduled times"),
+            _ => format!("{missed} scheduled times"),
+        };
+        tracing::warn!(target: LOG_TARGET, %key, missed, "the job has missed {count} before this run");
     }
+}
 
-    /// Rejects a forced run of an earlier tick, because the later tick would then run again.
-    fn check_forced_tick(&self, last: &StoredRun, this_tick: &str) -> Result<()> {
-        let is_earlier =
-            is_comparable(last, this_tick) && super::tick::compare(last.tick(), this_tick).is_gt();
-        if self.schedule.is_timed() || self.rewind || !is_earlier {
-            return Ok(());
-        }
-        let what = format!("the later tick {} has already run", crate::quoted(last.tick()));
-        Err(Error::new(ErrorKind::Invalid, what).advice("rewind the job if the later ticks may run again"))
-    }
+/// A caller that a fault has put behind a later tick must not skip its own in silence.
+fn overtaken(skip: &Skip) -> Error {
+    let tick = crate::quoted(skip.last.tick.as_deref().unwrap_or_default());
+    let what = format!("this caller lost its place in the queue, and the later tick {tick} has run first");
+    Error::new(ErrorKind::Unavailable, what)
+        .advice("rewind the job if this tick must still run")
+        .inconclusive()
 }

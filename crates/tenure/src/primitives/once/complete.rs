@@ -2,18 +2,20 @@
 //!
 //! | The job | The record |
 //! | --- | --- |
+//! | Did not start, because the lease was lost | The previous one |
 //! | Returned, and was not asked to stop | Its result, if the store still has the lock |
 //! | Returned or was cancelled after `close` | A failure |
 //! | Returned or was cancelled after it was told of another loss | None, which also counts as a failure |
 
 use std::sync::{Arc, OnceLock};
 
+use super::record::RunState;
 use super::run::{JobOutcome, Run, final_state};
+use super::withdrawal::Unstarted;
 use crate::base::error::{Error, Result};
 use crate::core::hold::LossCause;
 use crate::core::work::WorkGuard;
 use crate::primitives::lease::Lease;
-use crate::primitives::run_record::RunState;
 
 /// The state in which a job has ended, if it did so without being asked to stop.
 #[derive(Clone, Default)]
@@ -61,6 +63,15 @@ impl Run {
         end: OwnEnd,
         result: Result<Result<T, E>>,
     ) -> Result<JobOutcome<T, E>> {
+        let result = match result {
+            Err(error) if !error.may_have_taken_effect() => {
+                let unstarted = Unstarted::new(self);
+                drop(guard);
+                drop(unstarted);
+                return Err(error);
+            }
+            result => result,
+        };
         let recorded = match end.0.get() {
             // The store may still have the lock of a lost lease. A success that it records is not repeated.
             Some(state) => self.write_end(*state, operation).await,

@@ -14,14 +14,16 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::Stream;
 use futures_util::future::{BoxFuture, join_all};
+use tokio::sync::OnceCell;
 
-use super::status::JobStatus;
+use super::record::{RunRecord, StoredRun};
+use super::status::{JobStatus, Reading};
 use crate::base::error::{ErrorKind, Result};
 use crate::base::key::Key;
+use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
 use crate::client::Tenure;
 use crate::contract::{Cursor, Record};
-use crate::primitives::run_record::RunRecord;
 
 /// How many jobs of a listing are inspected concurrently.
 const CONCURRENT_READS: usize = 64;
@@ -49,6 +51,14 @@ struct Page {
     next: Option<Position>,
 }
 
+/// When a page was read.
+struct PageTimes {
+    read_at: Moment,
+    wall_time: SystemTime,
+    /// The store's time and the moment of that reading, once a job with a schedule has needed it.
+    clock: OnceCell<Option<(Duration, Moment)>>,
+}
+
 impl Tenure {
     /// Lists the jobs whose keys start with a prefix, one page of the store at a time.
     ///
@@ -59,7 +69,7 @@ impl Tenure {
     /// # async fn example(tenure: tenure::Tenure) -> tenure::Result<()> {
     /// let mut jobs = tenure.list_jobs("reports/");
     /// while let Some(job) = jobs.next().await? {
-    ///     if job.is_overdue || job.state == tenure::RunState::Failed {
+    ///     if job.needs_attention() {
     ///         println!("{} needs attention", job.key);
     ///     }
     /// }
@@ -81,8 +91,8 @@ impl Jobs {
     /// Returns the next job, or `None` after the last one.
     ///
     /// # Errors
-    /// `Unavailable` if the store does not reply, `Unsupported` if the engine cannot list run records, and `Closed`
-    /// after [`Tenure::close`]. Calling it again continues at the same job.
+    /// `Unavailable` if the store does not reply, `Unsupported` if the engine cannot list run records or has no clock
+    /// for a job with a schedule, and `Closed` after [`Tenure::close`]. Calling it again continues at the same job.
     ///
     /// # Cancel safety
     /// Dropping the future loses no job.
@@ -140,10 +150,14 @@ impl Position {
         core.check_open()?;
         self.tenure.check_run_records()?;
         let page = core.listings.run(core.engine.list_records(&self.starts_with, self.after.clone())).await?;
-        let now = SystemTime::now();
+        let times = PageTimes {
+            read_at: core.background.now(),
+            wall_time: SystemTime::now(),
+            clock: OnceCell::new(),
+        };
         let mut jobs = VecDeque::new();
         for chunk in page.records.chunks(CONCURRENT_READS) {
-            let statuses = chunk.iter().map(|(key, record, age)| self.status(key, record, *age, now));
+            let statuses = chunk.iter().map(|(key, record, age)| self.status(key, record, *age, &times));
             for status in join_all(statuses).await {
                 match status {
                     Ok(job) => jobs.extend(job),
@@ -156,19 +170,26 @@ impl Position {
         Ok(Page { jobs, next: page.next.map(|after| Position { after: Some(after), ..self.clone() }) })
     }
 
-    /// Interprets a record that had this `age` at `now`. Only a run without a recorded end needs a request.
+    /// Interprets a record of a page. Only a run without a recorded end, or without an age, needs a request of its own.
     async fn status(
         &self,
         key: &Key,
         record: &Record,
         age: Duration,
-        now: SystemTime,
+        times: &PageTimes,
     ) -> Result<Option<JobStatus>> {
+        let tenure = &self.tenure;
         let record = RunRecord::decode(&record.0)?;
         if !record.has_ended() {
-            return self.tenure.job_status(key).await;
+            return tenure.job_status(key).await;
         }
-        let now = self.tenure.is_known_age(age).then_some(now);
-        Ok(record.with_age(age).map(|run| JobStatus::of(key.clone(), &run, now)))
+        let Some(stored) = record.with_age(age).filter(StoredRun::is_of_a_job) else { return Ok(None) };
+        let reading = Reading { stored, at: times.read_at, wall_time: times.wall_time };
+        let clock = match reading.timed_schedule() {
+            None => None,
+            Some(_) if reading.has_not_aged() => return tenure.job_status(key).await,
+            Some(schedule) => *times.clock.get_or_try_init(|| tenure.read_clock(key, &schedule)).await?,
+        };
+        Ok(Some(tenure.status(key, reading, clock)))
     }
 }

@@ -1,20 +1,18 @@
-//! A run in progress, and the writes of its record.
+//! A run in progress, and the ways to end it.
 
 use std::future::Future;
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Duration;
 
-use super::LOG_TARGET;
-use crate::base::error::{Error, ErrorKind, Result};
+use super::record::{LastRun, RunRecord, RunState};
+use super::recorder::{Previous, Recorder};
+use super::withdrawal::Unstarted;
+use super::{LOG_TARGET, ScheduledTime};
+use crate::base::error::Result;
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
 use crate::contract::Released;
 use crate::core::renewer;
 use crate::primitives::lease::Lease;
-use crate::primitives::run_record::{LastRun, RunRecord, RunState, StoredRun};
 
-/// The delay between two attempts to write a record.
-const WRITE_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Longer causes are truncated.
 const MAX_CAUSE_CHARS: usize = 200;
 
@@ -27,7 +25,7 @@ pub enum JobOutcome<T, E> {
     Succeeded(T),
     /// The job ran and returned this error.
     Failed(E),
-    /// The job has already run, or is running.
+    /// The job has already run, is running, or is not due.
     Skipped(LastRun),
 }
 
@@ -52,7 +50,7 @@ pub enum Begun {
     /// The caller should run the job now.
     #[doc(alias = "Started")]
     Now(Run),
-    /// The job has already run, or is running.
+    /// The job has already run, is running, or is not due.
     #[doc(alias = "Skipped")]
     Already(LastRun),
 }
@@ -74,18 +72,12 @@ impl Begun {
 #[derive(Debug)]
 #[must_use = "a run that is dropped has failed"]
 pub struct Run {
-    recorder: Recorder,
+    pub(super) recorder: Recorder,
     /// Boxing keeps [`Begun`] small.
     record: Box<Mutex<RunRecord>>,
     began: Moment,
-    previous: Box<Previous>,
-}
-
-/// What the store had recorded before a run began.
-#[derive(Debug)]
-pub(super) struct Previous {
-    pub(super) run: Option<StoredRun>,
-    pub(super) read_at: Moment,
+    /// What the store had recorded before the run began.
+    pub(super) previous: Box<Previous>,
 }
 
 impl Run {
@@ -96,6 +88,12 @@ impl Run {
     /// Returns the lease that is held during the run. It provides the fencing token and reports a loss.
     pub fn lease(&self) -> &Lease {
         &self.recorder.lease
+    }
+
+    /// Returns the scheduled time that this run serves. See [`Lease::scheduled_at`].
+    #[must_use]
+    pub fn scheduled_at(&self) -> Option<&ScheduledTime> {
+        self.lease().scheduled_at()
     }
 
     /// Sets the exit status that is recorded with the end of the run, for a job that is a program.
@@ -150,14 +148,13 @@ impl Run {
     /// A caller that arrived during this run has skipped the job, unless it retries failed runs.
     ///
     /// # Errors
-    /// As for [`succeed`](Run::succeed).
+    /// As for [`succeed`](Run::succeed). Other clients may then see a failed run, but this client does not.
     ///
     /// # Cancel safety
-    /// Dropping the future releases the lock. The record may show the run as failed.
+    /// The withdrawal continues in the background.
     #[doc(alias("cancel", "rollback"))]
     pub async fn abandon(self) -> Result<Released> {
-        self.recorder.restore(&self.previous).await.map_err(|error| error.called("abandon"))?;
-        self.recorder.release().await
+        Unstarted::new(self).withdraw().await.map_err(|error| error.called("abandon"))
     }
 
     /// Records that the job succeeded, but keeps the lock. Use it to hold the lock for a while after the work.
@@ -185,7 +182,7 @@ impl Run {
     /// Releases the lock of a run whose outcome is settled, so that a failure is only worth a warning.
     pub(super) async fn release_after_end(self) {
         let key = self.lease().key().clone();
-        if let Err(error) = self.recorder.release().await {
+        if let Err(error) = self.recorder.lease.release().await {
             tracing::warn!(target: LOG_TARGET, %key, %error, "the run has ended, but the release failed and is retried in the background");
         }
     }
@@ -217,61 +214,10 @@ impl Run {
 
     pub(crate) async fn finish(self, state: RunState, operation: &'static str) -> Result<Released> {
         self.record(state, operation).await?;
-        self.recorder.release().await
+        self.recorder.lease.release().await
     }
 }
 
 pub(crate) fn final_state(succeeded: bool) -> RunState {
     if succeeded { RunState::Done } else { RunState::Failed }
-}
-
-/// The lock of a job, with the number of records that have been written under it.
-#[derive(Debug)]
-pub(super) struct Recorder {
-    lease: Lease,
-    writes: AtomicU32,
-}
-
-impl Recorder {
-    pub(super) fn new(lease: Lease) -> Recorder {
-        Recorder { lease, writes: AtomicU32::new(0) }
-    }
-
-    /// Writes a record, and retries for one TTL while the store is unavailable. On success, this returns the error of
-    /// an earlier attempt that may still reach the store, if there was one.
-    ///
-    /// The lease alone does not bound the retries, because a store that is full still renews it.
-    pub(super) async fn write(&self, record: &RunRecord) -> Result<Option<Error>> {
-        let lease = &self.lease;
-        let record = record.numbered(lease.owner(), self.writes.fetch_add(1, Ordering::Relaxed) + 1);
-        let give_up_at = lease.now() + lease.ttl();
-        let mut unanswered = None;
-        loop {
-            match lease.write_record(&record).await {
-                Err(error)
-                    if error.kind() == ErrorKind::Unavailable
-                        && lease.is_held()
-                        && lease.now() < give_up_at =>
-                {
-                    tracing::debug!(target: LOG_TARGET, key = %lease.key(), %error, "the run record was not written; retrying");
-                    if error.may_have_taken_effect() {
-                        unanswered = Some(error);
-                    }
-                    tokio::time::sleep(WRITE_RETRY_DELAY).await;
-                }
-                written => return written.map(|()| unanswered),
-            }
-        }
-    }
-
-    /// Writes the previous record back, so that the job is due exactly when it was before.
-    pub(super) async fn restore(&self, previous: &Previous) -> Result<()> {
-        let elapsed = self.lease.now().since(previous.read_at);
-        let record = previous.run.as_ref().map_or_else(RunRecord::blank, |run| run.rewritten(elapsed));
-        self.write(&record).await.map(drop)
-    }
-
-    pub(super) async fn release(self) -> Result<Released> {
-        self.lease.release().await
-    }
 }

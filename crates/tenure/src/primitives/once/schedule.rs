@@ -1,17 +1,12 @@
-//! The schedules of jobs, and the rule by which each decides whether a run is due.
+//! The schedules of jobs: their settings, which of them are valid, and how a record describes them.
 
 use std::time::Duration;
 
-use super::tick;
+#[cfg(feature = "daily")]
+use super::calendar::{self, Calendar, Zone};
+use super::record::{Details, StoredRun};
 use crate::base::duration;
 use crate::base::error::{Error, ErrorKind, Result};
-#[cfg(feature = "daily")]
-use crate::primitives::cron::Cron;
-#[cfg(feature = "daily")]
-use crate::primitives::daily::{self, Daily};
-use crate::primitives::run_record::{Details, StoredRun};
-#[cfg(feature = "daily")]
-use crate::primitives::zone::Zone;
 
 /// The maximum length of a tick's name, in bytes.
 const MAX_TICK_BYTES: usize = 256;
@@ -20,55 +15,59 @@ const DAY: Duration = Duration::from_secs(86_400);
 const MIN_KEEP: Duration = Duration::from_secs(1);
 /// The longest time for which a record with an expiry is kept, in days. Every store can represent it.
 const MAX_KEEP_DAYS: u32 = 36_500;
+/// Scheduled times have whole seconds.
+const MIN_CATCH_UP: Duration = Duration::from_secs(1);
 /// The default slack of a periodic job is this fraction of its period.
 pub(super) const PERIOD_SLACK_DIVISOR: u32 = 10;
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) enum Rule {
+    #[default]
     Unset,
     #[cfg(feature = "daily")]
     Invalid(Error),
     Every(Duration),
     Tick(String),
     #[cfg(feature = "daily")]
-    Daily(Daily),
-    #[cfg(feature = "daily")]
-    Cron(Cron),
+    Calendar(Calendar),
     /// A daily job in this zone whose time is unknown, because version 0.1.0 has recorded its last run.
     #[cfg(feature = "daily")]
     UntimedDaily(Zone),
 }
 
 /// A rule with its settings.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Schedule {
     pub(super) rule: Rule,
     pub(super) slack: Option<Duration>,
+    pub(super) catch_up: Option<Duration>,
     pub(super) keep: Option<Duration>,
 }
 
 impl Schedule {
-    /// Returns the schedule under which a run took place, as far as its record shows it.
-    pub(super) fn of(run: &StoredRun) -> Schedule {
-        let details = run.details();
-        let rule = calendar_rule(run).unwrap_or_else(|| match details.every {
+    /// Returns the schedule that a record registers, or else that of its run, as far as the record shows it.
+    pub(super) fn of(stored: &StoredRun) -> Schedule {
+        let details = stored.details();
+        let rule = calendar_rule(stored).unwrap_or_else(|| match details.every {
             Some(period) => Rule::Every(period),
-            None if run.tick().is_empty() => Rule::Unset,
-            None => Rule::Tick(run.tick().to_owned()),
+            None if stored.tick().is_empty() => Rule::Unset,
+            None => Rule::Tick(stored.tick().to_owned()),
         });
-        Schedule { rule, slack: details.slack, keep: run.configured_keep() }
+        let catch_up = details.registration.as_ref().map(|registration| registration.catch_up);
+        Schedule { rule, slack: details.slack, catch_up, keep: stored.configured_keep() }
     }
 
     /// Returns what the record of a run says about this schedule, apart from its tick.
     pub(super) fn details(&self) -> Details {
         let mut details = Details::default();
-        details.slack = self.slack;
+        // A run that catches up never starts early, so other callers must not count it for the next time.
+        details.slack = if self.catch_up.is_some() { Some(Duration::ZERO) } else { self.slack };
         details.keep = self.keep;
         match &self.rule {
             Rule::Tick(_) => details.has_named_tick = true,
             Rule::Every(period) => details.every = Some(*period),
             #[cfg(feature = "daily")]
-            Rule::Cron(cron) => details.cron = Some(cron.expression().to_owned()),
+            Rule::Calendar(Calendar::Cron(cron)) => details.cron = Some(cron.expression().to_owned()),
             _ => {}
         }
         details
@@ -90,12 +89,20 @@ impl Schedule {
                 invalid("the name of a tick must not contain control characters")
             }
             #[cfg(feature = "daily")]
-            Rule::Daily(_) | Rule::Cron(_) if self.slack.is_some_and(|slack| slack >= DAY) => {
+            Rule::Calendar(_) if self.slack.is_some_and(|slack| slack >= DAY) => {
                 invalid("the slack must be shorter than a day")
             }
             #[cfg(feature = "daily")]
-            Rule::Cron(cron) if self.slack.is_some_and(|slack| slack >= cron.shortest_interval()) => {
+            Rule::Calendar(Calendar::Cron(cron))
+                if self.slack.is_some_and(|slack| slack >= cron.shortest_interval()) =>
+            {
                 invalid("the slack must be shorter than the time between two scheduled times")
+            }
+            _ if self.catch_up.is_some() && !self.is_calendar() => {
+                invalid("only a daily or cron job can catch up, because no other has scheduled times")
+            }
+            _ if self.catch_up.is_some_and(|catch_up| catch_up < MIN_CATCH_UP) => {
+                invalid("the time to catch up must be at least 1s")
             }
             _ => self.check_keep(),
         }
@@ -112,10 +119,14 @@ impl Schedule {
             }
             // A change of the clocks or of the named time makes a day longer than 24 hours.
             #[cfg(feature = "daily")]
-            Rule::Daily(_) if keep < DAY * 2 => "at least two days for a daily job".to_owned(),
+            Rule::Calendar(Calendar::Daily(_)) if keep < DAY * 2 => {
+                "at least two days for a daily job".to_owned()
+            }
             // The times of a schedule can be years apart.
             #[cfg(feature = "daily")]
-            Rule::Cron(_) => "as long as the job exists, because it has a cron schedule".to_owned(),
+            Rule::Calendar(Calendar::Cron(_)) => {
+                "as long as the job exists, because it has a cron schedule".to_owned()
+            }
             _ if keep < MIN_KEEP => format!("at least {MIN_KEEP:?}"),
             _ if keep > DAY * MAX_KEEP_DAYS => format!("at most {MAX_KEEP_DAYS} days, or without an expiry"),
             _ => return Ok(()),
@@ -130,46 +141,21 @@ impl Schedule {
         !matches!(self.rule, Rule::Tick(_))
     }
 
-    /// Returns the tick to record for a run that begins now. `clock` reads the store's clock, and is awaited only if
-    /// the tick depends on it.
-    #[cfg_attr(not(feature = "daily"), expect(unused_variables, reason = "no other tick is a time"))]
-    pub(super) async fn current_tick(&self, clock: impl Future<Output = Result<Duration>>) -> Result<String> {
-        match &self.rule {
-            Rule::Tick(name) => Ok(name.clone()),
-            #[cfg(feature = "daily")]
-            Rule::Daily(day) => day.tick_at(clock.await?, self.slack),
-            #[cfg(feature = "daily")]
-            Rule::Cron(cron) => Ok(cron.tick_at(daily::valid_second(clock.await?)?)),
-            #[cfg(feature = "daily")]
-            Rule::UntimedDaily(zone) => Ok(daily::dated_tick(daily::valid_second(clock.await?)?, "", zone)),
-            _ => Ok(String::new()),
-        }
+    /// Whether the schedule names times of day.
+    pub(super) fn is_calendar(&self) -> bool {
+        !matches!(self.rule, Rule::Unset | Rule::Every(_) | Rule::Tick(_))
     }
 
-    /// Returns whether the last run makes a run for `this_tick` unnecessary.
-    ///
-    /// # Errors
-    /// If the order of two ticks is unclear.
-    pub(super) fn is_covered(&self, last: &StoredRun, this_tick: &str) -> Result<bool> {
-        Ok(match &self.rule {
-            Rule::Unset => false,
+    /// Describes the schedule for an operator.
+    pub(super) fn describe(&self) -> Option<String> {
+        match &self.rule {
+            Rule::Every(period) => Some(format!("every {}", duration::format(*period))),
             #[cfg(feature = "daily")]
-            Rule::Invalid(_) | Rule::UntimedDaily(_) => false,
-            Rule::Every(period) => {
-                last.started_ago()
-                    < period.saturating_sub(self.slack.unwrap_or(*period / PERIOD_SLACK_DIVISOR))
-            }
-            Rule::Tick(_) => is_comparable(last, this_tick) && tick::covers(last.tick(), this_tick)?,
+            Rule::Calendar(daily @ Calendar::Daily(_)) => Some(format!("daily at {daily}")),
             #[cfg(feature = "daily")]
-            Rule::Daily(day) => day.has_run(last.tick(), last.started_ago(), this_tick, self.slack),
-            #[cfg(feature = "daily")]
-            Rule::Cron(cron) => daily::parse_tick(this_tick).is_some_and(|this| {
-                let by_age = this.began - daily::ceil_seconds(last.started_ago());
-                let began = daily::parse_tick(last.tick()).map_or(by_age.max(0), |last| last.began);
-                let due = cron.next_due(began, last.details().slack);
-                due.is_none_or(|time| this.began < cron.opening(time, self.slack))
-            }),
-        })
+            Rule::Calendar(cron) => Some(cron.to_string()),
+            _ => None,
+        }
     }
 }
 
@@ -178,61 +164,28 @@ impl Schedule {
 pub(super) fn is_comparable(last: &StoredRun, named_tick: &str) -> bool {
     let starts_with_year =
         named_tick.split_once('-').is_some_and(|(year, _)| year.len() == 4 && year.parse::<u16>().is_ok());
-    !last.tick().is_empty() && (starts_with_year || calendar_rule(last).is_none())
+    !last.tick().is_empty() && (starts_with_year || rule_of_run(last).is_none())
 }
 
 #[cfg(feature = "daily")]
-impl Schedule {
-    fn zone(&self) -> Option<&Zone> {
-        match &self.rule {
-            Rule::Daily(day) => Some(day.zone()),
-            Rule::Cron(cron) => Some(cron.zone()),
-            _ => None,
-        }
-    }
-
-    /// Rejects a last run that was scheduled in another time zone.
-    pub(super) fn check_zone(&self, last: &StoredRun) -> Result<()> {
-        self.zone().zip(daily::parse_tick(last.tick())).map_or(Ok(()), |(zone, tick)| zone.check(tick.zone))
-    }
-
-    /// Returns the last run in this schedule's time zone, if it is stored with another.
-    pub(super) fn in_own_zone(&self, last: &StoredRun) -> Option<StoredRun> {
-        let tick = match &self.rule {
-            Rule::Daily(day) => day.adopted_tick(last.tick(), self.slack)?,
-            Rule::Cron(cron) => {
-                let tick = daily::parse_tick(last.tick()).filter(|tick| !cron.zone().has_name(tick.zone))?;
-                cron.tick_at(tick.began)
-            }
-            _ => return None,
-        };
-        Some(last.clone().with_tick(tick))
-    }
+fn calendar_rule(stored: &StoredRun) -> Option<Rule> {
+    Calendar::registered(stored).map(Rule::Calendar).or_else(|| rule_of_run(stored))
 }
 
-#[cfg(not(feature = "daily"))]
-impl Schedule {
-    pub(super) fn check_zone(&self, _last: &StoredRun) -> Result<()> {
-        Ok(())
-    }
-
-    pub(super) fn in_own_zone(&self, _last: &StoredRun) -> Option<StoredRun> {
-        None
-    }
-}
-
+/// Returns the rule of a daily or cron run.
 #[cfg(feature = "daily")]
-fn calendar_rule(run: &StoredRun) -> Option<Rule> {
-    let tick = daily::parse_tick(run.tick()).filter(|_| !run.details().has_named_tick)?;
-    match &run.details().cron {
-        Some(expression) => Cron::read(&format!("{expression} {}", tick.zone)).ok().map(Rule::Cron),
-        None => {
-            Daily::of(&tick).map(Rule::Daily).or_else(|| Zone::named(tick.zone).ok().map(Rule::UntimedDaily))
-        }
-    }
+fn rule_of_run(run: &StoredRun) -> Option<Rule> {
+    let is_daily = run.details().cron.is_none() && !run.details().has_named_tick;
+    Calendar::of(run).map(Rule::Calendar).or_else(|| {
+        let tick = calendar::parse_tick(run.tick()).filter(|_| is_daily)?;
+        Zone::named(tick.zone).ok().map(Rule::UntimedDaily)
+    })
 }
 
 #[cfg(not(feature = "daily"))]
-fn calendar_rule(_run: &StoredRun) -> Option<Rule> {
+use rule_of_run as calendar_rule;
+
+#[cfg(not(feature = "daily"))]
+fn rule_of_run(_run: &StoredRun) -> Option<Rule> {
     None
 }

@@ -8,27 +8,37 @@
 
 use std::time::{Duration, SystemTime};
 
-use super::run::Recorder;
-use super::schedule::{PERIOD_SLACK_DIVISOR, Rule, Schedule};
+use super::overdue::{next_run, seconds};
+use super::record::{JobLock, LastRun, RunRecord, RunState, StoredRun};
+use super::recorder::Recorder;
+use super::schedule::{Rule, Schedule};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
+use crate::base::time::Moment;
 use crate::client::Tenure;
-#[cfg(feature = "daily")]
-use crate::primitives::daily;
-use crate::primitives::run_record::{JobLock, RunRecord, RunState, StoredRun};
+
+/// Stores report at most this age for a record that is dated in the future, as for one that was just written.
+const MIN_AGE: Duration = Duration::from_millis(1);
+/// A record that keeps that age for this long is dated in the future. Some stores count time in whole seconds.
+const MAX_TIME_WITHOUT_AGING: Duration = Duration::from_secs(3);
 
 /// What the run record of a job says about it.
 ///
 /// The store's clock measures how long ago a run started, and decides whether a job is overdue. The times of past
 /// events are that long before the present of this machine's clock. Records of versions 0.1.0 and 0.1.1 lack the
-/// period, the exit status, the cause and any earlier success.
+/// period, the exit status, the cause and any earlier success, and those up to 0.1.2 lack earlier failures.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct JobStatus {
     /// The job's key.
     pub key: Key,
+    /// Whether the job has run. If not, only its schedule is registered, and its last run is a
+    /// [placeholder](LastRun::exists).
+    pub has_run: bool,
     /// The state of the last run.
     pub state: RunState,
+    /// How many runs have failed since the last success. A run in progress does not reset it.
+    pub consecutive_failures: u32,
     /// The process and host of the last run, as `pid@host`.
     pub host: String,
     /// The tick of the last run, if the job runs by [ticks](super::Once::tick).
@@ -43,19 +53,44 @@ pub struct JobStatus {
     pub cause: Option<String>,
     /// When the last successful run ended.
     pub succeeded_at: Option<SystemTime>,
-    /// The schedule of the last run, for display, such as `every 1h`, `daily at 02:00 UTC` or `0 2 * * MON UTC`.
+    /// The schedule, for display, such as `every 1h`, `daily at 02:00 UTC` or `0 2 * * MON UTC`.
     pub schedule: Option<String>,
     /// When the next run is or was due. It is `None` for a job that runs by ticks.
     pub next_due: Option<SystemTime>,
-    /// Whether the next run is late by more than its slack, or by more than the default slack if that is longer.
+    /// Whether the next run is late by more than the job's `catch_up`. Without that setting, the limit is the slack, or
+    /// the default slack if that is longer. It is also `true` for a record from the future.
     pub is_overdue: bool,
+    /// Whether the record of a scheduled job is dated in the future, because the store's clock is or was wrong. Its
+    /// times are then unknown, and callers may skip the job until a run is forced.
+    pub is_from_future: bool,
+}
+
+/// A record, with the time at which it was read.
+pub(super) struct Reading {
+    pub(super) stored: StoredRun,
+    pub(super) at: Moment,
+    pub(super) wall_time: SystemTime,
+}
+
+impl Reading {
+    /// Returns the record's schedule, if the store's clock decides when it is due.
+    pub(super) fn timed_schedule(&self) -> Option<Schedule> {
+        Some(Schedule::of(&self.stored))
+            .filter(|schedule| !matches!(schedule.rule, Rule::Unset | Rule::Tick(_)))
+    }
+
+    /// Whether only a later read can show that the record is not from the future.
+    pub(super) fn has_not_aged(&self) -> bool {
+        self.stored.age() <= MIN_AGE
+    }
 }
 
 impl Tenure {
     /// Returns the status of a job, or `None` if it has no run record.
     ///
     /// # Errors
-    /// As for [`inspect`](Tenure::inspect), and `Unsupported` if the engine keeps no run records.
+    /// As for [`inspect`](Tenure::inspect). `Unsupported` if the engine keeps no run records, or if the job has a
+    /// schedule and the store has no clock.
     ///
     /// # Cancel safety
     /// This method only reads.
@@ -63,19 +98,84 @@ impl Tenure {
         let with_context = |error: Error| self.with_context("job_status", error);
         self.check_run_records().map_err(with_context)?;
         let key = Key::new(key).map_err(with_context)?;
-        let read = || async {
-            let view = self.inspect_as("job_status", &key).await?;
-            let run =
-                RunRecord::read(&view, JobLock::AsInView).map_err(|error| with_context(error).key(&key))?;
-            let is_dated = view.note.is_some_and(|(_, age)| self.is_known_age(age));
-            Ok::<_, Error>(run.map(|run| (run, is_dated.then(SystemTime::now))))
-        };
-        let mut found = read().await?;
+        self.read_status(&key).await.map_err(|error| with_context(error).key(&key))
+    }
+
+    async fn read_status(&self, key: &Key) -> Result<Option<JobStatus>> {
+        let mut found = self.read_record(key).await?;
         // Some stores read the holders and the record separately, so a run that begins or ends meanwhile looks dead.
-        if found.as_ref().is_some_and(|(run, _)| run.has_died()) {
-            found = read().await?;
+        if found.as_ref().is_some_and(|reading| reading.stored.has_died()) {
+            found = self.read_record(key).await?;
         }
-        Ok(found.map(|(run, now)| JobStatus::of(key.clone(), &run, now)))
+        let Some(reading) = found else { return Ok(None) };
+        let Some(schedule) = reading.timed_schedule() else {
+            return Ok(Some(self.status(key, reading, None)));
+        };
+        let clock = self.read_clock(key, &schedule).await?;
+        let stored = reading.stored.clone();
+        let has_not_aged = reading.has_not_aged();
+        let status = self.status(key, reading, clock);
+        let is_stuck = has_not_aged && !status.is_from_future && !self.begins_to_age(key, &stored).await?;
+        Ok(Some(if is_stuck { status.dated_in_future() } else { status }))
+    }
+
+    async fn read_record(&self, key: &Key) -> Result<Option<Reading>> {
+        let stored = RunRecord::read(&self.inspect_holders(key).await?, JobLock::AsInView)?;
+        let at = self.core().background.now();
+        Ok(stored.filter(StoredRun::is_of_a_job).map(|stored| Reading {
+            stored,
+            at,
+            wall_time: SystemTime::now(),
+        }))
+    }
+
+    /// Returns whether a record without an age gains one, or is replaced. This needs no date in the record, which those
+    /// of released versions can lack.
+    async fn begins_to_age(&self, key: &Key, stored: &StoredRun) -> Result<bool> {
+        let mut waited = Duration::ZERO;
+        while waited < MAX_TIME_WITHOUT_AGING {
+            let delay = (waited + MIN_AGE * 2).min(MAX_TIME_WITHOUT_AGING - waited);
+            // The caller's runtime may have no timer. If the client is closed meanwhile, the read fails.
+            let _ =
+                self.core().background.renewals().spawn(async move { tokio::time::sleep(delay).await }).await;
+            waited += delay;
+            let reading = self.read_record(key).await?;
+            if !reading.is_some_and(|reading| reading.has_not_aged() && reading.stored.has_record_of(stored))
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Interprets a record. `clock` is the store's time, with the later moment at which it was read.
+    pub(super) fn status(&self, key: &Key, reading: Reading, clock: Option<(Duration, Moment)>) -> JobStatus {
+        let now = clock.map(|(time, read_at)| time.saturating_sub(read_at.since(reading.at)));
+        let is_dated = !(reading.stored.age().is_zero() && self.core().engine.may_lack_clock());
+        let stored = reading.stored.with_store_time(now);
+        let status = JobStatus::of(key.clone(), &stored, now, is_dated.then_some(reading.wall_time));
+        if stored.is_from_future() { status.dated_in_future() } else { status }
+    }
+
+    pub(super) async fn read_clock(
+        &self,
+        key: &Key,
+        schedule: &Schedule,
+    ) -> Result<Option<(Duration, Moment)>> {
+        Ok(self.store_time(key, schedule).await?.map(|time| (time, self.core().background.now())))
+    }
+
+    /// Returns the store's time, if a job with this schedule needs it and the engine can report it.
+    pub(super) async fn store_time(&self, key: &Key, schedule: &Schedule) -> Result<Option<Duration>> {
+        if !schedule.is_timed() {
+            return Ok(None);
+        }
+        let engine = &self.core().engine;
+        let can_use_ages = || !schedule.is_calendar() && !engine.may_lack_clock();
+        match engine.time(key).await {
+            Err(error) if error.kind() == ErrorKind::Unsupported && can_use_ages() => Ok(None),
+            time => time.map(Some),
+        }
     }
 
     /// Discards the run record of a job, and returns whether there was one. The next caller runs the job, whatever its
@@ -89,19 +189,15 @@ impl Tenure {
     pub async fn forget_job(&self, key: impl AsRef<str>, wait: Duration) -> Result<bool> {
         let lock = self.mutex(&key).for_job();
         let forget = async {
-            if self.job_status(&key).await?.is_none() {
+            self.check_run_records()?;
+            if self.read_record(lock.key()?).await?.is_none() {
                 return Ok(false);
             }
-            let recorder = Recorder::new(lock.acquire_for_job(Some(wait)).await?);
+            let recorder = Recorder::new(lock.acquire_for_job(None, Some(wait)).await?);
             recorder.write(&RunRecord::blank()).await?;
-            recorder.release().await.map(|_| true)
+            recorder.lease.release().await.map(|_| true)
         };
         forget.await.map_err(|error| lock.with_context("forget_job", error))
-    }
-
-    /// Only etcd can lack a clock. It then reports an age of zero, which it never does otherwise.
-    pub(super) fn is_known_age(&self, age: Duration) -> bool {
-        !age.is_zero() || self.guarantees().engine != "etcd"
     }
 
     pub(super) fn check_run_records(&self) -> Result<()> {
@@ -114,82 +210,52 @@ impl Tenure {
     }
 }
 
-/// The run that follows the last one.
-struct NextRun {
-    /// When it is due, if the schedule names that time.
-    at: Option<SystemTime>,
-    /// How long after the start of the last run it is overdue.
-    overdue_after: Duration,
-}
-
 impl JobStatus {
-    /// `now` is `None` if the record is not dated.
-    pub(super) fn of(key: Key, run: &StoredRun, now: Option<SystemTime>) -> JobStatus {
-        let schedule = Schedule::of(run);
-        let started_at = now.and_then(|now| now.checked_sub(run.started_ago()));
-        let next = next_run(&schedule, run, started_at);
+    /// Returns whether an operator should look at the job, because a failure stands or it is overdue.
+    #[must_use]
+    pub fn needs_attention(&self) -> bool {
+        self.consecutive_failures > 0 || self.is_overdue
+    }
+
+    /// `now` is the store's time. `wall_time` is `None` if the record's age is unknown.
+    fn of(key: Key, stored: &StoredRun, now: Option<Duration>, wall_time: Option<SystemTime>) -> JobStatus {
+        let schedule = Schedule::of(stored);
+        let run = stored.as_run();
+        let last = run.map_or_else(LastRun::placeholder, StoredRun::last_run);
+        let past = |ago: Option<Duration>| wall_time?.checked_sub(ago?);
+        let started_at = past(run.map(StoredRun::started_ago));
+        let next = next_run(stored, now);
+        let next_due = match (&schedule.rule, next.as_ref().and_then(|next| next.due)) {
+            (Rule::Every(period), _) => started_at.and_then(|start| start.checked_add(*period)),
+            (_, due) => due.and_then(|due| SystemTime::UNIX_EPOCH.checked_add(seconds(due))),
+        };
         JobStatus {
             key,
-            state: run.state(),
-            host: run.last_run().host,
+            has_run: run.is_some(),
+            state: last.state,
+            consecutive_failures: run.map_or(0, StoredRun::consecutive_failures),
+            host: last.host,
             tick: if let Rule::Tick(tick) = &schedule.rule { Some(tick.clone()) } else { None },
             started_at,
-            duration: run.duration(),
-            exit_status: run.details().exit_status,
-            cause: run.details().cause.clone(),
-            succeeded_at: now.zip(run.succeeded_ago()).and_then(|(now, ago)| now.checked_sub(ago)),
-            schedule: describe(&schedule.rule),
-            next_due: next.as_ref().and_then(|next| next.at),
-            is_overdue: next.is_some_and(|next| run.started_ago() > next.overdue_after),
+            duration: run.and_then(StoredRun::duration),
+            exit_status: stored.details().exit_status,
+            cause: stored.details().cause.clone(),
+            succeeded_at: past(run.and_then(StoredRun::succeeded_ago)),
+            schedule: schedule.describe(),
+            next_due,
+            is_overdue: next.is_some_and(|next| next.is_overdue),
+            is_from_future: false,
         }
     }
-}
 
-fn describe(rule: &Rule) -> Option<String> {
-    match rule {
-        Rule::Every(period) => Some(format!("every {}", crate::duration::format(*period))),
-        #[cfg(feature = "daily")]
-        Rule::Daily(day) => Some(format!("daily at {day}")),
-        #[cfg(feature = "daily")]
-        Rule::Cron(cron) => Some(format!("{} {}", cron.expression(), cron.zone().name())),
-        _ => None,
+    fn dated_in_future(self) -> JobStatus {
+        JobStatus {
+            started_at: None,
+            succeeded_at: None,
+            next_due: None,
+            is_overdue: true,
+            is_from_future: true,
+            ..self
+        }
     }
-}
-
-fn next_run(schedule: &Schedule, run: &StoredRun, started_at: Option<SystemTime>) -> Option<NextRun> {
-    let Rule::Every(period) = schedule.rule else { return next_calendar_run(schedule, run) };
-    let tolerance = schedule.slack.unwrap_or_default().max(period / PERIOD_SLACK_DIVISOR);
-    Some(NextRun {
-        at: started_at.and_then(|start| start.checked_add(period)),
-        overdue_after: period.saturating_add(tolerance),
-    })
-}
-
-#[cfg(feature = "daily")]
-fn next_calendar_run(schedule: &Schedule, run: &StoredRun) -> Option<NextRun> {
-    /// A day on which the clocks go back.
-    const LONGEST_DAY: Duration = Duration::from_secs(25 * 3600);
-    let seconds = |seconds: i64| Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
-    let tick = daily::parse_tick(run.tick())?;
-    let (due, default_slack) = match &schedule.rule {
-        Rule::Daily(day) => (day.next_due(&tick)?, daily::DEFAULT_SLACK),
-        Rule::Cron(cron) => {
-            let due = cron.next_due(tick.began, schedule.slack)?;
-            (due, seconds(due - cron.opening(due, None)))
-        }
-        Rule::UntimedDaily(_) => {
-            return Some(NextRun { at: None, overdue_after: LONGEST_DAY + daily::DEFAULT_SLACK * 2 });
-        }
-        _ => return None,
-    };
-    Some(NextRun {
-        at: SystemTime::UNIX_EPOCH.checked_add(seconds(due)),
-        overdue_after: seconds(due - tick.began)
-            .saturating_add(schedule.slack.unwrap_or_default().max(default_slack)),
-    })
-}
-
-#[cfg(not(feature = "daily"))]
-fn next_calendar_run(_schedule: &Schedule, _run: &StoredRun) -> Option<NextRun> {
-    None
 }

@@ -1,10 +1,18 @@
 //! The order of named ticks.
 //!
-//! Ticks that differ in one whole number are compared numerically, two versions as versions, and all other pairs byte
-//! by byte. The `semver` crate does not fit, because release tags also have a `v`, two or four numbers, leading zeros,
-//! or a suffix from Git.
+//! The first of these rules that applies to two ticks decides:
+//!
+//! 1. Ticks that differ only in one whole number are compared by it.
+//! 2. Two versions are compared as versions. The `semver` crate does not fit, because release tags also have a `v`, two
+//!    or four numbers, leading zeros, or a suffix from Git.
+//! 3. Ticks that first differ in whole numbers, both of which end at a separator or at the end, are compared by those.
+//! 4. All other pairs are compared byte by byte.
+//!
+//! The order is transitive within each documented family of ticks, but not across families.
 
 mod numbers;
+#[cfg(test)]
+mod tests;
 
 use std::cmp::Ordering;
 
@@ -23,34 +31,59 @@ const RELEASE_WORDS: [&str; 3] = ["final", "ga", "release"];
 /// The words that mark a revision of a release, as in `1.2.0-hotfix1` and `1.2.0.post1`.
 const REVISION_WORDS: [&str; 8] = ["fix", "hotfix", "p", "patch", "post", "r", "rev", "sp"];
 
-/// Returns whether a run for the tick `last` makes one for `this` unnecessary.
+/// Compares the tick of the last run with a requested one.
 ///
 /// # Errors
-/// If `this` would be skipped although it looks like a later tick.
-pub(super) fn covers(last: &str, this: &str) -> Result<bool> {
-    let is_covered = compare(last, this).is_ge();
-    if is_covered && numbers::compare_first_difference(last, this).is_lt() {
-        let what = format!(
-            "the order of the ticks is unclear: {} sorts before the last tick {}, but has a larger number",
-            quoted(this),
-            quoted(last)
-        );
-        let advice = "let ticks differ in only one number, or pad their numbers with zeros; to continue from this \
-                      tick, rewind the job once";
-        return Err(Error::new(ErrorKind::Invalid, what).advice(advice));
-    }
-    Ok(is_covered)
+/// If the numbers in the ticks contradict their order, and `this` would be skipped or is probably an earlier tick.
+pub(super) fn order(last: &str, this: &str) -> Result<Ordering> {
+    let by_value = compare_values(last, this);
+    let order = by_value.unwrap_or_else(|| last.cmp(this));
+    let by_numbers = numbers::compare_first_difference(last, this);
+    let (sorts, number) = match (order, by_numbers) {
+        _ if are_padded(last, this) => return Ok(order),
+        (Ordering::Greater | Ordering::Equal, Ordering::Less) => ("before", "larger"),
+        (Ordering::Less, Ordering::Greater) if by_value.is_none() && lack_padding(last, this) => {
+            ("after", "smaller")
+        }
+        _ => return Ok(order),
+    };
+    let what = format!(
+        "the order of the ticks is unclear: {} sorts {sorts} the last tick {}, but has a {number} number",
+        quoted(this),
+        quoted(last)
+    );
+    let advice = "let ticks differ in only one number, or pad their numbers with zeros; to continue from this tick, \
+                  rewind the job once";
+    Err(Error::new(ErrorKind::Invalid, what).advice(advice))
 }
 
-/// Compares two ticks.
-pub(super) fn compare(one: &str, other: &str) -> Ordering {
-    if let Some(order) = numbers::compare_counters(one, other) {
-        return order;
-    }
-    match (Version::parse(one), Version::parse(other)) {
-        (Some(one), Some(other)) if one.name == other.name => one.cmp(&other),
-        _ => one.cmp(other),
-    }
+/// Compares two ticks as numbers or versions, if they are comparable in that way.
+fn compare_values(one: &str, other: &str) -> Option<Ordering> {
+    let versions =
+        || Version::parse(one).zip(Version::parse(other)).filter(|(one, other)| one.name == other.name);
+    numbers::compare_counters(one, other)
+        .or_else(|| versions().map(|(one, other)| one.cmp(&other)))
+        .or_else(|| numbers::compare_leading_counters(one, other))
+}
+
+fn is_separator(byte: u8) -> bool {
+    byte.is_ascii() && !byte.is_ascii_alphanumeric()
+}
+
+fn words(tick: &str) -> impl Iterator<Item = &[u8]> {
+    tick.as_bytes().split(|byte| is_separator(*byte))
+}
+
+/// Returns whether two ticks have the same length, and their separators in the same positions, as ULIDs do.
+fn are_padded(one: &str, other: &str) -> bool {
+    words(one).map(<[u8]>::len).eq(words(other).map(<[u8]>::len))
+}
+
+/// Returns whether the first words in which two ticks differ contain numbers, and differ in length.
+fn lack_padding(one: &str, other: &str) -> bool {
+    let has_number = |word: &[u8]| word.iter().any(u8::is_ascii_digit);
+    let difference = words(one).zip(words(other)).find(|(one, other)| one != other);
+    difference.is_some_and(|(one, other)| one.len() != other.len() && has_number(one) && has_number(other))
 }
 
 /// A version. The fields are in order of significance.
@@ -178,92 +211,4 @@ fn parts(text: &str) -> Vec<Part<'_>> {
 
 fn is_number(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn assert_increasing(ticks: &str) {
-        let ticks: Vec<&str> = ticks.split_whitespace().collect();
-        for (index, one) in ticks.iter().enumerate() {
-            for (other_index, other) in ticks.iter().enumerate() {
-                assert_eq!(compare(one, other), index.cmp(&other_index), "{one} and {other}");
-            }
-        }
-    }
-
-    #[test]
-    fn numbers_and_versions_compare_by_value() {
-        assert_increasing("9 10 099 100 18446744073709551616 100000000000000000000");
-        assert_increasing("0.9 0.10 v1 1.9.0 v1.9.1 1.10 1.10.0.1 V1.10.2 1.100.0 v2 9.0.0 v10 10.0.1");
-        assert_increasing(
-            "1.0.0-alpha 1.0.0-alpha.1 1.0.0-alpha.beta 1.0.0-beta 1.0.0-beta.2 1.0.0-beta.11 1.0.0-rc.1 1.0.0",
-        );
-        assert_increasing("1.9.0 1.10.0a1 1.10.0b2 1.10.0-rc9 1.10.0rc10 1.10.0 1.10.0+9 1.10.0+10");
-        assert_increasing("v1.2.3 v1.2.3-9-gf00ba47 v1.2.3-10-g0a1b2c3 v1.2.4");
-        assert_increasing("2026.9 2026.10 2026.12.17 2026.12.17-2 2026.12.17-10 2027.01.9 2027.01.10");
-        assert_increasing("20261217.9 20261217.10 20261218.1");
-        assert_increasing(
-            "1.9.0.RELEASE 1.9.0.post1 1.10.0.dev1 1.10.0.Final 1.10.0_1 1.10.0-hotfix1 1.10.0-r2 1.11",
-        );
-        assert_increasing("release-1.9.0 release-1.10.0 release-v1.11");
-        assert_increasing("shop/api@v9 shop/api@v10");
-        for same in ["1.2.0", "v1.2", "v1.02.0.0"] {
-            assert_eq!(compare("1.2", same), Ordering::Equal, "{same}");
-        }
-    }
-
-    #[test]
-    fn ticks_that_differ_in_one_whole_number_compare_by_it() {
-        for pattern in [
-            "build-#",
-            "r#",
-            "#th",
-            "20261226-#",
-            "2026-12-26.#",
-            "main-#-ä",
-            "job-123456.#",
-            "T09:00:#Z",
-            "web2:1.#",
-        ] {
-            assert_increasing(
-                &["9", "10", "099", "100"].map(|number| pattern.replace('#', number)).join(" "),
-            );
-        }
-    }
-
-    #[test]
-    fn a_tick_that_looks_later_is_rejected_instead_of_skipped() {
-        for (last, this) in [
-            ("V9__init", "V10__users"),
-            ("main-99-a1", "main-100-b2"),
-            ("2026-9-30", "2026-10-1"),
-            ("202612.9", "202612.10"),
-        ] {
-            let error = covers(last, this).unwrap_err().to_string();
-            assert!(error.contains(last) && error.contains(this), "{error}");
-        }
-        for (last, this) in
-            [("V2__b", "V1__a"), ("build-10", "build-9"), ("1.1", "1.05"), ("a", "a"), ("b1", "a1")]
-        {
-            assert!(covers(last, this).unwrap(), "{last} and {this}");
-        }
-        assert!(covers("2026-12-17T02:00:00.5Z", "2026-12-17T02:00:00.25Z").unwrap());
-    }
-
-    #[test]
-    fn all_other_pairs_compare_as_text() {
-        assert_increasing("0a1b2c3 10ffe21 1e10000 2b1 9abcdef a b");
-        assert_increasing("2026-12-16 2026-12-17 2026-12-17T02:00 2026-12-17T02:00Z 2026-9-1");
-        assert_increasing("2026-12-17T02:00:00.25Z 2026-12-17T02:00:00.5Z");
-        assert_increasing("1797814803.05 1797814803.125 1797814803.25 1797814803.5 1797814804.1");
-        assert_increasing("20261217020000.25 20261217020000.5");
-        assert_increasing("1.05 1.1");
-        assert_increasing("1.10. 1.10.x 1.9.0 api-1.10.0 release-1.9.0 v vé");
-        assert_increasing("20261217.090000.25 20261217.090000.5");
-        assert_increasing("2026.12.17-09.00.00.25 2026.12.17-09.00.00.5");
-        assert_increasing("run-1797814803.25 run-1797814803.5");
-        assert_increasing("1.2.0+19ab000 1.2.0+2fab000");
-    }
 }

@@ -55,6 +55,10 @@ pub(super) async fn serve(
     };
     match outcome {
         Ok((Acquired::Granted(grant), ttl, program)) => {
+            if let Err(event) = prepare_for_delivery(&grant, ttl, &mut commands).await {
+                grant.discard().await;
+                return reply.finish(&event);
+            }
             let is_supervised = program.is_some();
             let held_until = request.max_hold.map(|max_hold| Moment::now() + max_hold);
             let granted =
@@ -62,10 +66,32 @@ pub(super) async fn serve(
             granted.serve(grant, program).await;
         }
         Ok((Acquired::Skipped(last), ..)) => {
-            reply.finish(&Event::Skipped { last_run: RunSummary::of(&last) })
+            reply.finish(&Event::Skipped { last_run: last.exists().then(|| RunSummary::of(&last)) })
         }
         Err(event) => reply.finish(&event),
     }
+}
+
+/// Gives a grant its full TTL. Fails with the final event if the request ends first.
+async fn prepare_for_delivery(
+    grant: &Grant,
+    ttl: Duration,
+    commands: &mut Commands,
+) -> Result<(), Event<'static>> {
+    if grant.remaining() < ttl - ttl / 5 {
+        tokio::select! {
+            biased;
+            event = interruption(commands) => return Err(event),
+            () = Box::pin(grant.fill_ttl(ttl)) => {}
+        }
+    }
+    if grant.remaining().is_zero() && !grant.is_degraded() {
+        return Err(Event::Failed(Problem::new(
+            "lost",
+            "the lock was lost immediately after it had been acquired",
+        )));
+    }
+    Ok(())
 }
 
 impl Acquire {
@@ -146,12 +172,6 @@ impl Attempt<'_> {
         if grant.is_degraded() && request.program.is_some() {
             let message = "the store is unavailable, and a supervised program never runs without its lock";
             return Err(Problem::new("unavailable", message));
-        }
-        if grant.remaining() < ttl - ttl / 5 {
-            Box::pin(grant.fill_ttl(ttl)).await;
-        }
-        if grant.remaining().is_zero() && !grant.is_degraded() {
-            return Err(Problem::new("lost", "the lock was lost immediately after it had been acquired"));
         }
         Ok(Acquired::Granted(grant))
     }
@@ -238,6 +258,9 @@ impl Attempt<'_> {
         job = job.retry_failed(fields.retry_failed);
         if let Some(slack) = fields.slack {
             job = job.slack(slack);
+        }
+        if let Some(duration) = fields.catch_up {
+            job = job.catch_up(duration);
         }
         if let Some(duration) = fields.keep_for {
             job = job.keep_for(duration);

@@ -44,7 +44,8 @@ pub(super) enum Event<'a> {
         renewal_error: Option<String>,
     },
     Skipped {
-        last_run: RunSummary,
+        /// `None` if a job that catches up has never run.
+        last_run: Option<RunSummary>,
     },
     Done(Outcome<'a>),
     Failed(Problem),
@@ -82,6 +83,8 @@ pub(super) struct Granted<'a> {
     pub(super) slot: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) slot_key: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) scheduled_at: Option<String>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) degraded: bool,
 }

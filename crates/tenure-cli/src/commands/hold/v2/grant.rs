@@ -107,7 +107,16 @@ impl Grant {
             tokens: if leases.len() > 1 { each.collect() } else { Default::default() },
             slot: slot.map(|(number, _)| number),
             slot_key: slot.map(|(_, lease)| lease.key().as_str()),
+            scheduled_at: main.scheduled_at().map(ToString::to_string),
             degraded: main.is_degraded(),
+        }
+    }
+
+    /// Ends a grant that the client was never told of. A run is withdrawn, and locks are released in the background.
+    pub(super) async fn discard(self) {
+        if let Grant::Run(run) = self {
+            // If this fails, the library still does not count the run for this client.
+            let _ = Box::pin(run.abandon()).await;
         }
     }
 

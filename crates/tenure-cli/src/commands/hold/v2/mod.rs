@@ -68,6 +68,7 @@ const FEATURES: &[&str] = &[
     "ping",
     "program",
     "max_hold",
+    "catch_up",
     "retry",
     "policy",
     "test_store",

@@ -68,6 +68,7 @@ pub(super) struct LockFields {
 pub(super) struct JobFields {
     pub(super) schedule: Schedule,
     pub(super) slack: Option<Duration>,
+    pub(super) catch_up: Option<Duration>,
     pub(super) retry_failed: bool,
     pub(super) keep_for: Option<Duration>,
 }
@@ -295,7 +296,8 @@ fn job(fields: &mut Fields) -> Result<JobFields, String> {
     };
     let slack = if matches!(schedule, Schedule::Tick { .. }) { None } else { fields.optional("slack_ms")? };
     let retry_failed = fields.flag("retry_failed")?;
-    Ok(JobFields { schedule, slack, retry_failed, keep_for: fields.optional("keep_for_ms")? })
+    let catch_up = fields.optional("catch_up_ms")?;
+    Ok(JobFields { schedule, slack, catch_up, retry_failed, keep_for: fields.optional("keep_for_ms")? })
 }
 
 fn program(fields: &mut Fields) -> Result<ProgramFields, String> {

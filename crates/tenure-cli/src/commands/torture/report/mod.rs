@@ -15,6 +15,7 @@ use super::judge::RunInfo;
 use super::{Result, format_counts};
 use crate::exit::Exit;
 use crate::output::latency::{Latencies, micros};
+use crate::output::names::escape_for_terminal;
 
 /// How the report is printed.
 #[derive(Clone, Copy)]
@@ -32,7 +33,8 @@ pub(super) fn show(info: &RunInfo, history: &History, format: Format, page: Opti
             .map_err(|error| format!("cannot write the report to {}: {error}", file.display()))?;
     }
     let text = match format {
-        Format::Text => report.text(),
+        // A saved history may come from anywhere.
+        Format::Text => escape_for_terminal(&report.text()),
         Format::Json => report.json(),
     };
     std::io::stdout().lock().write_all(text.as_bytes())?;

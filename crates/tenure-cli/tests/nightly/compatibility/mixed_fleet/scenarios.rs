@@ -38,6 +38,10 @@ pub(super) fn run_all(engine: &str, fleet: &Fleet) {
         }
     }
 
+    if guarantees["notes"] == true {
+        registered_schedules(released, current);
+    }
+
     let clients = [released, current, released, current];
     if supports("shared") {
         contention::readers_and_writers(&clients);
@@ -227,6 +231,21 @@ fn once_per_day(first: &Client, second: &Client) {
     second.run(&job, "echo ran").exits(0).prints("");
     second.run(&[&["--retry-failed"], &job[..]].concat(), "echo ran").exits(0).prints("ran\n");
     first.run(&[&["--retry-failed"], &job[..]].concat(), "echo ran").exits(0).prints("");
+}
+
+/// A release knows nothing of `--catch-up`, and must run or skip as if no schedule were registered.
+fn registered_schedules(released: &Client, current: &Client) {
+    let key = &current.key("registered");
+    let hour = (std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() / 3600 + 6) % 24;
+    let daily_at = &format!("--daily-at={hour:02}:00");
+    current.run(&[daily_at, "--catch-up=1h", key], "echo ran").exits(0).prints("");
+    released.run(&[daily_at, key], "echo ran").exits(0).prints("ran\n");
+    for edited in [daily_at, &format!("--schedule=30 {hour} * * *")] {
+        current.run(&[edited, "--catch-up=1d", key], "echo ran").exits(0).prints("");
+        released.run(&[daily_at, key], "echo ran").exits(0).prints("");
+    }
+    current.run(&["--force", key], "echo ran").exits(0).prints("ran\n");
+    released.run(&[daily_at, key], "echo ran").exits(0).prints("");
 }
 
 fn expiring_records(first: &Client, second: &Client) {

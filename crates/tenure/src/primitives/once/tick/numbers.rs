@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use super::Part;
+use super::{Part, is_separator};
 
 /// The fewest digits of a Unix time, or of a date and a time without separators.
 const MIN_TIMESTAMP_DIGITS: usize = 9;
@@ -32,6 +32,19 @@ pub(super) fn compare_counters(one: &str, other: &str) -> Option<Ordering> {
     let is_counter = first.kind == Kind::Whole && second.kind == Kind::Whole;
     (is_counter && one.len() == other.len() && differences.next().is_none())
         .then(|| Part::of(first.bytes).cmp(&Part::of(second.bytes)))
+}
+
+/// Compares ticks that first differ in two unequal whole numbers, if each ends at a separator or at the end.
+pub(super) fn compare_leading_counters(one: &str, other: &str) -> Option<Ordering> {
+    let one = pieces(one);
+    let other = pieces(other);
+    let index = one.iter().zip(&other).position(|(one, other)| one.bytes != other.bytes)?;
+    let is_counter = |pieces: &[Piece<'_>]| {
+        pieces[index].kind == Kind::Whole
+            && pieces.get(index + 1).is_none_or(|next| is_separator(next.bytes[0]))
+    };
+    let order = Part::of(one[index].bytes).cmp(&Part::of(other[index].bytes));
+    (is_counter(&one) && is_counter(&other) && order.is_ne()).then_some(order)
 }
 
 /// Compares the first whole numbers in which two ticks differ, unless a fraction differs before them.

@@ -6,6 +6,8 @@ use std::fmt;
 use std::time::Duration;
 
 pub(super) use self::details::Details;
+#[cfg(feature = "daily")]
+pub(super) use self::details::Registration;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Owner;
 use crate::contract::{Holder, Record, View};
@@ -16,6 +18,8 @@ pub(super) const DAY_DIGITS: usize = 7;
 const BLANK_AGE: Duration = Duration::from_secs(1000 * 365 * 86_400);
 /// The cause of a run whose end was never recorded.
 const DIED: &str = "the process died or lost its lock";
+/// How far a run's start may be ahead of the store's clock, as after a failover, before it counts as wrongly dated.
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
 
 /// The state of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -39,7 +43,8 @@ impl fmt::Display for RunState {
     }
 }
 
-/// The last run of a job.
+/// The last run of a job. If a job with `catch_up` is skipped before its first run, this is a
+/// [placeholder](LastRun::exists).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct LastRun {
@@ -53,11 +58,24 @@ pub struct LastRun {
     pub tick: Option<String>,
 }
 
+impl LastRun {
+    /// Returns whether the job has run. If not, the other fields mean nothing: they describe a run without a host that
+    /// succeeded a thousand years ago.
+    #[must_use]
+    pub fn exists(&self) -> bool {
+        !self.host.is_empty()
+    }
+
+    pub(super) fn placeholder() -> LastRun {
+        LastRun { state: RunState::Done, started_ago: BLANK_AGE, host: String::new(), tick: None }
+    }
+}
+
 impl View {
     /// Returns the last run of the job with this key, or `None` if it has never run or its record has expired.
     #[must_use]
     pub fn last_run(&self) -> Option<LastRun> {
-        Some(RunRecord::read(self, JobLock::AsInView).ok()??.last_run())
+        Some(RunRecord::read(self, JobLock::AsInView).ok()??.as_run()?.last_run())
     }
 }
 
@@ -117,10 +135,9 @@ pub(super) struct RunRecord {
 
 impl RunRecord {
     /// Returns the record of a run of this process that begins now.
-    pub(super) fn started(tick: &str, details: Details, succeeded_ago: Option<Duration>) -> RunRecord {
+    pub(super) fn started(tick: &str, details: Details) -> RunRecord {
         let host =
             crate::base::process::escaped_label(|character| !character.is_whitespace() && character != ';');
-        let details = Details { success: succeeded_ago, ..details };
         RunRecord { state: RunState::Running, took: Duration::ZERO, host, details, tick: tick.to_owned() }
     }
 
@@ -128,7 +145,7 @@ impl RunRecord {
     /// without a tick that failed long ago, which suppresses nothing.
     pub(super) fn blank() -> RunRecord {
         let details = Details { keep: Some(Duration::ZERO), ..Details::default() };
-        RunRecord::started("", details, None).ended(RunState::Failed, BLANK_AGE)
+        RunRecord::started("", details).ended(RunState::Failed, BLANK_AGE)
     }
 
     /// Reads the record of a key, unless there is none or it has expired. The record of a run in progress never
@@ -142,6 +159,7 @@ impl RunRecord {
         if has_died {
             record.state = RunState::Failed;
             record.details.cause = Some(DIED.to_owned());
+            record.details.died = record.details.owner;
         }
         Ok(record.with_age(*age))
     }
@@ -154,7 +172,7 @@ impl RunRecord {
     /// Returns the run of a record of this age, unless the record has expired.
     pub(super) fn with_age(self, age: Duration) -> Option<StoredRun> {
         let is_expired = self.has_ended() && self.is_expired(age);
-        (!is_expired).then_some(StoredRun { record: self, age })
+        (!is_expired).then_some(StoredRun { record: self, age, now: None })
     }
 
     fn may_be_of(&self, holder: &Holder) -> bool {
@@ -174,6 +192,22 @@ impl RunRecord {
     pub(super) fn ended(&self, state: RunState, took: Duration) -> RunRecord {
         let ran = (self.state == state).then(|| self.details.ran.unwrap_or(self.took));
         RunRecord { state, took, details: Details { ran, ..self.details.clone() }, ..self.clone() }
+    }
+
+    /// Returns a record with the same start and expiry, to be written `elapsed` later than this one. A write resets the
+    /// age of a record, so the age moves into its other fields.
+    pub(super) fn aged(&self, elapsed: Duration) -> RunRecord {
+        let keep = self.details.keep.map(|keep| keep.saturating_sub(elapsed));
+        let details = Details { keep, ran: self.recorded_duration(), ..self.details.clone() };
+        RunRecord { took: self.took + elapsed, details, ..self.clone() }
+    }
+
+    fn recorded_duration(&self) -> Option<Duration> {
+        (self.has_ended() && !self.has_died()).then(|| self.details.ran.unwrap_or(self.took))
+    }
+
+    fn has_died(&self) -> bool {
+        self.details.cause.as_deref() == Some(DIED)
     }
 
     /// Returns the record as an owner's write with this number stores it.
@@ -214,9 +248,45 @@ impl RunRecord {
 pub(super) struct StoredRun {
     record: RunRecord,
     age: Duration,
+    /// The store's time at that moment, if it was read.
+    now: Option<Duration>,
 }
 
 impl StoredRun {
+    /// Returns a [blank](RunRecord::blank) record that does not expire.
+    #[cfg(feature = "daily")]
+    pub(super) fn lasting_blank() -> StoredRun {
+        let record = RunRecord { details: Details::default(), ..RunRecord::blank() };
+        StoredRun { record, age: Duration::ZERO, now: None }
+    }
+
+    pub(super) fn with_store_time(self, now: Option<Duration>) -> StoredRun {
+        StoredRun { now, ..self }
+    }
+
+    /// Returns the record as it would be read `elapsed` later, unless it has expired by then.
+    pub(super) fn later(&self, elapsed: Duration) -> Option<StoredRun> {
+        self.record.clone().with_age(self.age + elapsed)
+    }
+
+    /// Returns `None` for a blank record, which may carry a registration but stands for no run.
+    pub(super) fn as_run(&self) -> Option<&StoredRun> {
+        (self.record.took < BLANK_AGE).then_some(self)
+    }
+
+    /// Whether the record has a run or a registration. An older version that rewrites a record drops the latter.
+    pub(super) fn is_of_a_job(&self) -> bool {
+        self.as_run().is_some() || self.details().registration.is_some()
+    }
+
+    pub(super) fn age(&self) -> Duration {
+        self.age
+    }
+
+    pub(super) fn has_record_of(&self, other: &StoredRun) -> bool {
+        self.record == other.record
+    }
+
     pub(super) fn state(&self) -> RunState {
         self.record.state
     }
@@ -239,16 +309,43 @@ impl StoredRun {
     pub(super) fn duration(&self) -> Option<Duration> {
         match self.state() {
             RunState::Running => Some(self.started_ago()),
-            _ if self.has_died() => None,
-            _ => Some(self.details().ran.unwrap_or(self.record.took)),
+            _ => self.record.recorded_duration(),
         }
     }
 
     pub(super) fn has_died(&self) -> bool {
-        self.details().cause.as_deref() == Some(DIED)
+        self.record.has_died()
     }
 
-    /// Returns the expiry that the run was given, which [`rewritten`](StoredRun::rewritten) shortens in the record.
+    /// Returns the owner that began the run, if the run has not recorded an end.
+    pub(super) fn unfinished_owner(&self) -> Option<Owner> {
+        if self.record.has_ended() { self.details().died } else { self.details().owner }
+    }
+
+    /// Returns how many runs have failed since the last success. A run in progress does not change that.
+    pub(super) fn consecutive_failures(&self) -> u32 {
+        match self.state() {
+            RunState::Done => 0,
+            RunState::Running => self.details().failures,
+            RunState::Failed => self.details().failures.saturating_add(1),
+        }
+    }
+
+    /// Returns whether the run started in the future, because the store's clock was wrong then or is wrong now.
+    pub(super) fn is_from_future(&self) -> bool {
+        self.start().zip(self.now).is_some_and(|(start, now)| start > now + MAX_CLOCK_SKEW)
+    }
+
+    /// Returns the run's start by the store's clock. Released versions record it only in the tick of a calendar job.
+    fn start(&self) -> Option<Duration> {
+        #[cfg(feature = "daily")]
+        if self.details().start.is_none() && !self.details().has_named_tick {
+            return super::calendar::parse_tick(self.tick())?.began.try_into().ok().map(Duration::from_secs);
+        }
+        self.details().start
+    }
+
+    /// Returns the expiry that the run was given, which [`aged`](RunRecord::aged) shortens in the record.
     pub(super) fn configured_keep(&self) -> Option<Duration> {
         let shortened_by = self.record.took.saturating_sub(self.duration().unwrap_or_default());
         Some(self.details().keep?.saturating_add(shortened_by))
@@ -263,12 +360,17 @@ impl StoredRun {
     }
 
     #[cfg(feature = "daily")]
-    pub(super) fn with_tick(self, tick: String) -> StoredRun {
-        StoredRun { record: RunRecord { tick, ..self.record }, ..self }
+    pub(super) fn amended(mut self, tick: Option<String>, registration: Option<Registration>) -> StoredRun {
+        self.record.tick = tick.unwrap_or(self.record.tick);
+        self.record.details.registration = registration;
+        self
     }
 
+    /// The record's age understates this if its write arrived late, and the recorded start does if the clock has since
+    /// been set back. Neither can overstate it.
     pub(super) fn started_ago(&self) -> Duration {
-        self.age + self.record.took
+        let since_start = self.now.zip(self.details().start).map(|(now, start)| now.saturating_sub(start));
+        (self.age + self.record.took).max(since_start.unwrap_or_default())
     }
 
     pub(super) fn last_run(&self) -> LastRun {
@@ -276,13 +378,9 @@ impl StoredRun {
         LastRun { state: self.state(), started_ago: self.started_ago(), host: self.record.host.clone(), tick }
     }
 
-    /// Returns a record with the same start and expiry, to be written `elapsed` after this one was read. A write resets
-    /// the age of a record, so the age moves into its other fields.
+    /// Returns the record to write back `elapsed` after this one was read.
     pub(super) fn rewritten(&self, elapsed: Duration) -> RunRecord {
-        let age = self.age + elapsed;
-        let keep = self.details().keep.map(|keep| keep.saturating_sub(age));
-        let details = Details { keep, ran: self.duration(), ..self.details().clone() };
-        RunRecord { took: self.record.took + age, details, ..self.record.clone() }
+        self.record.aged(self.age + elapsed)
     }
 }
 
@@ -302,7 +400,7 @@ mod tests {
     use crate::contract::{Mode, Wake};
 
     fn started(tick: &str) -> RunRecord {
-        RunRecord { host: "77@web-1".into(), ..RunRecord::started(tick, Details::default(), None) }
+        RunRecord { host: "77@web-1".into(), ..RunRecord::started(tick, Details::default()) }
     }
 
     fn view(record: Record, age: Duration, owners: &[u128]) -> View {
@@ -357,11 +455,22 @@ mod tests {
             cause: Some("ä;keep=0\n".to_owned()),
             ran: seconds(4),
             success: seconds(5),
+            start: seconds(7),
+            served: Some(-8),
+            failures: 9,
+            is_repeat: true,
+            died: Some(Owner::from_id(0xcd)),
+            registration: Some(details::Registration {
+                due: 10,
+                catch_up: Duration::from_secs(11),
+                schedule: "0 2,4 * * * UTC".to_owned(),
+            }),
             keep: seconds(6),
         };
         let text = "run1 failed 5 77@web-1;owner=000000000000000000000000000000ab;write=0000000002;by=tick;\
                     every=1000;cron=0%202%20*%20*%20MON;slack=2000;exit=3;cause=%C3%A4%3Bkeep%3D0%0A;ran=4000;\
-                    success=5000;keep=6000 7";
+                    success=5000;start=7000;served=-8;failures=9;repeat=1;died=000000000000000000000000000000cd;\
+                    next=10,11000,0%202,4%20*%20*%20*%20UTC;keep=6000 7";
         assert_eq!(record.encode(), text);
         assert_eq!(RunRecord::decode(text.replace(";exit", ";later=1;exit").as_bytes()).unwrap(), record);
     }

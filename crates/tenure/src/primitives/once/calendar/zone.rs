@@ -13,7 +13,7 @@ pub(crate) struct Zone {
 }
 
 impl Zone {
-    pub(super) fn named(name: &str) -> Result<Zone> {
+    pub(crate) fn named(name: &str) -> Result<Zone> {
         let unknown = || {
             Error::new(ErrorKind::Invalid, format!("there is no time zone \"{}\"", name.escape_debug()))
                 .advice("use an IANA name, such as Europe/Berlin")
@@ -23,21 +23,21 @@ impl Zone {
         Ok(Zone { rules, name })
     }
 
-    pub(super) fn rules(&self) -> &TimeZone {
+    pub(crate) fn rules(&self) -> &TimeZone {
         &self.rules
     }
 
-    pub(super) fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         &self.name
     }
 
     /// Returns whether a stored name stands for this zone. It may since have been replaced by another name.
-    pub(super) fn has_name(&self, stored: &str) -> bool {
+    pub(crate) fn has_name(&self, stored: &str) -> bool {
         stored == self.name || Zone::named(stored).is_ok_and(|zone| zone.name == self.name)
     }
 
     /// Rejects a last run that was scheduled in another time zone.
-    pub(super) fn check(&self, stored: &str) -> Result<()> {
+    pub(crate) fn check(&self, stored: &str) -> Result<()> {
         if self.has_name(stored) {
             return Ok(());
         }

@@ -1,30 +1,47 @@
-//! Jobs that many machines start and that run once per period.
+//! Jobs that many machines start and that run once per period, tick or scheduled time.
 //!
-//! A caller reads the job's [run record](super::run_record) and skips the job if it has already run. Otherwise it
-//! acquires the job's lock, reads the record again, and writes a `running` record. It replaces that with the outcome
-//! before it releases the lock. The store accepts a record only from the lock's holder.
+//! One pure function, [`decision::decide`], says whether a caller runs its job. Its inputs are the caller's request,
+//! the job's [run record](record) and the store's time. [`begin`] calls it without the job's lock, and again under the
+//! lock if the job is due. The caller then writes a `running` record, and replaces that with the outcome before it
+//! releases the lock. The store accepts a record only from the lock's holder.
+//!
+//! | Modules | Purpose |
+//! | --- | --- |
+//! | [`decision`], [`schedule`], [`tick`], `calendar`, [`overdue`] | The rules, which perform no I/O |
+//! | [`record`] | The stored format |
+//! | [`begin`], [`run`], [`complete`], [`recorder`], [`withdrawal`] | A run, from the wait for its lock to its outcome |
+//! | [`status`], [`listing`] | What an operator sees |
 
 mod begin;
+#[cfg(feature = "daily")]
+mod calendar;
 mod complete;
+mod decision;
 mod listing;
+mod overdue;
+mod record;
+mod recorder;
 pub(crate) mod run;
 mod schedule;
+mod scheduled_time;
 mod status;
 mod tick;
+pub(crate) mod withdrawal;
 
 use std::time::Duration;
 
+#[cfg(feature = "daily")]
+use self::calendar::Calendar;
+use self::decision::Request;
 pub use self::listing::Jobs;
+pub use self::record::{LastRun, RunState};
 pub use self::run::{Begun, JobOutcome, Run};
-use self::schedule::{Rule, Schedule};
+use self::schedule::Rule;
+pub use self::scheduled_time::ScheduledTime;
 pub use self::status::JobStatus;
 use crate::base::error::Result;
 use crate::client::Tenure;
 use crate::policy::Policy;
-#[cfg(feature = "daily")]
-use crate::primitives::cron::Cron;
-#[cfg(feature = "daily")]
-use crate::primitives::daily::Daily;
 use crate::primitives::lease::Lease;
 use crate::primitives::lock::Lock;
 
@@ -59,11 +76,7 @@ const LOG_TARGET: &str = "tenure::once";
 #[derive(Clone, Debug)]
 pub struct Once {
     lock: Lock,
-    schedule: Schedule,
-    retry_failed: bool,
-    rewind: bool,
-    change_zone: bool,
-    force: bool,
+    request: Request,
 }
 
 impl Tenure {
@@ -71,20 +84,18 @@ impl Tenure {
     /// [`tick`](Once::tick) or, with the feature `daily`, `daily_at` or `schedule`.
     #[must_use = "a job does nothing until it is run"]
     pub fn once(&self, job: impl AsRef<str>) -> Once {
-        Once {
-            lock: self.mutex(job).for_job(),
-            schedule: Schedule { rule: Rule::Unset, slack: None, keep: None },
-            retry_failed: false,
-            rewind: false,
-            change_zone: false,
-            force: false,
-        }
+        Once { lock: self.mutex(job).for_job(), request: Request::default() }
     }
 }
 
 impl Once {
+    fn with(mut self, change: impl FnOnce(&mut Request)) -> Once {
+        change(&mut self.request);
+        self
+    }
+
     fn with_rule(self, rule: Rule) -> Once {
-        Once { schedule: Schedule { rule, ..self.schedule }, ..self }
+        self.with(|request| request.schedule.rule = rule)
     }
 
     /// Runs the job once per period. It is skipped if a run *started* less than `period` minus the [slack](Once::slack)
@@ -105,7 +116,7 @@ impl Once {
     /// as `02:00`, which is in UTC, or as `02:00 Europe/Berlin`.
     ///
     /// The first caller of each day, by the store's clock, runs the job. A late run therefore does not suppress the
-    /// next day's run, and a job that is started every hour catches up by itself.
+    /// next day's run. If you call the job more often than daily, also set [`catch_up`](Once::catch_up).
     ///
     /// If a clock change skips the time, the next valid time counts. A time that occurs twice counts once. The time
     /// zone is stored in the run record, and a caller with a different zone is rejected unless it sets
@@ -115,21 +126,45 @@ impl Once {
     #[cfg(feature = "daily")]
     #[must_use]
     pub fn daily_at(self, time: impl AsRef<str>) -> Once {
-        self.with_rule(Daily::read(time.as_ref()).map_or_else(Rule::Invalid, Rule::Daily))
+        self.with_rule(Calendar::daily(time.as_ref()).map_or_else(Rule::Invalid, Rule::Calendar))
     }
 
     /// Runs the job once for each time of a cron schedule with five fields, such as `0 2 * * MON`, which is in UTC, or
     /// `0 2 1 * * Europe/Berlin`.
     ///
-    /// A run is due if a scheduled time, minus the [slack](Once::slack), has passed since the last run started. That
-    /// also holds after the schedule is edited. A job that has missed several times runs once. Clock changes and time
-    /// zones work as for [`daily_at`](Once::daily_at), but a wildcard or a step in the minute or hour matches each
-    /// time that exists.
+    /// Without [`catch_up`](Once::catch_up), a run is due if a scheduled time, minus the [slack](Once::slack), has
+    /// passed since the last run started. That also holds after the schedule is edited. A job that has missed several
+    /// times runs once. Clock changes and time zones work as for [`daily_at`](Once::daily_at), but a wildcard in the
+    /// minute or hour matches each time that exists.
     #[cfg(feature = "daily")]
     #[doc(alias("cron", "weekly", "monthly"))]
     #[must_use]
     pub fn schedule(self, schedule: impl AsRef<str>) -> Once {
-        self.with_rule(Cron::read(schedule.as_ref()).map_or_else(Rule::Invalid, Rule::Cron))
+        self.with_rule(Calendar::cron(schedule.as_ref()).map_or_else(Rule::Invalid, Rule::Calendar))
+    }
+
+    /// Makes a daily or cron job follow its scheduled times exactly, however often it is called. A run serves the
+    /// latest scheduled time that has passed, if that is at most `duration` ago and has not been served.
+    /// [`Lease::scheduled_at`] returns that time. The duration must be at least a second.
+    ///
+    /// If nothing is due and the next time is within the [slack](Once::slack), the caller waits for that time. A caller
+    /// that skips the job registers a new or edited schedule, so that [`Tenure::job_status`] knows it. The job is
+    /// overdue `duration` after a time that no run has served.
+    ///
+    /// # Examples
+    /// ```
+    /// # async fn send_bills(_: Option<&tenure::ScheduledTime>) -> std::io::Result<()> { Ok(()) }
+    /// # async fn example(tenure: tenure::Tenure) -> tenure::Result<()> {
+    /// let six_hours = std::time::Duration::from_secs(6 * 3600);
+    /// let bills = tenure.once("bills").schedule("0 0 1 * * Europe/Berlin").catch_up(six_hours);
+    /// let outcome = bills.run(async |lease| send_bills(lease.scheduled_at()).await).await?;
+    /// # Ok(()) }
+    /// ```
+    #[cfg(feature = "daily")]
+    #[doc(alias("misfire_grace_time", "starting_deadline"))]
+    #[must_use]
+    pub fn catch_up(self, duration: Duration) -> Once {
+        self.with(|request| request.schedule.catch_up = Some(duration))
     }
 
     /// Sets whether this job may change the time zone that is stored with the key. It is off by default, so that
@@ -139,7 +174,7 @@ impl Once {
     #[cfg(feature = "daily")]
     #[must_use]
     pub fn change_zone(self, change_zone: bool) -> Once {
-        Once { change_zone, ..self }
+        self.with(|request| request.change_zone = change_zone)
     }
 
     /// Makes the run record expire `duration` after the run has ended. By default, a record is kept forever. Set this
@@ -153,23 +188,23 @@ impl Once {
     #[doc(alias("expire", "retention"))]
     #[must_use]
     pub fn keep_for(self, duration: Duration) -> Once {
-        Once { schedule: Schedule { keep: Some(duration), ..self.schedule }, ..self }
+        self.with(|request| request.schedule.keep = Some(duration))
     }
 
     /// Sets how much earlier than scheduled the next run may start, because schedulers are not exact. The default is a
     /// tenth of the period, or five minutes for a daily job. For a cron schedule, it is five minutes or a tenth of the
-    /// time since the previous scheduled time, whichever is less.
+    /// time since the previous scheduled time, whichever is less. With `catch_up`, an early caller waits instead.
     #[must_use]
     pub fn slack(self, slack: Duration) -> Once {
-        Once { schedule: Schedule { slack: Some(slack), ..self.schedule }, ..self }
+        self.with(|request| request.schedule.slack = Some(slack))
     }
 
     /// Runs the job once per named tick. It is skipped if an earlier run had the same tick or a later one.
     ///
     /// Use this for exact schedules, where each machine knows which tick it starts, such as `2026-12-17T02:00`. Names
-    /// must increase. Names that differ in one number, such as `build-9` and `build-10`, are compared numerically, two
-    /// versions such as `v1.10.0` as versions, and all other pairs lexicographically. A tick that would be skipped
-    /// although its first differing number is larger is rejected instead. A later tick waits for a run in progress.
+    /// must increase. Versions such as `v1.10.0` are compared as versions, and names that first differ in a number,
+    /// such as `V9__init` and `V10__users`, by that number. All other pairs are compared lexicographically, and are
+    /// rejected if their numbers make the order unclear. A later tick waits for a run in progress.
     #[must_use]
     pub fn tick(self, name: impl Into<String>) -> Once {
         self.with_rule(Rule::Tick(name.into()))
@@ -179,14 +214,15 @@ impl Once {
     /// correct a tick that was too high. Off by default.
     #[must_use]
     pub fn rewind(self, rewind: bool) -> Once {
-        Once { rewind, ..self }
+        self.with(|request| request.rewind = rewind)
     }
 
-    /// Sets whether a failed run is ignored, so that the next caller runs the job again. With this setting, a caller
-    /// that arrives during a run waits for its outcome. It is off by default.
+    /// Sets whether the next caller repeats a run that has failed. With this setting, a caller that arrives during a
+    /// run waits for its outcome. An earlier tick is still skipped, and so is one that had succeeded before a
+    /// [forced](Once::force) run failed. It is off by default.
     #[must_use]
     pub fn retry_failed(self, retry: bool) -> Once {
-        Once { retry_failed: retry, ..self }
+        self.with(|request| request.retry_failed = retry)
     }
 
     /// Sets whether the job runs even if it is not due, as for a repair by hand. The run is recorded like any other,
@@ -194,7 +230,7 @@ impl Once {
     /// run. It is off by default.
     #[must_use]
     pub fn force(self, force: bool) -> Once {
-        Once { force, ..self }
+        self.with(|request| request.force = force)
     }
 
     /// Sets the value that others see while the job runs, such as its reason. See [`Lock::value`].
@@ -235,7 +271,7 @@ impl Once {
     /// client is closed during the job, or if the lease has reported its loss, as through [`Lease::should_stop`].
     ///
     /// # Cancel safety
-    /// Dropping the future drops the job and releases the lock. A run that had begun counts as failed.
+    /// Dropping the future drops the job and releases the lock. A job that had started counts as failed.
     ///
     /// # Errors
     /// As for [`begin`](Once::begin), in which case the job has not started. `Lost` as for [`Lease::run`], and if the
@@ -306,16 +342,19 @@ impl Once {
     /// async function.
     ///
     /// # Cancel safety
-    /// Dropping the future releases the lock. If the record was already written, it shows a failed run.
+    /// Dropping the future releases the lock, and withdraws the run if its record was already written.
     ///
     /// # Errors
     /// `Invalid` if the schedule is missing or invalid, `Unsupported` if the engine keeps no records, otherwise as for
-    /// [`Lock::acquire`]. After `Unavailable` the record may show a failed run.
+    /// [`Lock::acquire`]. `Unavailable` also if a later tick has run after this caller lost its place in the queue.
+    ///
+    /// If the store cannot be reached to withdraw a run, other clients see a failed run. This client still knows that
+    /// the job has not run, so the call can be repeated.
     pub fn begin(&self) -> impl Future<Output = Result<Begun>> + Send + use<> {
         self.clone().begin_as("once", None)
     }
 
-    /// Like [`begin`](Once::begin), but waits at most `wait` for the job's lock.
+    /// Like [`begin`](Once::begin), but waits at most `wait` for the job's scheduled time and its lock.
     ///
     /// A caller has to wait for a run in progress if it has a later tick or uses
     /// [`retry_failed`](Once::retry_failed), and for a client that uses the key as an ordinary lock. Allow a second or
@@ -331,10 +370,13 @@ impl Once {
     }
 
     async fn begin_as(self, operation: &'static str, wait: Option<Duration>) -> Result<Begun> {
-        let begun =
-            self.begin_with_timeout(wait).await.map_err(|error| self.lock.with_context(operation, error))?;
-        if let (Begun::Already(_), Ok(key)) = (&begun, self.lock.key()) {
-            tracing::info!(target: LOG_TARGET, %key, outcome = "skipped", "the job has already run, or is running");
+        // The box keeps the futures of `run` and `begin` small.
+        let begun = Box::pin(begin::begin(&self, wait))
+            .await
+            .map_err(|error| self.lock.with_context(operation, error))?;
+        if let (Begun::Already(last), Ok(key)) = (&begun, self.lock.key()) {
+            let reason = if last.exists() { "has already run, or is running" } else { "is not due yet" };
+            tracing::info!(target: LOG_TARGET, %key, outcome = "skipped", "the job {reason}");
         }
         Ok(begun)
     }

@@ -10,12 +10,12 @@ use jiff::civil::{Date, Time};
 use jiff::tz::{AmbiguousOffset, TimeZone};
 use jiff::{Span, Timestamp};
 
+use super::{Timing, Zone};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::primitives::run_record::DAY_DIGITS;
-use crate::primitives::zone::Zone;
+use crate::primitives::once::record::DAY_DIGITS;
 
 /// By default, a day begins this much before the named time, because schedulers and clocks are not exact.
-pub(super) const DEFAULT_SLACK: Duration = Duration::from_secs(300);
+pub(crate) const DEFAULT_SLACK: Duration = Duration::from_secs(300);
 /// A run that moves across midnight by at most this many seconds remains the run of the same night, although its date
 /// changes. Otherwise a move from 23:00 to 01:00 would run the job twice within two hours.
 const MAX_NIGHTLY_SHIFT: i64 = 6 * 3600;
@@ -31,10 +31,10 @@ pub(crate) struct Daily {
 }
 
 /// A parsed tick of a daily or cron job, such as `2026-12-21T01:00:03.0200005Z[Europe/Berlin]`.
-pub(super) struct Tick<'a> {
+pub(crate) struct Tick<'a> {
     /// When the run began, in seconds since the Unix epoch.
-    pub(super) began: i64,
-    pub(super) zone: &'a str,
+    pub(crate) began: i64,
+    pub(crate) zone: &'a str,
     /// This is `None` for a cron job, and in the ticks of version 0.1.0.
     day: Option<Day>,
 }
@@ -72,46 +72,32 @@ impl Daily {
         &self.zone
     }
 
-    /// Returns the named time on the day after that of a run, in seconds since the Unix epoch.
-    pub(super) fn next_due(&self, last: &Tick<'_>) -> Option<i64> {
-        Some(self.occurrence_on(last.day?.date.tomorrow().ok()?))
+    pub(super) fn latest(&self, moment: i64) -> i64 {
+        self.occurrence_on(self.date_at(moment))
     }
 
-    /// Returns the tick of a run that begins at `now`, the time since the Unix epoch.
-    pub(crate) fn tick_at(&self, now: Duration, slack: Option<Duration>) -> Result<String> {
-        let now = valid_second(now)?;
-        let slack = slack_seconds(slack);
-        Ok(self.tick(now, self.date_at(now + slack), slack))
+    pub(super) fn time_after(&self, moment: i64) -> Option<i64> {
+        Some(self.occurrence_on(self.date_at(moment).tomorrow().ok()?))
     }
 
-    fn tick(&self, began: i64, date: Date, slack: i64) -> String {
-        let date_digit = (SAME_DATE_DIGIT + i64::from((date - utc_date(began)).get_days())).clamp(0, 9);
-        let day = format!(".{:02}{:02}{:02}{date_digit}", self.at.hour(), self.at.minute(), slack % 60);
+    /// Returns the tick of a run that begins at `began`, and belongs to the date of the scheduled `time`.
+    pub(super) fn tick_at(&self, began: i64, time: i64, slack: Option<Duration>) -> String {
+        let days = (self.date_at(time) - utc_date(began)).get_days();
+        let date_digit = (SAME_DATE_DIGIT + i64::from(days)).clamp(0, 9);
+        let seconds = slack_seconds(slack) % 60;
+        let day = format!(".{:02}{:02}{seconds:02}{date_digit}", self.at.hour(), self.at.minute());
         dated_tick(began, &day, &self.zone)
     }
 
-    /// Returns the tick that the last run would have had under this schedule, if it ran in another time zone.
-    pub(crate) fn adopted_tick(&self, last: &str, slack: Option<Duration>) -> Option<String> {
-        let last = parse_tick(last).filter(|tick| !self.has_zone_of(tick))?;
-        let slack = slack_seconds(slack);
-        Some(self.tick(last.began, self.date_of(&last, slack), slack))
-    }
-
-    /// Returns whether the last run covers the day of the run with the tick `this`. The last run is dated by its tick,
-    /// `last`. If that is not a daily tick, it is dated by `ago`.
-    pub(crate) fn has_run(&self, last: &str, ago: Duration, this: &str, slack: Option<Duration>) -> bool {
-        let Some(Tick { began: now, .. }) = parse_tick(this) else { return false };
-        let slack = slack_seconds(slack);
-        let last_date = match parse_tick(last) {
-            Some(last) => self.date_of(&last, slack),
-            None => self.date_at((now - ceil_seconds(ago) + slack).max(0)),
-        };
-        last_date >= self.date_at(now + slack)
+    /// Returns the time of this schedule on the date that an earlier run covers.
+    pub(super) fn served_by(&self, run: &Tick<'_>, slack: Option<Duration>, timing: Timing) -> i64 {
+        self.occurrence_on(self.date_of(run, slack_seconds(slack), timing))
     }
 
     /// Returns the date of this schedule that an earlier run covers. That run may have had another schedule.
-    fn date_of(&self, run: &Tick<'_>, slack: i64) -> Date {
-        if self.has_zone_of(run) && run.day.is_none_or(|day| self.differs_by_seconds(day, slack)) {
+    fn date_of(&self, run: &Tick<'_>, slack: i64, timing: Timing) -> Date {
+        let has_moved = |day| timing == Timing::Early && self.differs_by_seconds(day, slack);
+        if self.zone.has_name(run.zone) && run.day.is_none_or(has_moved) {
             return self.date_at(run.began + slack);
         }
         let zone = Zone::named(run.zone).unwrap_or_else(|_| self.zone.clone());
@@ -128,10 +114,6 @@ impl Daily {
     fn differs_by_seconds(&self, day: Day, slack: i64) -> bool {
         let minutes = self.at.duration_since(day.at).as_mins().abs();
         minutes.min(MINUTES_PER_DAY - minutes) <= 1 && day.slack_seconds != slack % 60
-    }
-
-    fn has_zone_of(&self, tick: &Tick<'_>) -> bool {
-        self.zone.has_name(tick.zone)
     }
 
     /// Returns the date of the last occurrence of the named time that is not after `moment`.
@@ -170,15 +152,16 @@ impl fmt::Display for Daily {
 }
 
 /// Converts a reading of the store's clock to seconds since the Unix epoch.
-pub(super) fn valid_second(now: Duration) -> Result<i64> {
-    let second = i64::try_from(now.as_secs()).ok().filter(|second| Timestamp::from_second(*second).is_ok());
+pub(crate) fn valid_second(now: Option<Duration>) -> Result<i64> {
+    let second = now.and_then(|now| i64::try_from(now.as_secs()).ok());
+    let second = second.filter(|second| Timestamp::from_second(*second).is_ok());
     second.ok_or_else(|| {
         Error::new(ErrorKind::Internal, "the store's clock is outside the range of valid dates")
     })
 }
 
 /// Returns the tick of a run that began at a second. `fraction` is empty, or starts with a dot.
-pub(super) fn dated_tick(began: i64, fraction: &str, zone: &Zone) -> String {
+pub(crate) fn dated_tick(began: i64, fraction: &str, zone: &Zone) -> String {
     let began = Timestamp::from_second(began).unwrap_or_default().to_string();
     format!("{}{fraction}Z[{}]", began.trim_end_matches('Z'), zone.name())
 }
@@ -193,7 +176,7 @@ fn time_of_day(text: &str) -> Option<Time> {
     Time::new(number(hour)?, number(minute)?, 0, 0).ok()
 }
 
-pub(super) fn parse_tick(text: &str) -> Option<Tick<'_>> {
+pub(crate) fn parse_tick(text: &str) -> Option<Tick<'_>> {
     let (time, zone) = text.strip_suffix(']')?.split_once('[')?;
     let began = time.parse::<Timestamp>().ok()?.as_second();
     let day = time.split_once('.').and_then(|(_, digits)| parse_day(digits.strip_suffix('Z')?, began));
@@ -217,7 +200,7 @@ fn utc_date(second: i64) -> Date {
     TimeZone::UTC.to_datetime(Timestamp::from_second(second).unwrap_or_default()).date()
 }
 
-fn slack_seconds(slack: Option<Duration>) -> i64 {
+pub(super) fn slack_seconds(slack: Option<Duration>) -> i64 {
     ceil_seconds(slack.unwrap_or(DEFAULT_SLACK))
 }
 
@@ -228,10 +211,22 @@ pub(super) fn ceil_seconds(span: Duration) -> i64 {
 
 #[cfg(test)]
 mod tests {
+    use super::super::Calendar;
     use super::*;
+    use crate::primitives::once::record::{Details, RunRecord};
 
     fn second(time: &str) -> i64 {
         time.parse::<Timestamp>().unwrap().as_second()
+    }
+
+    fn tick_at(daily: &Calendar, now: i64, slack: Option<Duration>) -> String {
+        daily.tick(now, daily.latest_opened(now, slack), slack)
+    }
+
+    /// Returns whether a run with the tick `last`, which started `ago` seconds before `now`, covers the current day.
+    fn has_run(daily: &Calendar, last: &str, ago: u64, now: i64, slack: Option<Duration>) -> bool {
+        let last = RunRecord::started(last, Details::default()).with_age(Duration::from_secs(ago)).unwrap();
+        daily.served_by(&last, now, slack, Timing::Early) >= daily.latest_opened(now, slack)
     }
 
     /// Each row: a time of day, a moment, and the start of the day that contains the moment.
@@ -278,13 +273,13 @@ mod tests {
     #[test]
     fn each_day_of_a_year_has_one_run() {
         for zone in ["UTC", "Europe/Berlin", "America/New_York", "Australia/Lord_Howe", "Africa/Casablanca"] {
-            let daily = Daily::read(&format!("02:30 {zone}")).unwrap();
+            let daily = Calendar::daily(&format!("02:30 {zone}")).unwrap();
             let mut now = second("2026-01-01T12:00:00Z");
             let mut last = String::new();
             let mut runs = 0;
             for _ in 0..365 * 24 {
-                let this = daily.tick_at(Duration::from_secs(now.cast_unsigned()), None).unwrap();
-                if last.is_empty() || !daily.has_run(&last, Duration::ZERO, &this, None) {
+                let this = tick_at(&daily, now, None);
+                if last.is_empty() || !has_run(&daily, &last, 0, now, None) {
                     last = this;
                     runs += 1;
                 }
@@ -296,11 +291,8 @@ mod tests {
 
     #[test]
     fn a_run_is_dated_by_its_tick_or_by_its_age() {
-        let daily = Daily::read("02:00 Europe/Berlin").unwrap();
-        let has_run = |last: &str, ago: u64, now: &str| {
-            let this = daily.tick_at(Duration::from_secs(second(now).cast_unsigned()), None).unwrap();
-            daily.has_run(last, Duration::from_secs(ago), &this, None)
-        };
+        let daily = Calendar::daily("02:00 Europe/Berlin").unwrap();
+        let has_run = |last: &str, ago: u64, now: &str| has_run(&daily, last, ago, second(now), None);
         let late = "2026-12-20T22:00:00Z[Europe/Berlin]";
         assert!(has_run(late, 0, "2026-12-21T00:54:59Z"));
         assert!(!has_run(late, 0, "2026-12-21T00:55:00Z"), "a late run takes nothing from the next day");
@@ -308,7 +300,7 @@ mod tests {
             assert!(has_run(older, 60, "2026-12-21T00:56:00Z"));
             assert!(!has_run(older, 61, "2026-12-21T00:56:00Z"));
         }
-        let error = daily.zone.check("UTC").unwrap_err().to_string();
+        let error = daily.zone().check("UTC").unwrap_err().to_string();
         assert!(error.contains("in the time zone UTC, not Europe/Berlin"), "{error}");
     }
 
@@ -319,9 +311,9 @@ mod tests {
         let mut runs = Vec::new();
         for now in (second("2026-12-20T12:00:00Z")..).step_by(1800) {
             let edit = edits.iter().rfind(|(at, _)| second(&format!("2026-12-{at}:00Z")) <= now);
-            let daily = Daily::read(edit.map_or(first, |(_, time)| time)).unwrap();
-            let this = daily.tick_at(Duration::from_secs(now.cast_unsigned()), None).unwrap();
-            if last.is_empty() || !daily.has_run(&last, Duration::ZERO, &this, None) {
+            let daily = Calendar::daily(edit.map_or(first, |(_, time)| time)).unwrap();
+            let this = tick_at(&daily, now, None);
+            if last.is_empty() || !has_run(&daily, &last, 0, now, None) {
                 runs.push(this[8..16].to_owned());
                 last = this;
             } else if let Some(adopted) = daily.adopted_tick(&last, None) {
@@ -365,19 +357,14 @@ mod tests {
 
     #[test]
     fn a_shorter_slack_does_not_repeat_a_run() {
-        let daily = Daily::read("02:00").unwrap();
-        let tick =
-            |now, slack| daily.tick_at(Duration::from_secs(second(now).cast_unsigned()), slack).unwrap();
-        let early = tick("2026-12-21T01:56:00Z", None);
-        let none = Some(Duration::ZERO);
-        assert!(daily.has_run(&early, Duration::ZERO, &tick("2026-12-21T02:00:00Z", none), none));
+        let daily = Calendar::daily("02:00").unwrap();
+        let early = tick_at(&daily, second("2026-12-21T01:56:00Z"), None);
+        assert!(has_run(&daily, &early, 0, second("2026-12-21T02:00:00Z"), Some(Duration::ZERO)));
     }
 
     #[test]
     fn golden_ticks_and_zone_names() {
-        let tick_at = |text: &str| {
-            Daily::read(text).unwrap().tick_at(Duration::from_millis(1_797_814_803_999), None).unwrap()
-        };
+        let tick_at = |text: &str| tick_at(&Calendar::daily(text).unwrap(), 1_797_814_803, None);
         assert_eq!(tick_at("2:00"), "2026-12-21T01:00:03.0200004Z[UTC]");
         assert_eq!(tick_at("02:00 europe/berlin"), "2026-12-21T01:00:03.0200005Z[Europe/Berlin]");
         assert_eq!(tick_at("02:00 Asia/Calcutta"), tick_at("02:00 Asia/Kolkata"));

@@ -1,19 +1,16 @@
-//! The schedule of a job that runs once for each time that a cron expression matches.
-//!
-//! Each scheduled time *opens* a little early, because schedulers are not exact. A run is due if a time has opened
-//! since the last run began. That rule needs only the start of the last run, so it also covers an edited schedule.
-//!
-//! All times are seconds since the Unix epoch.
+//! The scheduled times of a cron expression.
 
 use std::iter::successors;
 use std::time::Duration;
 
+use croner::errors::CronError;
 use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
 use jiff::Timestamp;
 
-use super::daily::{DEFAULT_SLACK, ceil_seconds, dated_tick};
+use super::daily::{DEFAULT_SLACK, ceil_seconds};
 use super::zone::Zone;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::quoted;
 
 /// The name of each field, and its values.
 const FIELDS: [(&str, &str); 5] = [
@@ -23,6 +20,12 @@ const FIELDS: [(&str, &str); 5] = [
     ("month", "1 to 12 or JAN to DEC"),
     ("day of the week", "0 to 7 or SUN to SAT"),
 ];
+/// The names that the parser knows only by their first three letters.
+const FULL_NAMES: &str = "JANUARY FEBRUARY MARCH APRIL JUNE JULY AUGUST SEPTEMBER OCTOBER NOVEMBER DECEMBER \
+                          MONDAY TUESDAY WEDNESDAY THURSDAY FRIDAY SATURDAY SUNDAY";
+/// No zone's clocks go back by more than this many seconds.
+const MAX_CLOCK_CHANGE: i64 = 2 * 3600;
+const FIVE_FIELDS: &str = "it must have five fields";
 const MAX_EXPRESSION_BYTES: usize = 256;
 /// The default slack is at most this fraction of the time since the previous scheduled time.
 const DEFAULT_SLACK_DIVISOR: i64 = 10;
@@ -46,6 +49,11 @@ impl Cron {
             let what = format!("a schedule must be at most {MAX_EXPRESSION_BYTES} bytes long");
             return Err(Error::new(ErrorKind::Invalid, what));
         }
+        Cron::parse(text)
+    }
+
+    /// Like [`read`](Cron::read), without the limit on the length, which a stored zone name may exceed.
+    pub(super) fn parse(text: &str) -> Result<Cron> {
         let invalid = |reason: &str| {
             let what = format!("\"{}\" is not a cron schedule: {reason}", text.trim().escape_debug());
             Error::new(ErrorKind::Invalid, what).advice(
@@ -54,28 +62,22 @@ impl Cron {
         };
         let words: Vec<&str> = text.split_whitespace().collect();
         let count = if text.trim_start().starts_with('@') { 1 } else { FIELDS.len() };
-        // Spring and Quartz start with the seconds, so their sixth word is a day of the week and not a time zone.
         let (fields, zone) = match words.split_at_checked(count) {
             Some((fields, [])) => (fields, Zone::named("UTC")?),
-            Some((fields, [zone]))
-                if zone.starts_with(char::is_alphabetic) && !is_valid_field(FIELDS.len() - 1, zone) =>
-            {
-                (fields, Zone::named(zone)?)
+            // Spring and Quartz start with the seconds, so their sixth word is a day of the week and not a time zone.
+            Some((_, [sixth, ..])) if parse_field(FIELDS.len() - 1, sixth).is_ok() => {
+                return Err(invalid(&format!("{FIVE_FIELDS}, and {} is not a time zone", quoted(sixth))));
             }
-            _ => return Err(invalid("it must have five fields")),
+            Some((fields, zone)) => (fields, Zone::named(&zone.join(" "))?),
+            None => return Err(invalid(FIVE_FIELDS)),
         };
         let expression = fields.join(" ");
         // As in Vixie cron, a fixed time that a clock change skips or repeats counts once. A day must match both of its
         // fields if one of them starts with a wildcard.
         let has_wildcard_day =
-            matches!(fields, [_, _, day, _, weekday] if day.starts_with('*') || weekday.starts_with('*'));
-        let parser = CronParser::builder()
-            .seconds(Seconds::Disallowed)
-            .year(Year::Disallowed)
-            .dom_and_dow(has_wildcard_day)
-            .fixed_time_rule(FixedTimeRule::NoWildcard)
-            .build();
-        let pattern = parser.parse(&expression).map_err(|_| invalid(&explain_rejection(fields)))?;
+            matches!(fields, [_, _, day, _, weekday] if is_wildcard(day) || is_wildcard(weekday));
+        let pattern =
+            parse_pattern(&expression, has_wildcard_day).map_err(|_| invalid(&explain_rejection(fields)))?;
         let cron = Cron { expression, pattern: Box::new(pattern), zone };
         match cron.time_after(REFERENCE_TIME) {
             Some(_) => Ok(cron),
@@ -91,11 +93,6 @@ impl Cron {
         &self.zone
     }
 
-    /// Returns the tick of a run that begins at `now`.
-    pub(crate) fn tick_at(&self, now: i64) -> String {
-        dated_tick(now, "", &self.zone)
-    }
-
     /// Returns the shortest time between two of the first scheduled times.
     pub(crate) fn shortest_interval(&self) -> Duration {
         let times = successors(self.time_after(REFERENCE_TIME), |time| self.time_after(*time));
@@ -104,12 +101,14 @@ impl Cron {
         seconds.map_or(Duration::MAX, Duration::from_secs)
     }
 
-    /// Returns the first scheduled time that a run which began at `began` does not cover. `slack` is that run's own,
-    /// so an edit of the slack neither repeats nor loses a run.
-    pub(crate) fn next_due(&self, began: i64, slack: Option<Duration>) -> Option<i64> {
-        let next = self.time_after(began)?;
-        // A time opens after the previous one has passed, so at most one future time is open.
-        if self.opening(next, slack) > began { Some(next) } else { self.time_after(next) }
+    /// Returns the latest scheduled time that is not after `moment`.
+    ///
+    /// Only the forward search defines which times a clock change skips or repeats, so the backward search merely finds
+    /// where to start.
+    pub(super) fn latest(&self, moment: i64) -> i64 {
+        let near = self.time_before(moment + 1).unwrap_or(0).min(moment);
+        let times = successors(self.time_after(near - MAX_CLOCK_CHANGE - 1), |time| self.time_after(*time));
+        times.take_while(|time| *time <= moment).last().unwrap_or(near)
     }
 
     /// Returns from when a run counts for a scheduled time.
@@ -122,7 +121,7 @@ impl Cron {
         time - slack
     }
 
-    fn time_after(&self, moment: i64) -> Option<i64> {
+    pub(super) fn time_after(&self, moment: i64) -> Option<i64> {
         let moment = Timestamp::from_second(moment).ok()?.to_zoned_datetime(self.zone.rules().clone());
         Some(self.pattern.find_next_occurrence(&moment, false).ok()?.timestamp().as_second())
     }
@@ -133,42 +132,62 @@ impl Cron {
     }
 }
 
-fn is_valid_field(index: usize, text: &str) -> bool {
+fn is_wildcard(field: &str) -> bool {
+    field.starts_with(['*', '/'])
+}
+
+fn parse_pattern(expression: &str, needs_both_days: bool) -> Result<croner::Cron, CronError> {
+    let abbreviate = |text: String, name: &str| text.replace(name, &name[..3]);
+    let parser = CronParser::builder()
+        .seconds(Seconds::Disallowed)
+        .year(Year::Disallowed)
+        .dom_and_dow(needs_both_days)
+        .fixed_time_rule(FixedTimeRule::NoWildcard)
+        // This accepts `0/15`, as Kubernetes does.
+        .sloppy_ranges(true)
+        .build();
+    parser.parse(&FULL_NAMES.split_whitespace().fold(expression.to_ascii_uppercase(), abbreviate))
+}
+
+fn parse_field(index: usize, text: &str) -> Result<croner::Cron, CronError> {
     let mut fields = ["*"; FIELDS.len()];
     fields[index] = text;
-    CronParser::new().parse(&fields.join(" ")).is_ok()
+    parse_pattern(&fields.join(" "), false)
 }
 
 /// Names the invalid field, which the parser's own errors do not.
 fn explain_rejection(fields: &[&str]) -> String {
-    if fields.len() == 1 {
-        return "the known names are @hourly, @daily, @weekly, @monthly and @yearly".to_owned();
+    match fields {
+        [_] => return "the known names are @hourly, @daily, @weekly, @monthly and @yearly".to_owned(),
+        [.., last] if Zone::named(last).is_ok() => return format!("{FIVE_FIELDS} before its time zone"),
+        _ => {}
     }
-    let invalid = (0..FIELDS.len()).find(|index| !is_valid_field(*index, fields[*index]));
-    invalid.map_or_else(
-        || "its fields cannot be combined".to_owned(),
-        |index| {
-            let (name, values) = FIELDS[index];
-            format!("the {name} must be from {values}, and a range must ascend")
-        },
-    )
+    for (index, (field, (name, values))) in fields.iter().zip(FIELDS).enumerate() {
+        if let Err(error) = parse_field(index, field) {
+            let reason = error.to_string();
+            let reason = reason.trim_end_matches('.').escape_debug();
+            return format!("the {name} must be from {values}, but is {} ({reason})", quoted(field));
+        }
+    }
+    "its fields cannot be combined".to_owned()
 }
 
 #[cfg(test)]
 mod tests {
+    use super::super::Calendar;
     use super::*;
 
     fn second(time: &str) -> i64 {
         format!("{time}:00Z").parse::<Timestamp>().unwrap().as_second()
     }
 
-    fn is_due(cron: &Cron, last_began: i64, now: i64) -> bool {
-        cron.opening(cron.next_due(last_began, None).unwrap(), None) <= now
+    fn is_due(cron: &Calendar, last_began: i64, now: i64) -> bool {
+        cron.latest_opened(last_began, None) < cron.latest_opened(now, None)
     }
 
     /// Starts the job every half hour after a run at `from`, and returns its next runs in UTC.
     fn runs(schedule: &str, from: &str, count: usize) -> String {
-        let cron = Cron::read(schedule).unwrap();
+        let cron = Calendar::cron(schedule).unwrap();
         let mut last = second(from);
         let mut runs = Vec::new();
         for now in (last..).step_by(1800) {
@@ -224,12 +243,48 @@ mod tests {
         for (schedule, interval, slack) in
             [("0 2 * * *", 86_400, 300), ("*/5 * * * *", 300, 30), ("* * * * *", 60, 6)]
         {
-            let cron = Cron::read(schedule).unwrap();
+            let cron = Calendar::cron(schedule).unwrap();
             let time = second("2027-01-05T02:00");
             assert!(!is_due(&cron, time - interval, time - slack - 1), "{schedule}");
             assert!(is_due(&cron, time - interval, time - slack), "{schedule}");
             assert!(!is_due(&cron, time - 1, time + 1), "{schedule}");
-            assert_eq!(cron.next_due(time - 1, None), Some(time + interval), "{schedule}");
+            assert_eq!(cron.latest_opened(time - 1, None), time, "{schedule}");
+        }
+    }
+
+    #[test]
+    fn the_latest_time_is_one_of_the_times_that_follow_each_other() {
+        for expression in
+            ["30 2 * * *", "15 1,2 * * *", "0 2 * * SUN", "*/30 * * * *", "0/30 2 * * *", "0 0/1 * * *"]
+        {
+            for (zone, from) in [
+                ("Europe/Berlin", "2027-03-27T00:00"),
+                ("Europe/Berlin", "2027-10-30T00:00"),
+                ("Australia/Lord_Howe", "2027-04-02T12:00"),
+                ("Australia/Lord_Howe", "2027-10-01T12:00"),
+                ("Antarctica/Troll", "2027-10-30T00:00"),
+            ] {
+                let cron = Cron::read(&format!("{expression} {zone}")).unwrap();
+                let mut time = cron.time_after(second(from) - 8 * 86_400).unwrap();
+                for moment in (second(from)..).step_by(900).take(200) {
+                    while let Some(next) = cron.time_after(time).filter(|next| *next <= moment) {
+                        time = next;
+                    }
+                    assert_eq!(cron.latest(moment), time, "{expression} in {zone} at {moment}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn the_spellings_of_other_cron_libraries_are_accepted() {
+        for (other, plain) in [
+            ("0/30 3 * * *", "0,30 3 * * *"),
+            ("0 1/12 * * *", "0 1,13 * * *"),
+            ("0 2 * * friday", "0 2 * * 5"),
+            ("0 2 * January Monday-wednesday,SUNDAY", "0 2 * 1 0-3"),
+        ] {
+            assert_eq!(runs(other, "2027-01-01T00:00", 4), runs(plain, "2027-01-01T00:00", 4), "{other}");
         }
     }
 
@@ -242,6 +297,12 @@ mod tests {
             ("0 0 2 * * MON-FRI", "five fields"),
             ("61 2 * * *", "the minute must be from 0 to 59"),
             ("0 2 * * FUNDAY", "the day of the week must be"),
+            ("0 0 2 * * friday", "five fields"),
+            ("0 2 * * Europe/Berlin", "five fields"),
+            ("*/0 * * * *", "zero"),
+            ("0 2 * * * +02:00", "no time zone \"+02:00\""),
+            ("@daily -0500", "no time zone \"-0500\""),
+            ("0 2 * * * UTC +2", "no time zone \"UTC +2\""),
             ("@reboot", "the known names are"),
             ("0 2 30 2 *", "no date matches"),
             ("0 2 * * * Mars/Base", "no time zone \"Mars/Base\""),

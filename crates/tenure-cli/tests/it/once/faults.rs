@@ -1,0 +1,94 @@
+//! Faults between the write of a job's record and the start of its command.
+
+use std::io::Write as _;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use rustix::process::Signal;
+use serde_json::json;
+use tenure_testkit::proxy::{Proxy, Resp, Verdict};
+
+use super::last_run;
+use crate::piped::Piped;
+use crate::support::{Bench, until, until_queued};
+
+/// Returns a proxy and its URL. The proxy mutes the replies from that to the first `running` record on.
+fn muting_proxy(bench: &Bench) -> (Proxy, String) {
+    let proxy = Proxy::start(bench.server.address(), Resp).unwrap();
+    let has_muted = Arc::new(AtomicBool::new(false));
+    proxy.rule(move |message| {
+        let is_executed = message.answers("run1 running") && !message.holds("NOSCRIPT");
+        let is_first = is_executed && !has_muted.swap(true, Ordering::SeqCst);
+        if is_first { Verdict::Mute } else { Verdict::Pass }
+    });
+    let url = bench.url().replace(&bench.server.address().to_string(), &proxy.address().to_string());
+    (proxy, url)
+}
+
+fn until_recorded(bench: &Bench) {
+    until("the record is written", || last_run(&bench.url(), "job")["state"] == "running");
+}
+
+fn until_withdrawn(bench: &Bench) {
+    until("the run is withdrawn", || last_run(&bench.url(), "job").is_null());
+}
+
+#[test]
+fn a_signal_withdraws_a_run_whose_command_has_not_started() {
+    let bench = Bench::new();
+    let (_proxy, url) = muting_proxy(&bench);
+    let run = bench.sh_on(&url, &["--ttl=1h", "--daily-at=02:00", "job"], "echo ran");
+    until_recorded(&bench);
+    run.end_by(Signal::TERM).exits(143).prints("");
+    until_withdrawn(&bench);
+}
+
+#[test]
+fn a_cancelled_request_withdraws_its_run() {
+    let bench = Bench::new();
+    let (_proxy, url) = muting_proxy(&bench);
+    let mut many = Piped::tenure(&["hold", "--many", "--protocol=2", "--engine", &url]);
+    many.event("ready");
+    writeln!(
+        many.input(),
+        "{}",
+        json!({"id": 1, "op": "once", "key": "job", "tick": "1", "ttl_ms": 3_600_000})
+    )
+    .unwrap();
+    until_recorded(&bench);
+    writeln!(many.input(), "{}", json!({"id": 1, "op": "release", "result": "not_started"})).unwrap();
+    many.until_event("cancelled");
+    until_withdrawn(&bench);
+}
+
+#[test]
+fn a_retry_after_an_outage_runs_the_job_that_it_had_recorded() {
+    let bench = Bench::new();
+    let (proxy, url) = muting_proxy(&bench);
+    // A request waits for a new connection until its timeout.
+    let url = url.replace("timeout=60s", "timeout=2s");
+    let run = bench.sh_on(&url, &["--ttl=6s", "--outlast=5m", "--daily-at=02:00", "job"], "echo ran");
+    until_recorded(&bench);
+    proxy.refuse(true);
+    proxy.cut();
+    run.until_stderr_has("retrying");
+    bench.until_held("job", false);
+    proxy.heal();
+    run.exits(0).prints("ran\n");
+}
+
+#[test]
+fn a_retry_after_an_outage_does_not_skip_a_tick_that_was_overtaken() {
+    let bench = Bench::new();
+    let (proxy, url) = muting_proxy(&bench);
+    let holder = bench.holder(&["job"]);
+    let run = bench.sh_on(&url, &["--outlast=5m", "--tick=2", "job"], "echo ran");
+    until_queued(&bench.url(), "job");
+    proxy.refuse(true);
+    proxy.cut();
+    run.until_stderr_has("retrying");
+    drop(holder);
+    bench.sh(&["--tick=3", "job"], "true").exits(0);
+    proxy.heal();
+    run.exits(69).prints("").says("lost its place");
+}

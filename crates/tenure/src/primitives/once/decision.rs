@@ -1,0 +1,188 @@
+//! Decides whether a caller runs its job, from the request, the record and the store's time alone.
+//!
+//! Each kind of schedule says only how the last run [covers](Coverage) the requested one. [`Request::is_due`] has the
+//! rule that they share.
+
+#[cfg(feature = "daily")]
+mod by_calendar;
+
+use std::borrow::Cow;
+use std::cmp::Ordering;
+use std::time::Duration;
+
+#[cfg(feature = "daily")]
+use super::calendar;
+use super::record::{Details, LastRun, RunState, StoredRun};
+use super::schedule::{PERIOD_SLACK_DIVISOR, Rule, Schedule, is_comparable};
+use super::{ScheduledTime, tick};
+use crate::base::error::{Error, ErrorKind, Result};
+
+/// What a caller asks for.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Request {
+    pub(super) schedule: Schedule,
+    pub(super) retry_failed: bool,
+    pub(super) rewind: bool,
+    #[cfg(feature = "daily")]
+    pub(super) change_zone: bool,
+    pub(super) force: bool,
+}
+
+pub(super) enum Decision {
+    /// The caller needs the job's lock. If the decision was made under it, the run begins.
+    Run(Box<Plan>),
+    Skip(Skip),
+}
+
+/// A run that is due.
+pub(super) struct Plan {
+    pub(super) tick: String,
+    pub(super) details: Details,
+    pub(super) scheduled_at: Option<ScheduledTime>,
+    /// How many scheduled times have passed without a run, up to [`MAX_MISSED_TIMES`].
+    pub(super) missed_times: usize,
+}
+
+/// Counting takes a search for each time, under the job's lock.
+pub(super) const MAX_MISSED_TIMES: usize = 10_000;
+
+pub(super) struct Skip {
+    pub(super) last: LastRun,
+    /// Whether the reason is a run of a later named tick.
+    pub(super) is_for_later_tick: bool,
+    pub(super) amendment: Option<Box<Amendment>>,
+    /// The next scheduled time, if it is near enough to wait for.
+    pub(super) upcoming: Option<Upcoming>,
+}
+
+/// A record that a caller writes although it skips the job. It has the same last run.
+pub(super) struct Amendment {
+    pub(super) record: Option<StoredRun>,
+    /// Whether the caller waits for the job's lock. Otherwise it writes only if the lock is free.
+    pub(super) is_required: bool,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Upcoming {
+    pub(super) time: i64,
+    pub(super) delay: Duration,
+}
+
+/// How the last run relates to the requested one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Coverage {
+    /// There was no run, or it was for an earlier period, tick or time.
+    Earlier,
+    Same,
+    Later,
+}
+
+/// `now` is the store's time. A job with named ticks needs none, and a periodic job can do without it.
+///
+/// # Errors
+/// `Invalid` if the request contradicts the record.
+pub(super) fn decide(
+    request: &Request,
+    stored: Option<&StoredRun>,
+    now: Option<Duration>,
+) -> Result<Decision> {
+    let schedule = &*request.schedule_after(stored)?;
+    let last = stored.and_then(StoredRun::as_run);
+    let (tick, coverage) = match &schedule.rule {
+        Rule::Tick(name) => (name.clone(), coverage_of_tick(request, last, name)?),
+        Rule::Every(period) => (String::new(), coverage_of_period(last, *period, schedule.slack)),
+        #[cfg(feature = "daily")]
+        Rule::Calendar(calendar) => return by_calendar::decide(request, schedule, calendar, stored, now),
+        // The remaining schedules come from records of released versions, so the run is forced.
+        #[cfg(feature = "daily")]
+        Rule::UntimedDaily(zone) => {
+            (calendar::dated_tick(calendar::valid_second(now)?, "", zone), Coverage::Earlier)
+        }
+        _ => (String::new(), Coverage::Earlier),
+    };
+    if !request.is_due(schedule, last, coverage) {
+        return Ok(Decision::Skip(Skip {
+            is_for_later_tick: coverage == Coverage::Later,
+            ..Skip::after(last)
+        }));
+    }
+    let mut plan = Plan::after(last, schedule, tick, now);
+    // A period names no work that could have been done, so its forced run is retried like any other.
+    plan.details.is_repeat = !schedule.is_timed() && has_succeeded(last, coverage);
+    Ok(Decision::Run(Box::new(plan)))
+}
+
+impl Request {
+    /// Returns the schedule of this run. A forced run without a schedule continues that of the record.
+    pub(super) fn schedule_after(&self, stored: Option<&StoredRun>) -> Result<Cow<'_, Schedule>> {
+        match (&self.schedule.rule, stored.filter(|stored| stored.is_of_a_job())) {
+            (Rule::Unset, Some(stored)) => Ok(Cow::Owned(Schedule::of(stored))),
+            (Rule::Unset, None) => Err(Error::new(ErrorKind::Invalid, "the job has no run record")
+                .advice("check the key, or set the job's schedule too")),
+            _ => Ok(Cow::Borrowed(&self.schedule)),
+        }
+    }
+
+    fn is_due(&self, schedule: &Schedule, last: Option<&StoredRun>, coverage: Coverage) -> bool {
+        let Some(last) = last.filter(|_| !self.force) else { return true };
+        match (coverage, last.state()) {
+            (Coverage::Later, _) | (Coverage::Same, RunState::Done) => false,
+            (Coverage::Same, RunState::Failed) => self.retry_failed && !last.details().is_repeat,
+            // The caller waits for the outcome.
+            (Coverage::Same, RunState::Running) => self.retry_failed,
+            // Callers would otherwise pile up behind a run that has outlasted its period. Without an owner, the run may
+            // have died long ago.
+            (Coverage::Earlier, RunState::Running) if schedule.is_timed() && last.has_owner() => {
+                self.retry_failed
+            }
+            (Coverage::Earlier, _) => true,
+        }
+    }
+}
+
+impl Plan {
+    /// Returns a run that carries over what the record says about earlier runs.
+    fn after(last: Option<&StoredRun>, schedule: &Schedule, tick: String, now: Option<Duration>) -> Plan {
+        let mut details = schedule.details();
+        details.start = now;
+        details.success = last.and_then(StoredRun::succeeded_ago);
+        details.failures = last.map_or(0, StoredRun::consecutive_failures);
+        Plan { tick, details, scheduled_at: None, missed_times: 0 }
+    }
+}
+
+impl Skip {
+    fn after(last: Option<&StoredRun>) -> Skip {
+        let last = last.map_or_else(LastRun::placeholder, StoredRun::last_run);
+        Skip { last, is_for_later_tick: false, amendment: None, upcoming: None }
+    }
+}
+
+/// Returns whether the recorded tick or time stays in the record, and has succeeded before.
+fn has_succeeded(last: Option<&StoredRun>, coverage: Coverage) -> bool {
+    coverage != Coverage::Earlier
+        && last.is_some_and(|last| last.state() == RunState::Done || last.details().is_repeat)
+}
+
+fn coverage_of_period(last: Option<&StoredRun>, period: Duration, slack: Option<Duration>) -> Coverage {
+    let shortest = period.saturating_sub(slack.unwrap_or(period / PERIOD_SLACK_DIVISOR));
+    if last.is_some_and(|last| last.started_ago() < shortest) { Coverage::Same } else { Coverage::Earlier }
+}
+
+fn coverage_of_tick(request: &Request, last: Option<&StoredRun>, name: &str) -> Result<Coverage> {
+    match last {
+        Some(last) if last.tick() == name => Ok(Coverage::Same),
+        Some(last) if !request.rewind && is_comparable(last, name) => match tick::order(last.tick(), name)? {
+            Ordering::Less => Ok(Coverage::Earlier),
+            Ordering::Equal => Ok(Coverage::Same),
+            // A forced run would lower the recorded tick, so that the later ticks would run again.
+            Ordering::Greater if request.force => {
+                let what = format!("the later tick {} has already run", crate::quoted(last.tick()));
+                Err(Error::new(ErrorKind::Invalid, what)
+                    .advice("rewind the job if the later ticks may run again"))
+            }
+            Ordering::Greater => Ok(Coverage::Later),
+        },
+        _ => Ok(Coverage::Earlier),
+    }
+}

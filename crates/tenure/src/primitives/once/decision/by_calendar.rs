@@ -1,0 +1,126 @@
+//! The decision for a daily or cron job.
+//!
+//! The record has the latest scheduled time that a run has served. No run lowers it, so no time is served twice, even
+//! while callers have different schedules.
+
+use std::cmp::Ordering;
+use std::time::Duration;
+
+use super::{Amendment, Coverage, Decision, MAX_MISSED_TIMES, Plan, Request, Skip, Upcoming, has_succeeded};
+use crate::base::error::Result;
+use crate::primitives::once::calendar::{Calendar, Timing, parse_tick, valid_second};
+use crate::primitives::once::overdue::{next_run, seconds};
+use crate::primitives::once::record::{Registration, StoredRun};
+use crate::primitives::once::schedule::Schedule;
+
+/// The inputs of one decision.
+struct Case<'a> {
+    schedule: &'a Schedule,
+    calendar: &'a Calendar,
+    stored: Option<&'a StoredRun>,
+    now: Duration,
+    /// `now` in whole seconds.
+    second: i64,
+    /// The time up to which the calendar has been served.
+    served: i64,
+}
+
+pub(super) fn decide(
+    request: &Request,
+    schedule: &Schedule,
+    calendar: &Calendar,
+    stored: Option<&StoredRun>,
+    now: Option<Duration>,
+) -> Result<Decision> {
+    if let Some(zone) = stored.and_then(zone_of).filter(|_| !request.change_zone) {
+        calendar.zone().check(zone)?;
+    }
+    let second = valid_second(now)?;
+    let last = stored.and_then(StoredRun::as_run);
+    let is_from_future = last.is_some_and(StoredRun::is_from_future);
+    let (timing, time) = match schedule.catch_up {
+        Some(_) => (Timing::Exact, calendar.latest(second)),
+        None => (Timing::Early, calendar.latest_opened(second, schedule.slack)),
+    };
+    // A forced run is how an operator replaces a record that a wrong clock has dated.
+    let counted = last.filter(|_| !(is_from_future && request.force));
+    let served = counted.map_or(i64::MIN, |last| calendar.served_by(last, second, schedule.slack, timing));
+    let case = Case { schedule, calendar, stored, now: now.unwrap_or_default(), second, served };
+
+    let coverage = match served.cmp(&time) {
+        Ordering::Less => Coverage::Earlier,
+        Ordering::Equal => Coverage::Same,
+        // After an edit, a run may have been earlier than this schedule allows. Its failure can still be retried.
+        Ordering::Greater if timing == Timing::Early && !is_from_future => Coverage::Same,
+        Ordering::Greater => Coverage::Later,
+    };
+    let is_too_old = schedule.catch_up.is_some_and(|catch_up| case.time_since(time) > catch_up);
+    if !request.is_due(schedule, last, coverage) || (is_too_old && !request.force) {
+        let amendment = case.amendment().map(Box::new);
+        return Ok(Decision::Skip(Skip { amendment, upcoming: case.upcoming(), ..Skip::after(last) }));
+    }
+
+    let served = served.max(time);
+    let mut plan = Plan::after(last, schedule, calendar.tick(second, served, schedule.slack), now);
+    plan.details.served = Some(served);
+    plan.details.is_repeat = has_succeeded(last, coverage);
+    plan.details.registration = case.registration(calendar.time_after(served));
+    plan.scheduled_at = Some(calendar.scheduled_time(if request.force { time } else { served }));
+    if let Some(first) = case.first_unserved().filter(|_| timing == Timing::Exact) {
+        plan.missed_times = calendar.count_times(first, time, MAX_MISSED_TIMES);
+    }
+    Ok(Decision::Run(Box::new(plan)))
+}
+
+impl Case<'_> {
+    fn time_since(&self, time: i64) -> Duration {
+        seconds(self.second - time) + Duration::from_nanos(self.now.subsec_nanos().into())
+    }
+
+    fn upcoming(&self) -> Option<Upcoming> {
+        self.schedule.catch_up?;
+        let time = self.calendar.time_after(self.second)?;
+        let is_near = time > self.served && self.calendar.opening(time, self.schedule.slack) <= self.second;
+        is_near.then(|| Upcoming { time, delay: seconds(time).saturating_sub(self.now) })
+    }
+
+    /// Returns the first time that has fallen due since the last run. An edit of the schedule can remove that time only
+    /// until it is overdue, and the times that an edit adds to the past never fell due.
+    fn first_unserved(&self) -> Option<i64> {
+        let next = next_run(self.stored?, Some(self.now))?;
+        next.due.filter(|due| *due <= self.second && (next.is_overdue || self.calendar.latest(*due) == *due))
+    }
+
+    fn registration(&self, due: Option<i64>) -> Option<Registration> {
+        Some(Registration {
+            due: due?,
+            catch_up: self.schedule.catch_up?,
+            schedule: self.calendar.to_string(),
+        })
+    }
+
+    /// Returns the record with this caller's time zone and registration, if it has others.
+    fn amendment(&self) -> Option<Amendment> {
+        let has_other_zone =
+            self.stored.and_then(zone_of).is_some_and(|zone| !self.calendar.zone().has_name(zone));
+        let due = self.first_unserved().or_else(|| self.calendar.time_after(self.second.max(self.served)));
+        let registration = self.registration(due);
+        let registered = self.stored.and_then(|stored| stored.details().registration.as_ref());
+        let is_new =
+            registration.as_ref().is_some_and(|own| !registered.is_some_and(|it| it.has_settings_of(own)));
+        if !has_other_zone && !is_new {
+            return None;
+        }
+        let stored = self.stored.cloned().unwrap_or_else(StoredRun::lasting_blank);
+        let tick = self.calendar.adopted_tick(stored.tick(), self.schedule.slack);
+        Some(Amendment { record: Some(stored.amended(tick, registration)), is_required: has_other_zone })
+    }
+}
+
+/// Returns the name of the time zone that is stored with a job.
+fn zone_of(stored: &StoredRun) -> Option<&str> {
+    match &stored.details().registration {
+        Some(registration) => registration.schedule.rsplit(' ').next(),
+        None => Some(parse_tick(stored.tick())?.zone),
+    }
+}

@@ -1,0 +1,197 @@
+//! Examples of the order of ticks, and a property test of each documented family.
+
+use proptest::collection::{btree_map, btree_set};
+use proptest::prelude::*;
+
+use super::*;
+
+fn compare(one: &str, other: &str) -> Ordering {
+    compare_values(one, other).unwrap_or_else(|| one.cmp(other))
+}
+
+fn assert_increasing(ticks: &str) {
+    let ticks: Vec<&str> = ticks.split_whitespace().collect();
+    for (index, one) in ticks.iter().enumerate() {
+        for (other_index, other) in ticks.iter().enumerate() {
+            assert_eq!(compare(one, other), index.cmp(&other_index), "{one} and {other}");
+        }
+    }
+}
+
+#[test]
+fn numbers_and_versions_compare_by_value() {
+    assert_increasing("9 10 099 100 18446744073709551616 100000000000000000000");
+    assert_increasing("0.9 0.10 v1 1.9.0 v1.9.1 1.10 1.10.0.1 V1.10.2 1.100.0 v2 9.0.0 v10 10.0.1");
+    assert_increasing(
+        "1.0.0-alpha 1.0.0-alpha.1 1.0.0-alpha.beta 1.0.0-beta 1.0.0-beta.2 1.0.0-beta.11 1.0.0-rc.1 1.0.0",
+    );
+    assert_increasing("1.9.0 1.10.0a1 1.10.0b2 1.10.0-rc9 1.10.0rc10 1.10.0 1.10.0+9 1.10.0+10");
+    assert_increasing("v1.2.3 v1.2.3-9-gf00ba47 v1.2.3-10-g0a1b2c3 v1.2.4");
+    assert_increasing("2026.9 2026.10 2026.12.17 2026.12.17-2 2026.12.17-10 2027.01.9 2027.01.10");
+    assert_increasing("20261217.9 20261217.10 20261218.1");
+    assert_increasing(
+        "1.9.0.RELEASE 1.9.0.post1 1.10.0.dev1 1.10.0.Final 1.10.0_1 1.10.0-hotfix1 1.10.0-r2 1.11",
+    );
+    assert_increasing("release-1.9.0 release-1.10.0 release-v1.11");
+    assert_increasing("shop/api@v9 shop/api@v10");
+    for same in ["1.2.0", "v1.2", "v1.02.0.0"] {
+        assert_eq!(compare("1.2", same), Ordering::Equal, "{same}");
+    }
+}
+
+#[test]
+fn ticks_that_differ_in_one_whole_number_compare_by_it() {
+    for pattern in [
+        "build-#",
+        "r#",
+        "#th",
+        "20261226-#",
+        "2026-12-26.#",
+        "main-#-ä",
+        "job-123456.#",
+        "T09:00:#Z",
+        "web2:1.#",
+    ] {
+        assert_increasing(&["9", "10", "099", "100"].map(|number| pattern.replace('#', number)).join(" "));
+    }
+}
+
+#[test]
+fn a_first_difference_in_a_whole_number_decides() {
+    assert_increasing("V9__init V10__init V10__users V11__a1");
+    assert_increasing("main-99-a1 main-100-b2 main-101");
+    assert_increasing("2026-9-30 2026-10-1 2027-1-1");
+}
+
+#[test]
+fn an_unclear_pair_without_padding_is_rejected_in_both_directions() {
+    for (one, other) in [("9a", "10b"), ("r9x-1", "r10y-2"), ("202612.9", "202612.10"), ("V9a__x", "V10b__y")]
+    {
+        for (last, this) in [(one, other), (other, one)] {
+            let error = order(last, this).unwrap_err().to_string();
+            assert!(error.contains(last) && error.contains(this), "{error}");
+        }
+    }
+}
+
+#[test]
+fn other_unclear_pairs_are_rejected_only_instead_of_a_skip() {
+    for (earlier, later) in [("a2-x", "b1-yy"), ("alpha-2", "beta-1"), ("1.0.0-alpha.2", "1.0.0-beta.1")] {
+        assert!(order(earlier, later).unwrap().is_lt(), "{earlier} and {later}");
+        assert!(order(later, earlier).is_err(), "{later} and {earlier}");
+    }
+    for (last, this) in [
+        ("V2__b", "V1__a"),
+        ("build-10", "build-9"),
+        ("1.1", "1.05"),
+        ("b1", "a1"),
+        ("2026-12-17T02:00:00.5Z", "2026-12-17T02:00:00.25Z"),
+        ("01MBV7KFNGKR8SWC393GHRCGQA", "01MBV7H51753DP7CH9Y720D5A5"),
+    ] {
+        assert!(order(last, this).unwrap().is_gt(), "{last} and {this}");
+    }
+}
+
+#[test]
+fn all_other_pairs_compare_as_text() {
+    assert_increasing("0a1b2c3 10ffe21 1e10000 2b1 9abcdef a b");
+    assert_increasing("2026-12-16 2026-12-17 2026-12-17T02:00 2026-12-17T02:00Z");
+    assert_increasing("2026-12-17T02:00:00.25Z 2026-12-17T02:00:00.5Z");
+    assert_increasing("1797814803.05 1797814803.125 1797814803.25 1797814803.5 1797814804.1");
+    assert_increasing("20261217020000.25 20261217020000.5");
+    assert_increasing("1.05 1.1");
+    assert_increasing("1.10. 1.10.x api-1.10.0 release-1.9.0 v vé");
+    assert_increasing("20261217.090000.25 20261217.090000.5");
+    assert_increasing("2026.12.17-09.00.00.25 2026.12.17-09.00.00.5");
+    assert_increasing("run-1797814803.25 run-1797814803.5");
+    assert_increasing("1.2.0+19ab000 1.2.0+2fab000");
+}
+
+/// Checks ticks that are listed in their true order. If every pair keeps that order, the recorded tick only ever rises,
+/// so no sequence of them runs a tick twice.
+fn check_family(ticks: &[String], may_reject_earlier: bool) -> Result<(), TestCaseError> {
+    for (index, last) in ticks.iter().enumerate() {
+        for (other_index, this) in ticks.iter().enumerate() {
+            match order(last, this) {
+                Ok(order) => prop_assert_eq!(order, index.cmp(&other_index), "{} and {}", last, this),
+                Err(error) => prop_assert!(may_reject_earlier && other_index < index, "{}", error),
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Numbers of all lengths.
+fn number() -> impl Strategy<Value = u64> {
+    prop_oneof![0..12_u64, 0..1200_u64, any::<u64>()]
+}
+
+proptest! {
+    #[test]
+    fn counters_keep_their_order(
+        before in "([a-zA-Z]{1,5}[-_/]?)?",
+        after in "([a-z]{1,3}|-[a-z0-9]{1,4})?",
+        numbers in btree_set(number(), 2..8),
+    ) {
+        let ticks: Vec<_> = numbers.iter().map(|number| format!("{before}{number}{after}")).collect();
+        check_family(&ticks, false)?;
+    }
+
+    #[test]
+    fn counters_with_descriptions_keep_their_order(
+        before in "(V|[a-z]{1,5}-)?",
+        descriptions in btree_map(number(), "((__|_|-)[a-z0-9][a-z0-9_-]{0,8})?", 2..8),
+    ) {
+        let ticks: Vec<_> = descriptions.iter().map(|(number, text)| format!("{before}{number}{text}")).collect();
+        check_family(&ticks, false)?;
+    }
+
+    #[test]
+    fn versions_keep_their_order(
+        before in "(v|release-|api@v)?",
+        versions in btree_set((0..12_u8, 0..12_u8, 0..3_u8, 0..5_usize, 1..12_u8), 2..8),
+        hash in "[0-9a-f]{7}",
+    ) {
+        let name = |(major, minor, patch, stage, count): &(u8, u8, u8, usize, u8)| {
+            let suffixes = [
+                format!("-alpha.{count}"),
+                format!("-beta.{count}"),
+                format!("-rc.{count}"),
+                String::new(),
+                format!("-{count}-g{hash}"),
+            ];
+            format!("{before}{major}.{minor}.{patch}{}", suffixes[*stage])
+        };
+        let mut ticks: Vec<_> = versions.iter().map(name).collect();
+        ticks.dedup();
+        check_family(&ticks, true)?;
+    }
+
+    #[test]
+    fn dates_and_times_keep_their_order(
+        format in 0..4_usize,
+        times in btree_set((2026..2028_u16, 1..13_u8, 1..29_u8, 0..24_u8, 0..1000_u16), 2..8),
+    ) {
+        let name = |(year, month, day, hour, millis): &(u16, u8, u8, u8, u16)| match format {
+            0 => format!("{year}-{month:02}-{day:02}T{hour:02}:00:00.{millis:03}Z"),
+            1 => format!("{year}{month:02}{day:02}T{hour:02}0000Z"),
+            2 => format!("{year}-{month}-{day}"),
+            _ => format!("{year}{month:02}{day:02}-{hour}"),
+        };
+        let mut ticks: Vec<_> = times.iter().map(name).collect();
+        ticks.dedup();
+        check_family(&ticks, false)?;
+    }
+
+    #[test]
+    fn padded_ids_keep_their_order(
+        ids in prop_oneof![
+            btree_set("01[0-9A-HJKMNP-TV-Z]{24}", 2..8),
+            btree_set("01MBV7[0-9A]{3}", 2..8),
+            btree_set("019[0-9a-f]{5}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}", 2..8),
+            btree_set("evt_[09a]{3}-[09a]{3}", 2..8),
+        ],
+    ) {
+        check_family(&Vec::from_iter(ids), false)?;
+    }
+}

@@ -227,6 +227,7 @@ class Jobs(Case):
         self.assertIsNone(call(HOUR))
         self.assertEqual(str(call(4 * HOUR)), str(time))
         self.assertIsNone(call(4 * HOUR))
+        self.assertRaisesRegex(TypeError, "catch_up", call, True)
         self.assertRaisesRegex(tenure.Invalid, "catch_up", self.locks.once, self.key, every=HOUR, catch_up=HOUR)
 
     def test_an_exception_is_a_failed_run_which_can_be_retried(self) -> None:

@@ -32,6 +32,8 @@ def describe_job(terms: Terms, options: dict[str, Any]) -> dict[str, Any]:
     for name in ("tz", "catch_up"):
         if options[name] is not None and options["daily_at"] is None and options["schedule"] is None:
             raise Invalid(f"{name} applies only to daily_at and schedule")
+    if isinstance(options["catch_up"], bool):
+        raise _arguments.wrong_type("catch_up", "a number of seconds or a timedelta", options["catch_up"])
     if options["schedule"] is not None:
         fields["schedule"] = _in_zone(_arguments.text("schedule", options["schedule"]), options["tz"])
     if options["daily_at"] is not None:
@@ -101,11 +103,11 @@ class Once:
     def __call__(self, function: Callable[Parameters, Result]) -> Callable[Parameters, Result | None]: ...
 
     def __call__(self, function: Callable[..., Any]) -> Any:
-        """Decorates the job's function. A call returns ``None`` without running it if the job has already run."""
+        """Decorates the job's function. A call returns ``None`` without running it if the job is not due."""
         return self.attempt()(function)
 
     def attempt(self) -> Attempt:
-        """Returns a block that is entered with the run's lease, or with ``None`` if the job has already run."""
+        """Returns a block that is entered with the run's lease, or with ``None`` if the job is not due."""
         return Attempt(self._claim, self._claim.terms.wait)
 
     def last_run(self) -> LastRun | None:

@@ -52,7 +52,7 @@ pub(crate) async fn reporting<T>(
             if awaits_time && !is_terminal {
                 continue;
             } else if awaits_time {
-                text.push_str("; the job is not due yet");
+                text.push_str("; its scheduled time has not come yet");
             }
             if is_terminal { progress.draw(&format!("tenure: {text}")) } else { log::message(&text) }
         }

@@ -30,11 +30,15 @@ impl Caller {
             Some(wait) => self.job.begin_within(wait).await,
             None => self.job.begin().await,
         };
-        begun.inspect_err(|_| self.lose_place())
+        // An engine without a queue has no order that a failed call could disturb.
+        if begun.is_err() && self.has_queue {
+            self.lose_place();
+        }
+        begun
     }
 
     pub(super) fn lose_place(&self) {
-        self.has_lost_place.set(self.has_queue);
+        self.has_lost_place.set(true);
     }
 
     /// Returns whether a run has started since this caller arrived, and a fault has kept the caller from its turn.

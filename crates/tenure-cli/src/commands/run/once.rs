@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use jiff::tz::TimeZone;
-use tenure::{LastRun, Once, Tenure};
+use tenure::{LastRun, Once, RunState, Tenure};
 
 use super::caller::Caller;
 use crate::args::{duration, heading};
@@ -228,8 +228,13 @@ impl OnceArgs {
                     "skipped: {last_run}; tick {tick} is not later than that run's; {advice}"
                 ));
             }
-            _ if last.exists() => log::expected(verbosity, &format!("skipped: {last_run}")),
-            _ => log::expected(verbosity, &format!("skipped: {key} has no scheduled time within --catch-up")),
+            _ if !last.exists() => {
+                log::expected(verbosity, &format!("skipped: {key} is not due, and has never run"))
+            }
+            _ if self.retry_failed && last.state == RunState::Failed => {
+                log::expected(verbosity, &format!("skipped: {last_run}, but no retry is due"));
+            }
+            _ => log::expected(verbosity, &format!("skipped: {last_run}")),
         }
         Ok(())
     }

@@ -34,11 +34,7 @@ pub(crate) enum Place {
 
 impl LocalQueue {
     pub(crate) fn place(&self) -> Place {
-        let state = self.lock();
-        match (state.progress.place, state.progress.entry()) {
-            (Place::KeptUntil(_), Some(entry)) => Place::KeptUntil(entry.last_waiting_at()),
-            (place, _) => place,
-        }
+        self.lock().progress.place()
     }
 }
 
@@ -51,7 +47,15 @@ impl Progress {
         self.blocker = Blocker::default();
     }
 
+    fn place(&self) -> Place {
+        match (self.place, self.entry()) {
+            (Place::KeptUntil(_), Some(entry)) => Place::KeptUntil(entry.last_waiting_at()),
+            (place, _) => place,
+        }
+    }
+
     pub(super) fn end_wait(&mut self) {
+        self.place = self.place();
         self.store_wait = None;
     }
 

@@ -31,6 +31,8 @@ const FIRST_POLL_DELAY: Duration = Duration::from_millis(5);
 const MAX_POLL_DELAY: Duration = Duration::from_secs(1);
 /// How often a caller looks whether the store has confirmed its place in the queue. That sends no request.
 const PLACE_POLL_DELAY: Duration = Duration::from_millis(20);
+/// A place is refreshed every second. If a wait ends after a longer silence than this, the place may have expired.
+const MAX_UNCONFIRMED_PLACE: Duration = Duration::from_secs(2);
 /// The delay between two attempts to begin during an outage. Jitter shortens it by up to half.
 const OUTAGE_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The maximum number of times that a caller starts again under a new owner.
@@ -186,7 +188,13 @@ impl Caller<'_> {
             };
             let skip = match self.wait(busy).await? {
                 Wait::Acquired(lease) => return self.attempt_under(lease).await,
-                Wait::QueueFull => continue,
+                Wait::QueueFull => {
+                    match tokio::time::timeout(self.limited(MAX_POLL_DELAY), self.wait_until_skipped()).await
+                    {
+                        Ok(skip) => skip?,
+                        Err(_) => continue,
+                    }
+                }
                 Wait::Skipped(skip) => skip,
                 Wait::Failed(error) if error.is_timed_out() => match self.skip_without_lock().await? {
                     Some(skip) => skip,
@@ -204,9 +212,14 @@ impl Caller<'_> {
         let wait = tokio::select! {
             biased;
             wait = self.wait_in_queue(&queue, busy) => wait,
-            skip = self.wait_until_skipped(&queue) => Wait::Skipped(skip?),
+            skip = self.wait_until_skipped_in(&queue) => Wait::Skipped(skip?),
         };
-        if queue.place() == Place::Lost || matches!(wait, Wait::QueueFull) {
+        let has_lost_place = match (queue.place(), &wait) {
+            (Place::Lost, _) | (_, Wait::QueueFull) => true,
+            (Place::KeptUntil(at), Wait::Failed(_)) => self.now().since(at) > MAX_UNCONFIRMED_PLACE,
+            _ => false,
+        };
+        if has_lost_place {
             self.lose_place();
         }
         Ok(wait)
@@ -232,27 +245,28 @@ impl Caller<'_> {
         match self.lock.acquire_for_job(Some(queue), remaining).await {
             Ok(lease) => Wait::Acquired(lease),
             // Most callers in the queue are about to skip the job. The limits of a policy are the user's choice.
-            Err(error) if error.kind() == ErrorKind::Full && !self.lock.has_policy() => {
-                tokio::time::sleep(self.limited(MAX_POLL_DELAY)).await;
-                Wait::QueueFull
-            }
+            Err(error) if error.kind() == ErrorKind::Full && !self.lock.has_policy() => Wait::QueueFull,
             Err(error) => Wait::Failed(error),
         }
     }
 
-    async fn wait_until_skipped(&self, queue: &LocalQueue) -> Result<Skip> {
+    async fn wait_until_skipped(&self) -> Result<Skip> {
         let mut delay = FIRST_POLL_DELAY;
-        let skip = loop {
+        loop {
             tokio::time::sleep(delay).await;
             delay = (delay * 2).min(MAX_POLL_DELAY);
             match self.skip_without_lock().await {
-                Ok(Some(skip)) => break skip,
+                Ok(Some(skip)) => return Ok(skip),
                 Ok(None) => {}
                 // The acquisition decides what an outage means, and the caller keeps its place meanwhile.
                 Err(error) if error.is_unavailable() => {}
                 Err(error) => return Err(error),
             }
-        };
+        }
+    }
+
+    async fn wait_until_skipped_in(&self, queue: &LocalQueue) -> Result<Skip> {
+        let skip = self.wait_until_skipped().await?;
         // The later tick had arrived first only if this caller is still in the queue, which its next refresh shows.
         let seen_at = self.now();
         while skip.is_for_later_tick && matches!(queue.place(), Place::KeptUntil(at) if at < seen_at) {

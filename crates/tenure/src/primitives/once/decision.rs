@@ -43,7 +43,7 @@ pub(super) struct Plan {
     pub(super) missed_times: usize,
 }
 
-/// Counting takes a search for each time, under the job's lock.
+/// Counting takes a search for each time, and delays the run.
 pub(super) const MAX_MISSED_TIMES: usize = 10_000;
 
 pub(super) struct Skip {

@@ -133,9 +133,9 @@ impl Once {
     /// `0 2 1 * * Europe/Berlin`.
     ///
     /// Without [`catch_up`](Once::catch_up), a run is due if a scheduled time, minus the [slack](Once::slack), has
-    /// passed since the last run started. That also holds after the schedule is edited. A job that has missed several
-    /// times runs once. Clock changes and time zones work as for [`daily_at`](Once::daily_at), but a wildcard in the
-    /// minute or hour matches each time that exists.
+    /// passed since the last run started, and is later than the time that this run has served. A job that has missed
+    /// several times runs once. Clock changes and time zones work as for [`daily_at`](Once::daily_at), but a wildcard
+    /// or a step in the minute or hour matches each time that exists.
     #[cfg(feature = "daily")]
     #[doc(alias("cron", "weekly", "monthly"))]
     #[must_use]

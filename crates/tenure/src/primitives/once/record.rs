@@ -367,7 +367,7 @@ impl StoredRun {
     }
 
     /// The record's age understates this if its write arrived late, and the recorded start does if the clock has since
-    /// been set back. Neither can overstate it.
+    /// been set back. The larger of the two therefore counts.
     pub(super) fn started_ago(&self) -> Duration {
         let since_start = self.now.zip(self.details().start).map(|(now, start)| now.saturating_sub(start));
         (self.age + self.record.took).max(since_start.unwrap_or_default())

@@ -138,7 +138,8 @@ impl Schedule {
 
     /// Whether the store's clock decides when a run is due.
     pub(super) fn is_timed(&self) -> bool {
-        !matches!(self.rule, Rule::Tick(_))
+        // Without the feature `daily`, the record of a calendar job looks like one with a named tick.
+        self.catch_up.is_some() || !matches!(self.rule, Rule::Tick(_))
     }
 
     /// Whether the schedule names times of day.

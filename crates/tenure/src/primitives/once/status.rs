@@ -75,8 +75,9 @@ pub(super) struct Reading {
 impl Reading {
     /// Returns the record's schedule, if the store's clock decides when it is due.
     pub(super) fn timed_schedule(&self) -> Option<Schedule> {
-        Some(Schedule::of(&self.stored))
-            .filter(|schedule| !matches!(schedule.rule, Rule::Unset | Rule::Tick(_)))
+        let schedule = Schedule::of(&self.stored);
+        let is_known = schedule.catch_up.is_some() || !matches!(schedule.rule, Rule::Unset);
+        (is_known && schedule.is_timed()).then_some(schedule)
     }
 
     /// Whether only a later read can show that the record is not from the future.

@@ -20,7 +20,8 @@ use crate::support::{force_release, settle};
 
 const KEY: &str = "job";
 const CALLERS: usize = 3;
-const SEEDS: u64 = 150;
+const QUICK_SEEDS: u64 = 20;
+const NIGHTLY_SEEDS: u64 = 300;
 const STEPS: usize = 80;
 const TTL: Duration = Duration::from_secs(9);
 
@@ -262,7 +263,9 @@ async fn cancellation(store: &Store, before: &Option<(tenure::engine::Record, Du
 }
 
 async fn check(schedules: &'static [Schedule], catch_up: f64) {
-    for seed in 0..SEEDS {
+    // The nightly run sets this variable to a new seed.
+    let first = std::env::var("TENURE_FIRST_SEED").ok().map(|seed| seed.parse::<u64>().unwrap());
+    for seed in first.map_or(0..QUICK_SEEDS, |first| first..first + NIGHTLY_SEEDS) {
         let mut world = World::new(Family { schedules, catch_up }, seed);
         let history = async {
             for _ in 0..STEPS {

@@ -11,7 +11,7 @@ use tokio::time;
 use super::Server;
 use super::event::{Event, Outcome, Problem};
 use super::grant::Grant;
-use super::reply::{Command, Commands, Reply, release};
+use super::reply::{Command, Commands, Reply, interruption, release};
 use super::request::{JobResult, LeaseAction};
 use crate::args::grace::default_grace;
 use crate::commands::hold::keep::{CHECKS_PER_TTL, Loss, Protocol, Step, cause_name, keep, stop_program};
@@ -55,7 +55,7 @@ impl GrantedRequest<'_> {
             // The handler is dropped when this returns, so unfinished actions fail before the final event.
             let end = match keep(handler, grant.lost(), program.as_mut()).await {
                 Ok(end) => end,
-                Err(loss) => return self.lost(loss, grant, program).await,
+                Err(loss) => return self.lost(loss, grant.renewal_error(), program).await,
             };
             match end {
                 End::Release { result } => return self.release(grant, result).await,
@@ -155,23 +155,14 @@ impl GrantedRequest<'_> {
 
     /// Reports a loss. Dropping the grant releases whatever the store still has, so this returns only when the client
     /// no longer relies on the lock.
-    async fn lost(mut self, loss: Loss, grant: Grant, program: Option<Program>) {
-        let renewal_error = grant.renewal_error();
+    async fn lost(mut self, loss: Loss, renewal_error: Option<String>, program: Option<Program>) {
         // This only buffers the event, so a full pipe cannot delay the kill.
         self.reply.finish_but_keep_id(&Event::Lost { cause: cause_name(loss.cause), renewal_error });
-        let mut result = None;
-        // The block ends the borrow of `result`, even if neither branch awaits the release.
-        {
-            let released = async { result = release(&mut self.commands).await };
-            if let Some(program) = program {
-                stop_program(program, &loss, released).await;
-            } else if let Some(remaining) = loss.validity_after_early_expiry() {
-                let _ = time::timeout(remaining, released).await;
-            }
-        }
-        drop(self.reply);
-        if matches!(result, Some(JobResult::NotStarted)) {
-            grant.discard().await;
+        let released = interruption(&mut self.commands);
+        if let Some(program) = program {
+            stop_program(program, &loss, released).await;
+        } else if let Some(remaining) = loss.validity_after_early_expiry() {
+            let _ = time::timeout(remaining, released).await;
         }
     }
 }

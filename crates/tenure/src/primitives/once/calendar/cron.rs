@@ -62,15 +62,14 @@ impl Cron {
         };
         let words: Vec<&str> = text.split_whitespace().collect();
         let count = if text.trim_start().starts_with('@') { 1 } else { FIELDS.len() };
-        let (fields, zone) = match words.split_at_checked(count) {
-            Some((fields, [])) => (fields, Zone::named("UTC")?),
-            // Spring and Quartz start with the seconds, so their sixth word is a day of the week and not a time zone.
-            Some((_, [sixth, ..])) if parse_field(FIELDS.len() - 1, sixth).is_ok() => {
-                return Err(invalid(&format!("{FIVE_FIELDS}, and {} is not a time zone", quoted(sixth))));
-            }
-            Some((fields, zone)) => (fields, Zone::named(&zone.join(" "))?),
-            None => return Err(invalid(FIVE_FIELDS)),
-        };
+        let (fields, rest) = words.split_at_checked(count).ok_or_else(|| invalid(FIVE_FIELDS))?;
+        // Spring and Quartz start with the seconds, so their sixth word is a day of the week and not a time zone.
+        if let Some(sixth) = rest.first().filter(|word| count > 1 && parse_field(count - 1, word).is_ok()) {
+            return Err(invalid(&format!(
+                "{FIVE_FIELDS} without seconds, and {} is not a time zone",
+                quoted(sixth)
+            )));
+        }
         let expression = fields.join(" ");
         // As in Vixie cron, a fixed time that a clock change skips or repeats counts once. A day must match both of its
         // fields if one of them starts with a wildcard.
@@ -78,6 +77,7 @@ impl Cron {
             matches!(fields, [_, _, day, _, weekday] if is_wildcard(day) || is_wildcard(weekday));
         let pattern =
             parse_pattern(&expression, has_wildcard_day).map_err(|_| invalid(&explain_rejection(fields)))?;
+        let zone = if rest.is_empty() { Zone::named("UTC")? } else { Zone::named(&rest.join(" "))? };
         let cron = Cron { expression, pattern: Box::new(pattern), zone };
         match cron.time_after(REFERENCE_TIME) {
             Some(_) => Ok(cron),
@@ -163,11 +163,15 @@ fn explain_rejection(fields: &[&str]) -> String {
         _ => {}
     }
     for (index, (field, (name, values))) in fields.iter().zip(FIELDS).enumerate() {
-        if let Err(error) = parse_field(index, field) {
-            let reason = error.to_string();
-            let reason = reason.trim_end_matches('.').escape_debug();
-            return format!("the {name} must be from {values}, but is {} ({reason})", quoted(field));
-        }
+        let reason = match parse_field(index, field) {
+            Ok(_) => continue,
+            Err(CronError::ComponentError(reason)) => {
+                reason.trim_end_matches('.').to_lowercase().replace(char::is_control, "")
+            }
+            Err(_) => "unknown name or character".to_owned(),
+        };
+        let field = quoted(field);
+        return format!("{reason} in {field}; the {name} must be from {values}, and a range must ascend");
     }
     "its fields cannot be combined".to_owned()
 }
@@ -303,6 +307,8 @@ mod tests {
             ("0 2 * * * +02:00", "no time zone \"+02:00\""),
             ("@daily -0500", "no time zone \"-0500\""),
             ("0 2 * * * UTC +2", "no time zone \"UTC +2\""),
+            ("@every 1h", "the known names are"),
+            ("0 0 2 * * ?", "without seconds"),
             ("@reboot", "the known names are"),
             ("0 2 30 2 *", "no date matches"),
             ("0 2 * * * Mars/Base", "no time zone \"Mars/Base\""),

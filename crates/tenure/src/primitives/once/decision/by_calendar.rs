@@ -67,7 +67,9 @@ pub(super) fn decide(
     plan.details.registration = case.registration(calendar.time_after(served));
     plan.scheduled_at = Some(calendar.scheduled_time(if request.force { time } else { served }));
     if let Some(first) = case.first_unserved().filter(|_| timing == Timing::Exact) {
-        plan.missed_times = calendar.count_times(first, time, MAX_MISSED_TIMES);
+        // Only the times of the schedule that was in force have fallen due.
+        let former = stored.and_then(|stored| Calendar::registered(stored).or_else(|| Calendar::of(stored)));
+        plan.missed_times = former.as_ref().unwrap_or(calendar).count_times(first, time, MAX_MISSED_TIMES);
     }
     Ok(Decision::Run(Box::new(plan)))
 }

@@ -78,7 +78,10 @@ impl Postgres {
     pub(super) fn start() -> io::Result<Postgres> {
         let script =
             tenure::engine::postgres::script("postgres://localhost/wire").map_err(io::Error::other)?;
-        let server = PostgresServer::start_with(PostgresOptions::default(), &script)?;
+        // A session stays open if the network loses its client's close, and some runs have dozens of clients.
+        let options =
+            PostgresOptions { extra: vec!["max_connections=1000".to_owned()], ..PostgresOptions::default() };
+        let server = PostgresServer::start_with(options, &script)?;
         server
             .try_sql(&format!("alter database {} set search_path = public, pg_catalog", server.database()))?;
         let clock = TimeFunction::replace(&server, "clock_timestamp")?;

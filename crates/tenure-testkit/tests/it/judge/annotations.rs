@@ -47,15 +47,35 @@ fn only_a_failed_run_is_retried() {
 }
 
 #[test]
-fn a_later_tick_excuses_a_retry_only_if_it_may_have_failed() {
+fn a_failure_of_a_later_tick_excuses_no_second_run() {
     let with_later_tick = |outcome| {
         let mut script = Script::new();
         script.lease(0, 1, 10, 0, 10).attempt(2, 3, Mode::Exclusive, 12);
         script.event(2, 15, What::AcquireEnds { attempt: 3, outcome }).lease(1, 2, 11, 20, 30);
         violated(&script, &[retrying(1, 5), succeeded(1), retrying(3, 6), retrying(2, 5)])
     };
-    assert_eq!(with_later_tick(Outcome::Unknown("no reply".to_owned())), None);
-    assert_eq!(with_later_tick(Outcome::Busy), Some("run_once"));
+    assert_eq!(with_later_tick(Outcome::Unknown("no reply".to_owned())), Some("run_once"));
+}
+
+#[test]
+fn a_skip_needs_a_run_that_its_client_has_not_withdrawn() {
+    let skip_after = |client, annotations: &[Annotation]| {
+        let mut script = Script::new();
+        let outcome = Outcome::Unknown("no reply".to_owned());
+        script.attempt(client, 1, Mode::Exclusive, 0).event(
+            client,
+            5,
+            What::AcquireEnds { attempt: 1, outcome },
+        );
+        script.attempt(0, 2, Mode::Exclusive, 10);
+        script.event(0, 15, What::AcquireEnds { attempt: 2, outcome: Outcome::Busy });
+        violated(&script, annotations)
+    };
+    assert_eq!(skip_after(1, &[job(1, 5), job(2, 5)]), None);
+    assert_eq!(skip_after(1, &[retrying(1, 6), retrying(2, 5)]), None);
+    assert_eq!(skip_after(0, &[job(1, 5), job(2, 5)]), Some("run_once"));
+    assert_eq!(skip_after(1, &[job(1, 4), job(2, 5)]), Some("run_once"));
+    assert_eq!(skip_after(1, &[retrying(1, 5), retrying(2, 5)]), Some("run_once"));
 }
 
 #[test]

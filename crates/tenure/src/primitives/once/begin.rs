@@ -54,8 +54,8 @@ enum Attempt {
     Skipped(Skip),
     /// The run was withdrawn after this error, and the caller may try again under a new owner.
     Withdrawn(Error),
-    /// The wait for the lock has failed, after it has waited for an outage as the policy says.
-    NotAcquired(Error),
+    /// The wait for the lock, or the write of the record, has failed after its own retries.
+    Failed(Error),
 }
 
 /// How a wait for the job's lock has ended.
@@ -116,7 +116,7 @@ impl Caller<'_> {
                     self.has_lost_place = true;
                     continue;
                 }
-                Attempt::Withdrawn(error) | Attempt::NotAcquired(error) => return Err(error),
+                Attempt::Withdrawn(error) | Attempt::Failed(error) => return Err(error),
             };
             match skip.upcoming {
                 _ if skip.is_for_later_tick && self.has_lost_place => return Err(overtaken(&skip)),
@@ -198,9 +198,9 @@ impl Caller<'_> {
                 Wait::Skipped(skip) => skip,
                 Wait::Failed(error) if error.is_timed_out() => match self.skip_without_lock().await? {
                     Some(skip) => skip,
-                    None => return Ok(Attempt::NotAcquired(error)),
+                    None => return Ok(Attempt::Failed(error)),
                 },
-                Wait::Failed(error) => return Ok(Attempt::NotAcquired(error)),
+                Wait::Failed(error) => return Ok(Attempt::Failed(error)),
             };
             return self.skip_after_wait(skip).await;
         }
@@ -351,10 +351,11 @@ impl Caller<'_> {
                 return Ok(Attempt::Started(unstarted.into_run()));
             }
             Ok(_) => renewer::lost(),
-            Err(error) if error.may_have_taken_effect() => error,
+            Err(error) if error.may_have_taken_effect() || error.is_lost() => error,
+            // The store has rejected every attempt, so there is nothing to withdraw.
             Err(error) => {
                 drop(unstarted.into_run());
-                error
+                return Ok(Attempt::Failed(error));
             }
         };
         self.core().check_open()?;

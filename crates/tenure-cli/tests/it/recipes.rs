@@ -7,7 +7,7 @@ use std::process::Command;
 use rustix::process::Signal;
 use tenure_testkit::server::can_run;
 
-use crate::support::{Bench, Launch, Running, kill, runs, until};
+use crate::support::{Bench, Launch, Running, due_now, kill, runs, until};
 
 const PAGE: &str = include_str!("../../../../docs/guides/recipes.md");
 /// The folder of the programs in the recipes. The test replaces it with a temporary folder.
@@ -57,10 +57,7 @@ fn programs(bench: &Bench) -> String {
 }
 
 fn on_a_machine(bench: &Bench, command: &str) -> Running {
-    // A nightly job is due only for some hours, so its time moves to the recent past.
-    let recently = format!("{}:00", (std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() / 3600 - 1) % 24);
-    let command = command.replace("03:00", "02:00").replace("02:00", &recently);
-    let command = command.replace(PROGRAMS, &programs(bench));
+    let command = due_now(command).replace(PROGRAMS, &programs(bench));
     // Signals have to reach the command itself.
     let script = if command.contains("&&") { command } else { format!("exec {command}") };
     let path = format!("{}:{}", programs(bench), std::env::var("PATH").unwrap());

@@ -7,7 +7,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use tenure_testkit::server::{Data, MariadbServer};
 
-use crate::support::{Bench, Launch, Running, init, kill, runs, until_queued};
+use crate::support::{Bench, Launch, Running, due_now, init, kill, runs, until_queued};
 
 const PAGE: &str = include_str!("../../../../docs/guides/recipes.md");
 const SHELLS: [&str; 2] = ["/bin/dash", "/bin/bash"];
@@ -15,7 +15,7 @@ const SHELLS: [&str; 2] = ["/bin/dash", "/bin/bash"];
 /// The first command of the page that contains `part`, without the path of any program.
 fn recipe(part: &str) -> String {
     let line = PAGE.lines().find(|line| line.contains("tenure run") && line.contains(part)).expect(part);
-    line[line.find("tenure run").unwrap()..].replace("/usr/local/bin/", "")
+    due_now(&line[line.find("tenure run").unwrap()..]).replace("/usr/local/bin/", "")
 }
 
 /// A folder in which `sh` is this shell.

@@ -198,6 +198,12 @@ pub(crate) fn tenure(words: &[&str]) -> Command {
     command
 }
 
+/// Moves the time of a nightly job from the manual to the recent past, because it is due only for some hours.
+pub(crate) fn due_now(command: &str) -> String {
+    let recently = format!("{}:00", (std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() / 3600 - 1) % 24);
+    command.replace("03:00", "02:00").replace("02:00", &recently)
+}
+
 /// A script for `sh`, in which `$0` is the program under test.
 pub(crate) fn shell(script: &str) -> Command {
     let mut shell = Command::new("sh");

@@ -46,7 +46,7 @@ impl Command {
     fn run(self) -> Result<bool> {
         match self {
             Command::Serve(serve) => threads::backend()?.block_on(serve.run()).map(|()| true),
-            Command::Load(load) => Runtime::new()?.block_on(load.run()),
+            Command::Load(load) => threads::generator()?.block_on(load.run()),
             // One thread leaves the most CPU time to what is being measured.
             Command::Bench(bench) => {
                 Builder::new_current_thread().enable_all().build()?.block_on(bench.run()).map(|()| true)

@@ -1,24 +1,24 @@
 //! The rules that every request passes first: a blocklist and rate limits.
 
 mod address;
+mod limiter;
 
 use std::collections::HashSet;
+use std::hash::Hash;
 use std::net::IpAddr;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use governor::clock::{Clock, DefaultClock};
-use governor::{DefaultKeyedRateLimiter, Quota, RateLimiter};
+use governor::Quota;
 
 pub use self::address::Network;
 use self::address::Proxies;
 pub(crate) use self::address::ProxyHeaders;
+use self::limiter::Limiter;
 use crate::sale::Name;
 
-/// A limiter forgets its quiet keys when it holds more than this.
-const MAX_TRACKED_KEYS: usize = 100_000;
 /// How many reads an address may send in a burst, so that a page with several of them always loads.
 const MIN_READ_BURST: NonZeroU32 = NonZeroU32::new(10).unwrap();
 
@@ -47,10 +47,10 @@ pub enum Rejected {
 pub struct Admission {
     /// In lower case. Every order reads it, so readers must not share a lock.
     denied: ArcSwap<HashSet<String>>,
-    buyers: Option<DefaultKeyedRateLimiter<Name>>,
-    orders_by_address: Option<DefaultKeyedRateLimiter<IpAddr>>,
+    buyers: Option<Limiter<Name>>,
+    orders_by_address: Option<Limiter<IpAddr>>,
     /// Reads have their own limit, so that a polling countdown does not use up the order that follows it.
-    reads_by_address: Option<DefaultKeyedRateLimiter<IpAddr>>,
+    reads_by_address: Option<Limiter<IpAddr>>,
     proxies: Proxies,
 }
 
@@ -61,9 +61,9 @@ impl Admission {
         let read_quota = |rate: NonZeroU32| Quota::per_second(rate).allow_burst(rate.max(MIN_READ_BURST));
         Admission {
             denied: ArcSwap::from_pointee(in_lower_case(rules.denied)),
-            buyers: rules.per_buyer.map(|rate| RateLimiter::keyed(Quota::per_second(rate))),
-            orders_by_address: rules.per_address.map(|rate| RateLimiter::keyed(Quota::per_second(rate))),
-            reads_by_address: rules.per_address.map(|rate| RateLimiter::keyed(read_quota(rate))),
+            buyers: rules.per_buyer.map(|rate| Limiter::new(Quota::per_second(rate))),
+            orders_by_address: rules.per_address.map(|rate| Limiter::new(Quota::per_second(rate))),
+            reads_by_address: rules.per_address.map(|rate| Limiter::new(read_quota(rate))),
             proxies: Proxies::new(Vec::new()),
         }
     }
@@ -135,17 +135,8 @@ fn in_lower_case(buyers: HashSet<Name>) -> HashSet<String> {
     buyers.into_iter().map(|buyer| buyer.as_str().to_ascii_lowercase()).collect()
 }
 
-fn check_rate<K: Clone + std::hash::Hash + Eq>(
-    limiter: Option<&DefaultKeyedRateLimiter<K>>,
-    key: &K,
-) -> Result<(), Rejected> {
-    let Some(limiter) = limiter else { return Ok(()) };
-    if limiter.len() > MAX_TRACKED_KEYS {
-        limiter.retain_recent();
-    }
-    limiter
-        .check_key(key)
-        .map_err(|until| Rejected::TooOften(until.wait_time_from(DefaultClock::default().now())))
+fn check_rate<K: Clone + Hash + Eq>(limiter: Option<&Limiter<K>>, key: &K) -> Result<(), Rejected> {
+    limiter.map_or(Ok(()), |limiter| limiter.check(key).map_err(Rejected::TooOften))
 }
 
 #[cfg(test)]

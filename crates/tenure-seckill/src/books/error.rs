@@ -58,6 +58,13 @@ impl BooksError {
             || is_lock_timeout(error)
     }
 
+    /// Whether the operation gave up waiting for another transaction's lock.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_lock_timeout(&self) -> bool {
+        matches!(self, BooksError::Failed(error) if is_lock_timeout(error))
+    }
+
     /// Whether the database rejected one order of a batch because of that order's own values.
     pub(crate) fn concerns_one_order(&self) -> bool {
         matches!(self, BooksError::Failed(error) if may_concern_one_row(error))

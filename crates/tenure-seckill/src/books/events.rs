@@ -28,7 +28,7 @@ const EVENTS_PER_STEP: i64 = 2000;
 pub(crate) struct Event {
     pub(crate) position: i64,
     /// In milliseconds since 1970, by the database's clock.
-    at: i64,
+    pub(crate) at: i64,
     order: String,
     sale: Name,
     buyer: Name,

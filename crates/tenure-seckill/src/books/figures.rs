@@ -47,6 +47,10 @@ pub(crate) struct SaleStatus {
     orders_per_second: f64,
     /// The number of orders whose payment must be refunded.
     refunds_due: i64,
+    /// For how long the oldest order that should have expired has been overdue.
+    overdue_ms: Option<i64>,
+    /// Whether any node sells without the cache.
+    bypasses_cache: bool,
     items: Vec<ItemStatus>,
 }
 
@@ -77,12 +81,15 @@ impl Books {
                         where state = 'refund-due' group by sale";
             let refunds: HashMap<_, i64> =
                 self.fetch(query!(self, text), read_pair).await?.into_iter().collect();
+            let overdue_ages = self.overdue_ages().await?;
             let mut statuses = Vec::new();
             for sale in self.sales().await? {
                 let orders = recent_orders.get(sale.id.as_str()).copied().unwrap_or(0);
                 statuses.push(SaleStatus {
                     orders_per_second: orders as f64 / RATE_SECONDS as f64,
                     refunds_due: refunds.get(sale.id.as_str()).copied().unwrap_or(0),
+                    overdue_ms: overdue_ages.get(sale.id.as_str()).copied(),
+                    bypasses_cache: self.epoch(&sale.id).await?.is_some_and(|epoch| epoch.bypass.is_some()),
                     items: self.item_statuses(&sale.id).await?,
                     sale,
                 });
@@ -93,24 +100,31 @@ impl Books {
     }
 
     async fn item_statuses(&self, sale: &Name) -> Result<Vec<ItemStatus>, BooksError> {
-        // One statement reads one snapshot, so the three counts add up to the stock.
+        // One statement reads one snapshot, so the counts add up to the stock. The unpaid units are the remainder,
+        // because joining their orders every second would take the database's time during the rush.
         let text = "select item, 'available', available from seckill_stock where sale = ?
                     union all
-                    select n.item, o.state, cast(sum(n.quantity) as {int})
+                    select item, 'stocked', cast(sum(delta) as {int}) from seckill_ledger
+                    where sale = ? and kind in ('OPEN', 'RESTOCK') group by item
+                    union all
+                    select n.item, 'paid', cast(sum(n.quantity) as {int})
                     from seckill_orders o join seckill_lines n on n.number = o.number
-                    where o.sale = ? and o.live is not null group by n.item, o.state";
+                    where o.sale = ? and o.state in ('paid', 'shipped') group by n.item";
         let read =
             |row: &AnyRow| Ok((read_name(row, 0)?, row.try_get::<String, _>(1)?, row.try_get::<i64, _>(2)?));
         let mut items = BTreeMap::new();
-        for (item, state, units) in self.fetch(self.query_for_sale(sale, text), read).await? {
+        for (item, kind, units) in self.fetch(self.query_for_sale(sale, text), read).await? {
             let totals = Item { item: item.clone(), left: 0, sold: 0 };
             let status = items.entry(item).or_insert(ItemStatus { totals, reserved: 0, paid: 0 });
-            match state.as_str() {
-                "available" => status.totals.left += units,
-                "reserved" => status.reserved += units,
-                _ => status.paid += units,
+            match kind.as_str() {
+                "available" => {
+                    status.totals.left = units;
+                    status.totals.sold -= units;
+                }
+                "stocked" => status.totals.sold += units,
+                _ => status.paid = units,
             }
-            status.totals.sold = status.reserved + status.paid;
+            status.reserved = status.totals.sold - status.paid;
         }
         Ok(items.into_values().collect())
     }

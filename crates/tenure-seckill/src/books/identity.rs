@@ -50,6 +50,9 @@ impl Books {
     }
 
     pub(super) async fn create_identity(&self) -> Result<(), BooksError> {
+        if self.identify().await.is_ok() {
+            return Ok(());
+        }
         self.run_script(self.endpoints.dialect.identity_table()).await?;
         let text = "insert {ignore} into seckill_identity (slot, id) values (1, ?) {nothing}";
         self.with_timeout(self.execute(query!(self, text, Uuid::now_v7().to_string()))).await?;

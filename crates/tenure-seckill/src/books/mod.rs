@@ -32,6 +32,7 @@ mod session;
 mod startup;
 mod stock;
 mod tls;
+mod witness;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -49,6 +50,7 @@ pub use self::figures::{Figures, Item};
 pub(crate) use self::figures::SaleStatus;
 pub use self::identity::ShopId;
 pub(crate) use self::list::{BuyerOrders, OrderFilter};
+pub(crate) use self::orders::Payment;
 pub use self::purchase::Bought;
 pub(crate) use self::purchase::{OrderFailure, OrderOutcome, OrderRequest, SaleWriter};
 pub(crate) use self::row_locks::Items;

@@ -10,6 +10,15 @@ use crate::sale::{Order, State};
 /// The condition for an order that has ended without a payment.
 const HAS_LAPSED: &str = "state in ('expired', 'cancelled')";
 
+/// The result of a payment.
+pub(crate) struct Payment {
+    pub(crate) order: Order,
+    /// Whether this call expired the order, which returned its units.
+    pub(crate) has_expired: bool,
+    /// Whether this call revived the order, which took its units again.
+    pub(crate) has_revived: bool,
+}
+
 impl Books {
     /// Ends an order and returns its units to the stock. Returns whether this call ended the order.
     ///
@@ -86,24 +95,27 @@ impl Books {
     /// # Errors
     /// `Unknown` or `Contended`.
     pub async fn pay(&self, number: &str) -> Result<Order, BooksError> {
-        self.change_state(
-            &self.order(number).await?,
-            State::Paid,
-            "state = 'reserved' and pay_until > {now}",
-        )
-        .await?;
+        Ok(self.record_payment(&self.order(number).await?).await?.order)
+    }
+
+    /// Like [`pay`](Books::pay), and tells how this call has changed the stock.
+    pub(crate) async fn record_payment(&self, order: &Order) -> Result<Payment, BooksError> {
+        let number = &order.number;
+        self.change_state(order, State::Paid, "state = 'reserved' and pay_until > {now}").await?;
         let mut order = self.order(number).await?;
+        let mut has_expired = false;
         if order.state == State::Reserved {
-            self.end(&order, State::Expired).await?;
+            has_expired = self.end(&order, State::Expired).await?;
             order = self.order(number).await?;
         }
         if !matches!(order.state, State::Expired | State::Cancelled) {
-            return Ok(order);
+            return Ok(Payment { order, has_expired, has_revived: false });
         }
-        if !self.retry_conflicts(|| self.try_to_revive(&order)).await? {
+        let has_revived = self.retry_conflicts(|| self.try_to_revive(&order)).await?;
+        if !has_revived {
             self.change_state(&order, State::RefundDue, HAS_LAPSED).await?;
         }
-        self.order(number).await
+        Ok(Payment { order: self.order(number).await?, has_expired, has_revived })
     }
 
     /// Marks an ended order as paid and deducts its units again. Returns false if that is not possible.

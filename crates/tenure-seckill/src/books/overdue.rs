@@ -6,7 +6,7 @@ use sqlx::any::AnyRow;
 
 use super::row_locks::Items;
 use super::schema::placeholders;
-use super::{Books, BooksError, read_name, read_text};
+use super::{Books, BooksError, read_name, read_pair, read_text};
 use crate::sale::Name;
 
 /// In a subquery the clock is read once, so that PostgreSQL can use it as a bound of the index.
@@ -34,6 +34,15 @@ impl Books {
             items.entry(sale).or_default().insert(item.to_string());
         }
         Ok(items)
+    }
+
+    /// Returns for how many milliseconds the oldest overdue order of each sale has been overdue.
+    pub(crate) async fn overdue_ages(&self) -> Result<BTreeMap<String, i64>, BooksError> {
+        let text = format!(
+            "select sale, {{now}} - min(pay_until) from seckill_orders o where {IS_OVERDUE} group by sale"
+        );
+        let query = query!(self, &text).persistent(false);
+        Ok(self.with_timeout(self.fetch(query, read_pair)).await?.into_iter().collect())
     }
 
     /// Returns up to `most` overdue orders of a sale that have none of the `stuck` items, the oldest first.

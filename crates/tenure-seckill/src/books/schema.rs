@@ -61,7 +61,7 @@ pub(super) const ADDED_STOCK_COLUMNS: [&str; 2] = ["epoch", "barrier"];
 /// One row with a random id. The table holds no data of the shop, and is created again if it is missing.
 const IDENTITY_TABLE: &str = "create table if not exists seckill_identity (slot bigint not null primary key, id varchar(36) not null){text}";
 
-const OVERDUE_INDEX: &str = "create index seckill_overdue on seckill_orders (state, pay_until)";
+pub(super) const OVERDUE_INDEX: &str = "seckill_overdue";
 
 impl Dialect {
     pub(super) fn of(url: &str) -> Option<Dialect> {
@@ -73,8 +73,11 @@ impl Dialect {
         }
     }
 
-    pub(super) fn tables(self) -> Vec<String> {
-        TABLES.iter().chain(&ADDED_TABLES).map(|table| self.with_table_options(table)).collect()
+    /// Returns the name of each table, and the statement that creates it.
+    pub(super) fn tables(self) -> impl Iterator<Item = (&'static str, String)> {
+        let name = |table: &'static str| table.split(' ').find(|word| word.starts_with("seckill_"));
+        let tables = TABLES.into_iter().chain(ADDED_TABLES);
+        tables.map(move |table| (name(table).unwrap_or_default(), self.with_table_options(table)))
     }
 
     pub(super) fn identity_table(self) -> String {
@@ -94,11 +97,31 @@ impl Dialect {
         table.replace("{text}", options).replace("{serial}", serial)
     }
 
-    /// MySQL has no `create index if not exists`.
-    pub(super) fn index(self) -> String {
+    /// Returns a query for the names of the tables, the indexes and the columns of `seckill_stock`. It looks only where
+    /// an unqualified `create table` would.
+    pub(super) fn catalog(self) -> &'static str {
         match self {
-            Dialect::Mysql => OVERDUE_INDEX.to_owned(),
-            _ => OVERDUE_INDEX.replace("create index", "create index if not exists"),
+            Dialect::Postgres => {
+                "with own as (
+                     select c.oid, c.relname from pg_class c join pg_namespace n on n.oid = c.relnamespace
+                     where n.nspname = current_schema() and c.relname like 'seckill%')
+                 select relname::text from own
+                 union all
+                 select attname::text from pg_attribute join own on own.oid = attrelid where relname = 'seckill_stock'"
+            }
+            Dialect::Mysql => {
+                "select cast(table_name as char) from information_schema.tables
+                 where table_schema = database() and table_name like 'seckill%'
+                 union all
+                 select cast(index_name as char) from information_schema.statistics
+                 where table_schema = database() and table_name = 'seckill_orders'
+                 union all
+                 select cast(column_name as char) from information_schema.columns
+                 where table_schema = database() and table_name = 'seckill_stock'"
+            }
+            Dialect::Sqlite => {
+                "select name from sqlite_master union all select name from pragma_table_info('seckill_stock')"
+            }
         }
     }
 

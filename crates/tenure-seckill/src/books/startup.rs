@@ -12,10 +12,11 @@ use tokio::time::sleep;
 use super::endpoints::Endpoints;
 use super::error::timed_out;
 use super::pool::{self, CONNECT_TIMEOUT, within};
-use super::schema::{ADDED_STOCK_COLUMNS, Dialect};
-use super::{Books, BooksError, Guard, ShopId, session};
+use super::schema::{ADDED_STOCK_COLUMNS, Dialect, OVERDUE_INDEX};
+use super::{Books, BooksError, Guard, ShopId, read_text, session};
 
-/// If two nodes create the same table concurrently, PostgreSQL fails one of them in spite of `if not exists`.
+/// If two nodes create the same table concurrently, PostgreSQL fails one of them in spite of `if not exists`. A
+/// column or an index fails on every database.
 const MAX_CREATE_RETRIES: u32 = 10;
 const CREATE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The orders of running nodes queue behind a change of a table while that waits for its lock.
@@ -61,7 +62,7 @@ impl Books {
     pub async fn prepare(&self) -> Result<(), BooksError> {
         self.find().await?;
         self.open_connections().await?;
-        retry_creation(|| self.create_tables()).await?;
+        retry_creation(|| self.create_missing_objects()).await?;
         match retry_creation(|| self.create_identity()).await {
             Err(error) if error.is_away() => return Err(error),
             // A login with permissions for only the other tables must keep working.
@@ -182,36 +183,50 @@ impl Books {
         }
     }
 
-    async fn create_tables(&self) -> Result<(), BooksError> {
+    /// Sends DDL only for what the catalog lacks, because even `if not exists` can wait for a table lock, and the
+    /// orders of running nodes would queue behind it.
+    async fn create_missing_objects(&self) -> Result<(), BooksError> {
         let dialect = self.endpoints.dialect;
         if dialect == Dialect::Sqlite {
             self.run_script("pragma journal_mode = wal".to_owned()).await?;
         }
-        for table in dialect.tables() {
-            self.run_script(table).await?;
+        let existing = self.fetch(query!(self, dialect.catalog()).persistent(false), read_text).await?;
+        let is_missing = |name: &str| !existing.iter().any(|found| found == name);
+        for (name, statement) in dialect.tables() {
+            if is_missing(name) {
+                self.run_script(statement).await?;
+            }
         }
-        for column in ADDED_STOCK_COLUMNS {
-            self.add_stock_column(column).await?;
+        // The default keeps the statements of released nodes valid.
+        for column in ADDED_STOCK_COLUMNS.into_iter().filter(|column| is_missing(column)) {
+            self.change_table(format!(
+                "alter table seckill_stock add column {column} bigint not null default 0"
+            ))
+            .await?;
         }
         if self.fetch(query!(self, "select slot from seckill_feed"), |_| Ok(())).await?.is_empty() {
             let text = "insert {ignore} into seckill_feed (slot, last_place) values (1, 0) {nothing}";
             self.execute(query!(self, text)).await?;
         }
-        match self.run_script(dialect.index()).await {
-            // On MySQL the statement fails if the index already exists.
-            Err(_) if dialect == Dialect::Mysql => Ok(()),
+        if !is_missing(OVERDUE_INDEX) {
+            return Ok(());
+        }
+        match self
+            .change_table(format!("create index {OVERDUE_INDEX} on seckill_orders (state, pay_until)"))
+            .await
+        {
+            // MySQL has a separate permission for indexes, and a login without it must keep working.
+            Err(error) if dialect == Dialect::Mysql => {
+                tracing::warn!(%error, "the index {OVERDUE_INDEX} was not created, so expiring orders may be slow");
+                Ok(())
+            }
             result => result,
         }
     }
 
-    /// Adds a column unless it exists. Its default keeps the statements of released nodes valid.
-    async fn add_stock_column(&self, column: &str) -> Result<(), BooksError> {
-        if self.run_script(format!("select {column} from seckill_stock where 1 = 0")).await.is_ok() {
-            return Ok(());
-        }
+    async fn change_table(&self, statement: String) -> Result<(), BooksError> {
         let mut tx = self.begin_with_lock_timeout(MIGRATION_LOCK_TIMEOUT).await?;
-        let text = format!("alter table seckill_stock add column {column} bigint not null default 0");
-        sqlx::raw_sql(AssertSqlSafe(text)).execute(&mut *tx).await?;
+        sqlx::raw_sql(AssertSqlSafe(statement)).execute(&mut *tx).await?;
         Ok(tx.commit().await?)
     }
 
@@ -226,10 +241,11 @@ where
     F: Future<Output = Result<(), BooksError>>,
 {
     for _ in 0..MAX_CREATE_RETRIES {
-        if create().await.is_ok() {
-            return Ok(());
+        match create().await {
+            // Each wait for a table lock stalls the running nodes, so the caller decides when to try again.
+            Err(error) if !error.is_lock_timeout() => sleep(CREATE_RETRY_DELAY).await,
+            result => return result,
         }
-        sleep(CREATE_RETRY_DELAY).await;
     }
     create().await
 }

@@ -12,7 +12,7 @@ use super::{
     RejectionLease, Reservation, Snapshot, Stock, Taken,
 };
 use crate::books::Truth;
-use crate::sale::{Basket, Line, Name, Sale, Shortage, Wish};
+use crate::sale::{Basket, Line, Name, Sale, Wish};
 use crate::{millis, now_ms};
 
 /// A cache whose data ends with the process.
@@ -31,10 +31,42 @@ struct CachedSale {
     available: BTreeMap<String, i64>,
     buyers: BTreeMap<String, String>,
     former_buyers: HashSet<String>,
+    /// Everybody who has been in `buyers` or `former_buyers`.
+    customers: CustomerLog,
     /// By buyer and idempotency key.
     reservations: HashMap<(Name, Name), Reserved>,
     /// By item. The lease for the hours has none.
     leases: HashMap<Option<Name>, Lease>,
+}
+
+/// Names in the order of their addition, so that a node fetches only the new ones.
+#[derive(Debug)]
+struct CustomerLog {
+    /// Tells this log from that of an earlier sale with the same name.
+    id: u64,
+    names: Vec<String>,
+    seen: HashSet<String>,
+}
+
+impl Default for CustomerLog {
+    fn default() -> CustomerLog {
+        CustomerLog { id: rand::random(), names: Vec::new(), seen: HashSet::new() }
+    }
+}
+
+impl CustomerLog {
+    fn add(&mut self, name: &str) {
+        if self.seen.insert(name.to_owned()) {
+            self.names.push(name.to_owned());
+        }
+    }
+
+    /// Returns the position of the log's end, and the names after an earlier position.
+    fn since(&self, position: &str) -> (String, Vec<String>) {
+        let prefix = format!("{} ", self.id);
+        let start = position.strip_prefix(&prefix).and_then(|length| length.parse().ok()).unwrap_or(0);
+        (format!("{prefix}{}", self.names.len()), self.names[start..].to_vec())
+    }
 }
 
 /// Until when nodes may reject orders for more than `ceiling` units by themselves.
@@ -54,6 +86,8 @@ impl Lease {
 struct Reserved {
     basket: Basket,
     created: Instant,
+    /// The order must not be written before this time.
+    delayed_until: Option<Instant>,
     /// The reservation's age counts from this many milliseconds after its creation.
     moved_ms: i64,
     /// Whether the buyer was told to retry, and the request created no order.
@@ -65,6 +99,10 @@ struct Reserved {
 impl Reserved {
     fn age_ms(&self) -> i64 {
         millis(self.created.elapsed()) - self.moved_ms
+    }
+
+    fn wait(&self) -> Option<Duration> {
+        self.delayed_until?.checked_duration_since(Instant::now())
     }
 
     /// Renews the reservation for a new request. Returns its age if it is too old for that.
@@ -106,6 +144,7 @@ impl CachedSale {
             Reserved {
                 basket: wish.basket.clone(),
                 created: Instant::now(),
+                delayed_until: self.rejected_until(&wish.basket),
                 moved_ms: 0,
                 is_parked: false,
                 is_joined: false,
@@ -113,19 +152,22 @@ impl CachedSale {
         )
     }
 
-    /// Returns the rejection for every request while the sale is closed, or while a node may still believe that it is.
+    /// Returns the rejection for every request while the sale is closed.
     fn closed(&self) -> Option<Decision> {
-        let now = now_ms();
-        let closed = |opens_at, wait| Decision {
-            hours: Some((opens_at, self.closes_at)),
-            wait,
+        let is_closed = !(self.opens_at..self.closes_at).contains(&now_ms());
+        is_closed.then(|| Decision {
+            hours: Some((self.opens_at, self.closes_at)),
             ..Decision::new(Taken::Closed)
+        })
+    }
+
+    /// Returns until when a node may reject a request for this basket from a buyer whose name it does not have yet.
+    fn rejected_until(&self, basket: &Basket) -> Option<Instant> {
+        let against = |line: &Line| {
+            self.current_lease(Some(&line.item)).filter(|lease| lease.ceiling < i64::from(line.quantity))
         };
-        if !(self.opens_at..self.closes_at).contains(&now) {
-            return Some(closed(self.opens_at, None));
-        }
-        let wait = self.current_lease(None)?.remaining();
-        Some(closed(now + millis(wait), Some(wait)))
+        let leases = basket.lines().iter().filter_map(against).chain(self.current_lease(None));
+        leases.map(|lease| lease.until).max()
     }
 
     fn current_lease(&self, item: Option<&Name>) -> Option<Lease> {
@@ -138,44 +180,31 @@ impl CachedSale {
         let available =
             request.item.and_then(|item| self.available.get(item.as_str())).map_or(0, |units| 0.max(*units));
         let mut duration = request.duration;
-        let mut ceiling = available;
-        let mut opens_at = self.opens_at;
         // If units have come back or the sale has opened, the current lease runs out, and nobody can extend it.
         match (request.item, current) {
-            (Some(_), Some(lease)) if available > lease.ceiling => {
-                duration = duration.min(lease.remaining());
-                ceiling = lease.ceiling;
+            (Some(_), Some(lease)) if available > lease.ceiling => return None,
+            (None, _) if now < self.opens_at => {
+                duration = duration.min(Duration::from_millis((self.opens_at - now).unsigned_abs()))
             }
-            (None, _) if now < opens_at => {
-                duration = duration.min(Duration::from_millis((opens_at - now).unsigned_abs()))
-            }
-            (None, _) if now < self.closes_at => {
-                duration = duration.min(current?.remaining());
-                opens_at = now + millis(duration);
-            }
+            (None, _) if now < self.closes_at => return None,
             _ => {}
         }
-        let phase = (now < self.opens_at, now < self.closes_at);
-        let version = format!("{} {} {available} {phase:?}", self.generation, self.former_buyers.len());
-        let needs_names = version != request.known_version;
-        if needs_names && self.buyers.len() + self.former_buyers.len() > request.max_names {
-            return None;
-        }
         let until = Instant::now() + duration.max(current.map_or(Duration::ZERO, |lease| lease.remaining()));
-        self.leases.insert(request.item.cloned(), Lease { until, ceiling });
-        let customers = needs_names.then(|| self.customers());
+        self.leases.insert(request.item.cloned(), Lease { until, ceiling: available });
+        let (position, new_customers) = self.customers.since(request.position);
         Some(RejectionLease {
             duration,
             epoch: None,
-            ceiling,
-            hours: (opens_at, self.closes_at),
-            version,
-            customers,
+            ceiling: available,
+            hours: (self.opens_at, self.closes_at),
+            position,
+            new_customers,
         })
     }
 
-    fn customers(&self) -> HashSet<String> {
-        self.buyers.keys().chain(&self.former_buyers).cloned().collect()
+    fn add_former_buyer(&mut self, buyer: &str) {
+        self.former_buyers.insert(buyer.to_owned());
+        self.customers.add(buyer);
     }
 
     fn reserve_again(&mut self, wish: &Wish, stored_key: Name) -> Decision {
@@ -191,9 +220,10 @@ impl CachedSale {
                 reserved.is_joined = true;
                 age = reserved.restart();
             }
+            let wait = reserved.wait();
             self.reservations.insert(id, reserved);
             let taken = if is_identical { Taken::Again } else { Taken::Already };
-            return Decision { is_in_flight: true, age, ..Decision::new(taken) };
+            return Decision { is_in_flight: true, age, wait, ..Decision::new(taken) };
         }
         // A buyer who was told to retry keeps the place, even with another key or basket.
         if reserved.basket != wish.basket {
@@ -203,6 +233,7 @@ impl CachedSale {
                 self.reservations.insert(id, reserved);
                 return Decision { may_have_order: true, ..rejection };
             }
+            reserved.delayed_until = self.rejected_until(&wish.basket);
         }
         let age = reserved.restart();
         let resumed =
@@ -216,27 +247,16 @@ impl CachedSale {
         if shortage.is_some() {
             return Some(Decision { shortage, ..Decision::new(Taken::SoldOut) });
         }
-        // Units that have come back wait until no node rejects their new buyer's repeat.
-        for line in basket.lines() {
-            if let Some(lease) = self.current_lease(Some(&line.item))
-                && lease.ceiling < i64::from(line.quantity)
-            {
-                let shortage = Some(Shortage { item: line.item.clone(), available: lease.ceiling });
-                return Some(Decision {
-                    shortage,
-                    wait: Some(lease.remaining()),
-                    ..Decision::new(Taken::SoldOut)
-                });
-            }
-        }
         self.add(basket.lines(), -1);
         None
     }
 
     fn store(&mut self, wish: &Wish, reserved: Reserved) -> Decision {
+        let wait = reserved.wait();
         self.buyers.insert(wish.buyer.to_string(), wish.request.to_string());
         self.reservations.insert((wish.buyer.clone(), wish.request.clone()), reserved);
-        Decision::new(Taken::Held)
+        self.customers.add(wish.buyer.as_str());
+        Decision { wait, ..Decision::new(Taken::Held) }
     }
 
     fn add(&mut self, lines: &[Line], sign: i64) {
@@ -324,7 +344,12 @@ impl MemoryCache {
         cached.generation = cached.changes;
         cached.available = truth.available.clone();
         cached.buyers = truth.buyers.clone();
-        cached.former_buyers.extend(customers.iter().cloned());
+        for buyer in truth.buyers.keys() {
+            cached.customers.add(buyer);
+        }
+        for buyer in customers {
+            cached.add_former_buyer(buyer);
+        }
         cached.reservations.clear();
         true
     }
@@ -395,7 +420,9 @@ impl Cache for MemoryCache {
         filled: i64,
     ) -> Result<(), CacheError> {
         self.with_sale(sale, |sale| {
-            sale.former_buyers.extend(buyer.map(Name::to_string));
+            if let Some(buyer) = buyer {
+                sale.add_former_buyer(buyer.as_str());
+            }
             if sale.filled == filled {
                 sale.add(lines, 1);
                 if let Some(buyer) = buyer {
@@ -439,11 +466,17 @@ impl Cache for MemoryCache {
     }
 
     async fn customers(&self, sale: &Name) -> Result<HashSet<String>, CacheError> {
-        Ok(self.with_sale(sale, |sale| sale.customers()).unwrap_or_default())
+        Ok(self
+            .with_sale(sale, |sale| sale.buyers.keys().chain(&sale.former_buyers).cloned().collect())
+            .unwrap_or_default())
     }
 
     async fn add_former_buyers(&self, sale: &Name, buyers: &[String]) -> Result<(), CacheError> {
-        self.with_sale(sale, |sale| sale.former_buyers.extend(buyers.iter().cloned()));
+        self.with_sale(sale, |sale| {
+            for buyer in buyers {
+                sale.add_former_buyer(buyer);
+            }
+        });
         Ok(())
     }
 

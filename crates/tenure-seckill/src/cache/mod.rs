@@ -104,6 +104,12 @@ pub trait Cache: Send + Sync {
         false
     }
 
+    /// Whether the latest request for a reservation got no reply at all. The fault may then be this node's alone.
+    #[doc(hidden)]
+    fn has_lost_a_reply(&self) -> bool {
+        false
+    }
+
     /// Ends a reservation whose order has been committed.
     async fn settle(&self, sale: &Name, open: &Open) -> Result<(), CacheError>;
 

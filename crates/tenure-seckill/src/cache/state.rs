@@ -1,6 +1,6 @@
 //! The values that a [`Cache`](super::Cache) takes and returns.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::books::{Tally, Truth};
@@ -41,7 +41,7 @@ pub struct Decision {
     pub(crate) must_check_key: bool,
     /// With `Closed`, when the sale opens and closes.
     pub(crate) hours: Option<(i64, i64)>,
-    /// With a rejection, the time after which the request would succeed, because only a lease is in its way.
+    /// With a reservation, for how long a node may still reject a repeat of the request. The order must wait that long.
     pub(crate) wait: Option<Duration>,
     /// The age of a reservation that is too old to be renewed.
     pub(crate) age: Duration,
@@ -69,7 +69,7 @@ impl Decision {
 
     /// Whether the cache lacks the sale or its epoch.
     pub(crate) fn needs_load(&self) -> bool {
-        (self.taken == Taken::Unknown && self.wait.is_none()) || self.epoch == Some(0)
+        self.taken == Taken::Unknown || self.epoch == Some(0)
     }
 }
 
@@ -186,7 +186,7 @@ pub struct Contents {
     pub(crate) customers: Vec<String>,
     /// The epoch that was opened before the other fields were read, if one was.
     pub(crate) epoch: Option<i64>,
-    /// For how long a cache that did not know the sale must reserve nothing.
+    /// For how long the orders must wait if the cache did not know the sale.
     pub(crate) hold: Duration,
 }
 
@@ -196,22 +196,21 @@ pub struct LeaseRequest<'a> {
     /// The item that is short, or `None` if the sale is closed.
     pub(crate) item: Option<&'a Name>,
     pub(crate) duration: Duration,
-    /// The version of the customers' names that the node has.
-    pub(crate) known_version: &'a str,
-    /// If the node would need more names than this, it gets no lease.
-    pub(crate) max_names: usize,
+    /// Up to where the node has read the log of the customers' names. It is empty at first.
+    pub(crate) position: &'a str,
 }
 
-/// The cache's promise to reserve nothing that the node would reject.
+/// The cache's promise to delay every new order that the node would reject.
 #[doc(hidden)]
 pub struct RejectionLease {
-    /// It counts from before the request was sent.
+    /// It counts from before the request was sent. It is zero until the node has read all names.
     pub(crate) duration: Duration,
     pub(crate) epoch: Option<i64>,
     /// The most units of the item that an order can get.
     pub(crate) ceiling: i64,
     pub(crate) hours: (i64, i64),
-    pub(crate) version: String,
-    /// The buyers who have a reservation or any order. It is `None` if the node has this version.
-    pub(crate) customers: Option<HashSet<String>>,
+    /// The node's position in the log after `new_customers`.
+    pub(crate) position: String,
+    /// The next names of buyers who have had a reservation or an order.
+    pub(crate) new_customers: Vec<String>,
 }

@@ -5,7 +5,7 @@ mod columns;
 use std::collections::HashSet;
 use std::fs::File;
 use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use csv::StringRecord;
 use tenure_seckill::sale::Name;
@@ -13,7 +13,7 @@ use tenure_seckill::service::Service;
 use tokio::signal::unix::Signal;
 use tokio::sync::oneshot;
 
-use self::columns::{Layout, is_heading, is_number};
+use self::columns::{Layout, is_heading, is_number, is_same_heading};
 
 const MAX_FILE_MIB: u64 = 256;
 /// The rows from which the columns are chosen.
@@ -22,10 +22,18 @@ const SAMPLE_ROWS: usize = 1000;
 const MAX_EXACT_DIGITS: usize = 15;
 const DELIMITERS: [char; 3] = [',', ';', '\t'];
 
+/// Where the blocked buyers are.
+#[derive(Clone)]
+pub(super) struct Source {
+    pub(super) path: PathBuf,
+    /// The heading of their column, if the operator has named it.
+    pub(super) column: Option<String>,
+}
+
 /// Reloads the blocklist after each signal. Reloads run one at a time, so an older list never replaces a newer one.
-pub(super) async fn reload_on(mut signals: Signal, path: Option<PathBuf>, service: Service) {
+pub(super) async fn reload_on(mut signals: Signal, source: Option<Source>, service: Service) {
     while signals.recv().await.is_some() {
-        let Some(path) = path.clone() else {
+        let Some(source) = source.clone() else {
             tracing::warn!("SIGHUP is ignored, because this node has no --denied file to reload");
             continue;
         };
@@ -33,7 +41,7 @@ pub(super) async fn reload_on(mut signals: Signal, path: Option<PathBuf>, servic
         let (sender, receiver) = oneshot::channel();
         // Unlike a blocking task, a thread that hangs on its file does not delay the shutdown.
         let thread = std::thread::Builder::new().spawn(move || {
-            let _ = sender.send(reload(&path, &service));
+            let _ = sender.send(reload(&source, &service));
         });
         let outcome = match thread {
             Ok(_) => receiver.await.unwrap_or_else(|_| Err("the reload panicked".to_owned())),
@@ -48,16 +56,17 @@ pub(super) async fn reload_on(mut signals: Signal, path: Option<PathBuf>, servic
     }
 }
 
-fn reload(path: &Path, service: &Service) -> Result<(), String> {
+fn reload(source: &Source, service: &Service) -> Result<(), String> {
+    let path = &source.path;
     // A pipe is empty the second time, which would unblock everybody.
     if path.metadata().is_ok_and(|metadata| !metadata.is_file()) {
         return Err(format!("--denied {}: only a regular file can be read again", path.display()));
     }
-    service.admission().replace_denied(read(path)?);
+    service.admission().replace_denied(read(source)?);
     Ok(())
 }
 
-pub(super) fn read(path: &Path) -> Result<HashSet<Name>, String> {
+pub(super) fn read(Source { path, column }: &Source) -> Result<HashSet<Name>, String> {
     let file = path.display();
     let max_bytes = MAX_FILE_MIB << 20;
     let mut bytes = Vec::new();
@@ -65,11 +74,18 @@ pub(super) fn read(path: &Path) -> Result<HashSet<Name>, String> {
     if read.map_err(|error| format!("--denied {file}: {error}"))? as u64 > max_bytes {
         return Err(format!("--denied {file}: the file must not be larger than {MAX_FILE_MIB} MiB"));
     }
-    let list = parse(&bytes).map_err(|error| format!("--denied {file}: {error}"))?;
-    if list.buyers.is_empty() {
+    let list = parse(&bytes, column.as_deref()).map_err(|error| format!("--denied {file}: {error}"))?;
+    let columns: Vec<usize> = list.layout.columns.iter().map(|column| column + 1).collect();
+    if !list.has_rows {
         tracing::warn!(%file, "the blocklist is empty, so no buyer is blocked");
+    } else if list.layout.is_guessed {
+        tracing::warn!(
+            %file,
+            buyers = list.buyers.len(),
+            ?columns,
+            "read the blocklist, but guessed its columns; name the buyers' column with --denied-column"
+        );
     } else {
-        let columns: Vec<usize> = list.columns.iter().map(|column| column + 1).collect();
         tracing::info!(%file, buyers = list.buyers.len(), ?columns, "read the blocklist");
     }
     Ok(list.buyers)
@@ -78,8 +94,9 @@ pub(super) fn read(path: &Path) -> Result<HashSet<Name>, String> {
 #[derive(Debug)]
 struct Blocklist {
     buyers: HashSet<Name>,
-    /// The columns whose values are blocked, counted from zero.
-    columns: Vec<usize>,
+    layout: Layout,
+    /// Whether the file has anything below its headings.
+    has_rows: bool,
 }
 
 /// A record with at least one value.
@@ -94,29 +111,38 @@ impl Row {
         self.0.get(column).map_or("", unquote)
     }
 
+    fn cells(&self) -> Vec<String> {
+        self.0.iter().map(|cell| unquote(cell).to_owned()).collect()
+    }
+
     /// Returns the cells that are not empty, with their columns.
     fn values(&self) -> impl Iterator<Item = (usize, &str)> {
         self.0.iter().map(unquote).enumerate().filter(|(_, cell)| !cell.is_empty())
     }
 }
 
-fn parse(bytes: &[u8]) -> Result<Blocklist, String> {
+/// `column` is the heading of the buyers' column, if the operator has named it.
+fn parse(bytes: &[u8], column: Option<&str>) -> Result<Blocklist, String> {
     let text = decode(bytes)?.replace("\r\n", "\n").replace('\r', "\n");
     let text = text.trim_start_matches('\u{feff}');
     let declared = declared_delimiter(text);
     let mut reader = csv::ReaderBuilder::new()
         .has_headers(false)
         .flexible(true)
-        .delimiter(declared.unwrap_or_else(|| detect_delimiter(text)))
+        .delimiter(declared.unwrap_or_else(|| detect_delimiter(text, column)))
         .from_reader(text.as_bytes());
     // Reading valid UTF-8 from memory into records of any length cannot fail.
     let records = reader.records().flatten().skip(usize::from(declared.is_some()));
     let mut rows = records.map(Row).filter(|row| row.values().next().is_some());
     let sample: Vec<Row> = rows.by_ref().take(SAMPLE_ROWS).collect();
-    let layout = Layout::of(&sample).map_err(|cause| {
-        format!("the buyers' column is unclear: {cause}; start the file with one row of headings, and give that column the \
-                 heading \"buyer\"")
-    })?;
+    let layout = match column {
+        Some(heading) => Layout::named(&sample, heading)?,
+        None => Layout::of(&sample).map_err(|cause| {
+            format!("the buyers' column is unclear: {cause}; start the file with one row of headings, and name that column \
+                     with --denied-column, or give it the heading \"buyer\"")
+        })?,
+    };
+    let has_rows = sample.iter().skip(layout.rows_before_data).any(|row| !layout.is_heading_row(row));
     let has_odd_quotes = text.bytes().filter(|byte| *byte == b'"').count() % 2 == 1;
     let mut buyers = HashSet::new();
     for row in sample.into_iter().chain(rows).skip(layout.rows_before_data) {
@@ -128,10 +154,12 @@ fn parse(bytes: &[u8]) -> Result<Blocklist, String> {
         }
         if !layout.is_repeated_heading(&row) {
             layout.check_width(&row)?;
-            add_buyers(&row, &layout.columns, &mut buyers)?;
+            // Unless the column is named, a line with a single cell is a buyer, whatever the other lines look like.
+            let columns = if row.0.len() == 1 && column.is_none() { &[0][..] } else { &layout.columns };
+            add_buyers(&row, columns, &mut buyers)?;
         }
     }
-    Ok(Blocklist { buyers, columns: layout.columns })
+    Ok(Blocklist { buyers, layout, has_rows })
 }
 
 /// Reads Excel's first line `sep=;`.
@@ -145,10 +173,12 @@ fn declared_delimiter(text: &str) -> Option<u8> {
 }
 
 /// No buyer's name contains a delimiter, so the first one counts. A title may contain one, so headings take precedence.
-fn detect_delimiter(text: &str) -> u8 {
+fn detect_delimiter(text: &str, column: Option<&str>) -> u8 {
+    let is_wanted =
+        |cell: &str| column.map_or_else(|| is_heading(cell), |heading| is_same_heading(cell, heading));
     let next_to_heading = |line: &str| {
         let fits = |delimiter: &char| {
-            line.contains(*delimiter) && line.split(*delimiter).map(unquote).any(is_heading)
+            line.contains(*delimiter) && line.split(*delimiter).map(unquote).any(is_wanted)
         };
         DELIMITERS.into_iter().find(fits)
     };
@@ -159,8 +189,6 @@ fn detect_delimiter(text: &str) -> u8 {
 
 /// Blocks the names in the `columns` of a row, which must have at least one.
 fn add_buyers(row: &Row, columns: &[usize], buyers: &mut HashSet<Name>) -> Result<(), String> {
-    // A line with a single cell names a buyer, whatever the other lines look like.
-    let columns = if row.0.len() == 1 { &[0] } else { columns };
     let describe = |column: usize, cause: &str| {
         let shown = row.cell(column).chars().take(80).collect::<String>().escape_debug().to_string();
         format!("line {}, column {}: \"{shown}\" is not a buyer: {cause}", row.line(), column + 1)
@@ -176,13 +204,14 @@ fn add_buyers(row: &Row, columns: &[usize], buyers: &mut HashSet<Name>) -> Resul
                 buyers.insert(name);
                 buyers.extend(whole_number(cell).and_then(|digits| digits.parse().ok()));
             }
+            Err(_) if cell.is_empty() => errors.push("the cell is empty".to_owned()),
             Err(error) => errors.push(error),
         }
     }
     if errors.len() < columns.len() {
         return Ok(());
     }
-    let remedy = "correct the line, or give the buyers' column the heading \"buyer\"";
+    let remedy = "correct the line, or name another column with --denied-column";
     Err(describe(columns[0], &format!("{}; {remedy}", errors[0])))
 }
 
@@ -252,7 +281,7 @@ mod tests {
             &utf16,
         ] {
             let text = String::from_utf8_lossy(list);
-            let buyers = parse(list).unwrap_or_else(|error| panic!("{text:?}: {error}")).buyers;
+            let buyers = parse(list, None).unwrap_or_else(|error| panic!("{text:?}: {error}")).buyers;
             let has = |name: &str| buyers.contains(&name.parse::<Name>().unwrap());
             assert!(has("ann@x.org") && has("bob") && !has("spam"), "{text:?}: {buyers:?}");
         }
@@ -265,10 +294,10 @@ mod tests {
             ("ann\rbob\rEve Lee\r", "line 3, column 1"),
             ("reason,buyer\nspam,ann\nspam,\n", "line 3, column 2"),
         ] {
-            let error = parse(list.as_bytes()).unwrap_err();
+            let error = parse(list.as_bytes(), None).unwrap_err();
             assert!(error.starts_with(start), "{error}");
         }
-        assert!(parse(b"\xff\xfea").unwrap_err().contains("UTF-8"));
+        assert!(parse(b"\xff\xfea", None).unwrap_err().contains("UTF-8"));
     }
 
     #[test]
@@ -290,7 +319,8 @@ mod tests {
             ("ann\nuser\nauth0|5f7c\n", "ann auth0|5f7c user"),
             ("buyer,reason\n", ""),
         ] {
-            let buyers = parse(list.as_bytes()).unwrap_or_else(|error| panic!("{list:?}: {error}")).buyers;
+            let buyers =
+                parse(list.as_bytes(), None).unwrap_or_else(|error| panic!("{list:?}: {error}")).buyers;
             let mut buyers: Vec<&str> = buyers.iter().map(Name::as_str).collect();
             buyers.sort_unstable();
             assert_eq!(buyers.join(" "), expected, "{list:?}");
@@ -325,13 +355,38 @@ mod tests {
             ("user_id|reason\n17|spam\n", "commas"),
             ("ann,\"spam\nbob,spam\n", "not closed"),
         ] {
-            let error = parse(list.as_bytes()).expect_err(list);
+            let error = parse(list.as_bytes(), None).expect_err(list);
+            assert!(error.contains(cause), "{list:?}: {error}");
+        }
+    }
+
+    #[test]
+    fn a_named_column_is_read_whatever_the_others_contain() {
+        for list in [
+            "uid,name\n700,ann\n",
+            "Blocked, as of May\nbuyer;\" UID \"\nann@x.org;700\n",
+            "sep=|\nid|uid\n1|700\nid|uid\n",
+            "\u{feff}uid\r\n700\r\n",
+        ] {
+            let read =
+                parse(list.as_bytes(), Some("uid")).unwrap_or_else(|error| panic!("{list:?}: {error}"));
+            assert_eq!(read.buyers, ["700".parse().unwrap()].into(), "{list:?}");
+            assert!(!read.layout.is_guessed);
+        }
+        for (list, cause) in [
+            ("", "the file is empty"),
+            ("700,ann\n", "no column"),
+            ("uid,uid\n1,2\n", "several columns"),
+            ("name,uid\nann\n", "line 2, column 2"),
+            ("name,uid\nLee,17,700\n", "more cells"),
+        ] {
+            let error = parse(list.as_bytes(), Some("uid")).expect_err(list);
             assert!(error.contains(cause), "{list:?}: {error}");
         }
     }
 
     #[test]
     fn an_endless_file_is_rejected() {
-        assert!(read(Path::new("/dev/zero")).unwrap_err().contains("256 MiB"));
+        assert!(read(&Source { path: "/dev/zero".into(), column: None }).unwrap_err().contains("256 MiB"));
     }
 }

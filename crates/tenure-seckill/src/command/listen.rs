@@ -2,6 +2,7 @@
 //! the shutdown.
 
 use std::convert::Infallible;
+use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -22,6 +23,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+
+use super::socket::Socket;
 
 /// How long the headers of a request may take. It counts from the previous request, and proxies idle for a minute.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(75);
@@ -81,6 +84,8 @@ impl Connections {
             usize::try_from(max_connections).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS);
         let mut http = Builder::new(TokioExecutor::new()).http1_only();
         http.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
+        // A client may close its side after its last request, and still expect the response.
+        http.http1().half_close(true);
         // Responses are small, so copying one costs less than a vectored write.
         http.http1().writev(false);
         Connections {
@@ -123,27 +128,32 @@ impl Connections {
             let request = request.map(|body| Body::new(WatchedBody { body, awaits_client: flag.clone() }));
             async move { Ok::<_, Infallible>(api.handle(peer, request).await) }
         });
-        let connection = self.http.serve_connection(TokioIo::new(stream), service).into_owned();
+        let socket = Socket::new(stream);
+        let connection = self.http.serve_connection(TokioIo::new(socket.clone()), service).into_owned();
         // With a child token, polling one connection does not contend with the others.
         let closing = self.closing.child_token();
         self.tasks.spawn(async move {
             let _slot = slot;
             let mut connection = pin!(connection);
-            tokio::select! {
+            let mut has_ended = tokio::select! {
                 biased;
-                _ = connection.as_mut() => return,
-                () = closing.cancelled() => connection.as_mut().graceful_shutdown(),
-            }
+                () = socket.drive(connection.as_mut()) => true,
+                () = closing.cancelled() => {
+                    connection.as_mut().graceful_shutdown();
+                    false
+                }
+            };
             // A graceful shutdown also waits for a request that has only begun. No handler acts before it has read
             // its body, so dropping such a connection interrupts nothing.
-            loop {
+            while !has_ended {
                 let was_waiting = awaits_client.load(Ordering::Relaxed);
-                // There is nobody to tell about an error of the connection.
-                let has_ended = timeout(STALL_TIMEOUT, connection.as_mut()).await.is_ok();
-                if has_ended || (was_waiting && awaits_client.load(Ordering::Relaxed)) {
+                has_ended = timeout(STALL_TIMEOUT, socket.drive(connection.as_mut())).await.is_ok();
+                if was_waiting && awaits_client.load(Ordering::Relaxed) && !has_ended {
                     return;
                 }
             }
+            // After an error, hyper leaves the last responses in the buffer.
+            let _ = timeout(STALL_TIMEOUT, poll_fn(|context| socket.poll_send(context))).await;
         });
     }
 }

@@ -11,4 +11,5 @@ mod plot;
 pub(crate) mod process;
 pub(crate) mod serve;
 mod shop;
+mod socket;
 pub(crate) mod threads;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tenure_seckill::admission::{Admission, Network, Rules};
-use tenure_seckill::books::{Books, Guard};
+use tenure_seckill::books::{Books, BooksError, Guard};
 use tenure_seckill::cache::{Cache, MemoryCache, RedisCache};
 use tenure_seckill::http::{Api, App, Secrets};
 use tenure_seckill::reconcile;
@@ -17,7 +17,7 @@ use tenure_seckill::service::{Layers, Service};
 use tenure_seckill::turns::{Locks, Turns};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_util::task::TaskTracker;
 
 use super::process::{open_file_limit, reload_signal, shutdown_signal};
@@ -28,6 +28,8 @@ use crate::Result;
 /// An acquire request that gets no reply must time out before its order does.
 const MIN_PATIENCE_WITH_LOCK: u64 = 5;
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after a migration has waited for a table in vain. Each attempt stalls the orders of the running nodes.
+const MIGRATION_INTERVAL: Duration = Duration::from_secs(5);
 /// How long releasing the locks may take at shutdown, even if the timeout is used up.
 const MIN_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The database connections beyond `--writers`. Half are for buyers' other requests, and half for the operator.
@@ -45,6 +47,10 @@ pub(crate) struct Serve {
     #[arg(long)]
     dev: bool,
 
+    /// Reject every field and query parameter that a call does not use. By default, most are ignored and logged.
+    #[arg(long)]
+    strict: bool,
+
     /// Store the orders in this database: postgres://, mysql:// or sqlite:PATH. It may start after the service.
     #[arg(long, help_heading = "Stores", value_name = "URL", env = "SECKILL_DB", hide_env_values = true)]
     #[arg(default_value = "sqlite:seckill.sqlite")]
@@ -55,8 +61,7 @@ pub(crate) struct Serve {
     #[arg(default_value = "memory")]
     cache: String,
 
-    /// Take a Tenure lock for each buyer in this store, and elect the reconciler there. By default, no lock is taken
-    /// and every node reconciles.
+    /// Take a Tenure lock for each buyer in this store. By default, no lock is taken.
     #[arg(long, help_heading = "Stores", value_name = "URL", env = "SECKILL_LOCK", hide_env_values = true)]
     lock: Option<String>,
 
@@ -67,6 +72,12 @@ pub(crate) struct Serve {
     /// Reject the buyers that FILE lists, one per line or in a column of a CSV file. SIGHUP reloads FILE.
     #[arg(long, help_heading = "Rules", value_name = "FILE")]
     denied: Option<PathBuf>,
+
+    /// Read the buyers of --denied from the column with this HEADING. By default, a table's column `buyer` is read, or
+    /// else the column is guessed.
+    #[arg(long, help_heading = "Rules", value_name = "HEADING", requires = "denied")]
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    denied_column: Option<String>,
 
     /// Allow each buyer RATE orders per second. By default, there is no limit.
     #[arg(long, help_heading = "Rules", value_name = "RATE")]
@@ -132,21 +143,19 @@ impl Serve {
             patience: Duration::from_secs(self.patience),
         });
         service.run_on(Handle::current());
-        tokio::spawn(blocklist::reload_on(reloads, self.denied.clone(), service.clone()));
-        // A node with its own cache or file can repair nothing for other nodes, nor they for it.
-        let is_standalone = service.books().is_file() || ["memory", "none"].contains(&self.cache.as_str());
-        let election = if is_standalone { Locks::connect("memory:").await? } else { locks.clone() };
+        tokio::spawn(blocklist::reload_on(reloads, self.blocklist(), service.clone()));
+        let node_locks = locks.clone();
         let node = service.clone();
         let reconciler = tokio::spawn(async move {
             if prepared.await.is_ok() {
-                tokio::join!(reconcile::run(node.clone(), election), node.books().follow());
+                tokio::join!(reconcile::run(node.clone(), node_locks), node.books().follow());
             }
         });
 
         let frontend = Frontend::start()?;
-        let api = Api::new(App { service: service.clone(), secrets, metrics });
+        let app = App { service: service.clone(), secrets, metrics };
+        let api = if self.strict { Api::strict(app) } else { Api::new(app) };
         let connections = self.accept_until_shutdown(&frontend, api).await?;
-        // Another node can take over the reconciler while this one finishes its requests.
         reconciler.abort();
         self.shut_down(&connections, &service, &locks).await;
         Ok(())
@@ -214,8 +223,12 @@ impl Serve {
         }
     }
 
+    fn blocklist(&self) -> Option<blocklist::Source> {
+        self.denied.clone().map(|path| blocklist::Source { path, column: self.denied_column.clone() })
+    }
+
     fn admission(&self) -> Result<Admission> {
-        let denied = self.denied.as_deref().map(blocklist::read).transpose()?.unwrap_or_default();
+        let denied = self.blocklist().as_ref().map(blocklist::read).transpose()?.unwrap_or_default();
         let rules = Rules { denied, per_buyer: self.per_buyer, per_address: self.per_address };
         Ok(Admission::new(rules).behind(self.trusted_proxy.clone()))
     }
@@ -226,33 +239,48 @@ impl Serve {
 /// # Errors
 /// Permanent errors, such as a rejected login.
 async fn prepare(books: Books) -> Result<JoinHandle<()>> {
-    match books.prepare().await {
-        Err(error) if error.is_away() => {
-            tracing::warn!(%error, "purchases fail until the database is available")
-        }
+    let mut error = match books.prepare().await {
+        Err(error) if error.is_away() => error,
         prepared => {
             prepared?;
             return Ok(tokio::spawn(async {}));
         }
-    }
+    };
     Ok(tokio::spawn(async move {
         let mut logged = String::new();
-        while let Err(error) = books.prepare().await {
+        loop {
             let message = error.to_string();
-            if !error.is_away() && message != logged {
-                tracing::error!(error = %message, "purchases fail: the database cannot be prepared");
+            if message != logged {
+                log_unprepared(&error);
                 logged = message;
             }
-            tokio::time::sleep(RECONNECT_INTERVAL).await;
+            sleep(if error.is_lock_timeout() { MIGRATION_INTERVAL } else { RECONNECT_INTERVAL }).await;
+            match books.prepare().await {
+                Ok(()) => return tracing::warn!("the database is available now"),
+                Err(next) => error = next,
+            }
         }
-        tracing::warn!("the database is available now");
     }))
+}
+
+fn log_unprepared(error: &BooksError) {
+    if error.is_lock_timeout() {
+        tracing::warn!(
+            %error,
+            "purchases fail until the database is available: another transaction, such as a backup, uses a table that \
+             this node must migrate"
+        );
+    } else if error.is_away() {
+        tracing::warn!(%error, "purchases fail until the database is available");
+    } else {
+        tracing::error!(%error, "purchases fail: the database cannot be prepared");
+    }
 }
 
 /// The exporter buffers histogram samples until a scrape or an upkeep.
 async fn run_metrics_upkeep(metrics: PrometheusHandle) {
     loop {
-        tokio::time::sleep(Duration::from_secs(5)).await;
+        sleep(Duration::from_secs(5)).await;
         metrics.run_upkeep();
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use axum::http::Method;
+use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tenure_seckill::http::signed;
 use tenure_seckill::now_ms;
@@ -16,6 +17,7 @@ use crate::Result;
 pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause before a retry if the response has no `Retry-After`.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(250);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const HOUR_MS: i64 = 3_600_000;
 
 pub(super) struct Shop {
@@ -58,6 +60,13 @@ impl Shop {
             };
         }
         Err(failure.into())
+    }
+
+    /// Opens this many connections in all, as a proxy in front of the nodes would have them. Skips nodes that are down.
+    pub(super) async fn open_connections(&self, count: usize) {
+        let urls: Vec<String> = self.nodes.iter().map(|node| format!("{node}/health")).collect();
+        let requests = urls.iter().cycle().take(count).map(|url| self.http.read(url));
+        let _ = timeout(CONNECT_TIMEOUT, join_all(requests)).await;
     }
 
     /// Creates a sale that is open for an hour.

@@ -28,6 +28,14 @@ pub(crate) fn backend() -> io::Result<Runtime> {
         .build()
 }
 
+/// Builds the runtime for `seckill load`. It leaves half of the cores to a node on the same machine.
+pub(crate) fn generator() -> io::Result<Runtime> {
+    match cores() / 2 {
+        0 | 1 => Builder::new_current_thread().enable_all().build(),
+        threads => Builder::new_multi_thread().worker_threads(threads).enable_all().build(),
+    }
+}
+
 /// The runtime for the clients' connections. Unlike a plain one, it can be dropped in asynchronous code.
 pub(super) struct Frontend {
     handle: Handle,
@@ -36,7 +44,8 @@ pub(super) struct Frontend {
 
 impl Frontend {
     pub(super) fn start() -> io::Result<Frontend> {
-        let threads = (cores() - backend_threads()).max(1);
+        // On two cores, one thread would limit the rejections while the backend's core is partly idle.
+        let threads = (cores() - backend_threads()).max(cores().min(2));
         let runtime = Builder::new_multi_thread()
             .worker_threads(threads)
             .thread_name("seckill-http")

@@ -5,8 +5,7 @@ use std::fmt::Write;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, header};
-use hmac::{Hmac, KeyInit, Mac};
-use sha2::Sha256;
+use ring::hmac::{self, HMAC_SHA256, Key};
 
 use super::extract::header_text;
 use super::{Answer, Problem, Shared};
@@ -15,8 +14,6 @@ use crate::{now_ms, utc};
 
 /// An expiry beyond the year 5000 was meant in milliseconds, and would never pass.
 const MAX_EXPIRY_SECONDS: i64 = 100_000_000_000;
-
-type Key = Hmac<Sha256>;
 
 /// The secrets for authentication.
 #[derive(Clone)]
@@ -50,9 +47,9 @@ impl std::fmt::Debug for Secrets {
 #[must_use]
 pub fn signed(secret: &str, buyer: &str, until: i64) -> String {
     let message = format!("{buyer}:{until}");
-    let digest = key(secret).chain_update(&message).finalize().into_bytes();
+    let digest = hmac::sign(&key(secret), message.as_bytes());
     let mut header = format!("Buyer {message}:");
-    for byte in digest {
+    for byte in digest.as_ref() {
         // Writing to a string cannot fail.
         let _ = write!(header, "{byte:02x}");
     }
@@ -60,8 +57,7 @@ pub fn signed(secret: &str, buyer: &str, until: i64) -> String {
 }
 
 fn key(secret: &str) -> Key {
-    Key::new_from_slice(secret.as_bytes())
-        .unwrap_or_else(|_| unreachable!("HMAC accepts a key of any length"))
+    Key::new(HMAC_SHA256, secret.as_bytes())
 }
 
 /// Returns the forms in which the other side may have read a secret, the most likely first.
@@ -97,8 +93,10 @@ impl Verifier {
             // A crowd of anonymous readers must not cost two digests each.
             return self.operator_tokens.iter().flatten().any(String::is_empty);
         }
-        let digest = |token: &str, text: &str| key(token).chain_update(text).finalize();
-        self.operator_tokens.iter().flatten().any(|token| digest(token, presented) == digest(token, token))
+        self.operator_tokens.iter().flatten().any(|token| {
+            let key = key(token);
+            hmac::verify(&key, presented.as_bytes(), hmac::sign(&key, token.as_bytes()).as_ref()).is_ok()
+        })
     }
 
     /// Returns the authenticated buyer.
@@ -125,9 +123,8 @@ fn verify_signed_name(keys: &[Key], credentials: &str) -> Answer<Name> {
     let (message, signature) = credentials.rsplit_once(':').ok_or_else(malformed)?;
     let (name, until) = message.rsplit_once(':').ok_or_else(malformed)?;
     let signature = decode_signature(signature);
-    let is_signed_by = |key: &Key| {
-        signature.is_some_and(|bytes| key.clone().chain_update(message).verify_slice(&bytes).is_ok())
-    };
+    let is_signed_by =
+        |key: &Key| signature.is_some_and(|bytes| hmac::verify(key, message.as_bytes(), &bytes).is_ok());
     if !keys.iter().any(is_signed_by) {
         return Err(Problem::unauthorized(
             "the signature does not match NAME:UNTIL and this service's secret",
@@ -212,6 +209,14 @@ mod tests {
 
     fn verified(secret: &str, header: &str) -> Answer<Name> {
         verifier(secret).buyer(&authorization(header))
+    }
+
+    #[test]
+    fn a_signature_is_the_one_that_openssl_computes() {
+        assert_eq!(
+            signed("hush", "ann", 1),
+            "Buyer ann:1:a24b958d88f3fc9df424312bccea01ea2183f67e1418aa41ceb83ad56453a0f6"
+        );
     }
 
     #[test]

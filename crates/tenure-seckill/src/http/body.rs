@@ -2,7 +2,7 @@
 
 mod unused;
 
-use std::collections::BTreeSet;
+use std::pin::pin;
 use std::time::Duration;
 
 use axum::Json;
@@ -10,23 +10,21 @@ use axum::body::Bytes;
 use axum::extract::{FromRequest, Request};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use futures_util::FutureExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tenure::unpoisoned::Mutex;
 use tokio::time::timeout;
 
 pub(super) use self::unused::{Call, UnusedBody};
 use super::extract::header_text;
-use super::{Answer, Problem};
+use super::strictness::{Strictness, shorten};
+use super::{Answer, Problem, Shared};
 
 /// How long a body may take to arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The limits on the unknown fields that one response names. Their names come from the client.
+/// The most unknown fields that one response names.
 const MAX_REPORTED_FIELDS: usize = 10;
-const MAX_FIELD_CHARS: usize = 64;
-/// Each unknown field is logged once, up to this many, so that buyers cannot flood the log.
-const MAX_LOGGED_FIELDS: usize = 1000;
 /// Up to this magnitude, a floating-point number represents every integer exactly.
 const MAX_EXACT_INTEGER: f64 = 9_007_199_254_740_992.0;
 
@@ -74,36 +72,29 @@ impl Notes {
     }
 
     fn ignore_field(&mut self, key: &str) {
-        let field: String = key.chars().take(MAX_FIELD_CHARS).collect();
+        let field = shorten(key);
         if self.ignored_fields.len() < MAX_REPORTED_FIELDS && !self.ignored_fields.contains(&field) {
-            log_ignored_field(&field);
             self.ignored_fields.push(field);
         }
     }
 }
 
-fn log_ignored_field(field: &str) {
-    static LOGGED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    let mut logged = LOGGED.lock();
-    if logged.len() < MAX_LOGGED_FIELDS && logged.insert(field.to_owned()) {
-        tracing::warn!(?field, "a request has an unknown field, which is ignored");
-    }
-}
-
-impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
+impl<T: DeserializeOwned> FromRequest<Shared> for Body<T> {
     type Rejection = Problem;
 
-    async fn from_request(request: Request, _: &S) -> Answer<Body<T>> {
-        if !is_json(header_text(request.headers(), header::CONTENT_TYPE)) {
-            return Err(Problem::invalid("the request must have the header Content-Type: application/json"));
-        }
-        let bytes = receive(request).await?;
-        Body::parse_exactly(&bytes).map_or_else(|| Body::parse_leniently(&bytes), Ok)
+    async fn from_request(request: Request, context: &Shared) -> Answer<Body<T>> {
+        Body::read(request, context.strictness).await
     }
 }
 
 async fn receive(request: Request) -> Answer<Bytes> {
-    let Ok(bytes) = timeout(BODY_TIMEOUT, Bytes::from_request(request, &())).await else {
+    let mut read = pin!(Bytes::from_request(request, &()));
+    // Most bodies arrive with their headers, and need no timer.
+    let bytes = match read.as_mut().now_or_never() {
+        Some(bytes) => Ok(bytes),
+        None => timeout(BODY_TIMEOUT, read).await,
+    };
+    let Ok(bytes) = bytes else {
         let detail = format!("the request did not arrive within {} s", BODY_TIMEOUT.as_secs());
         return Err(Problem::new(StatusCode::REQUEST_TIMEOUT, "too-slow", detail));
     };
@@ -111,6 +102,16 @@ async fn receive(request: Request) -> Answer<Bytes> {
 }
 
 impl<T: DeserializeOwned> Body<T> {
+    pub(super) async fn read(request: Request, strictness: Strictness) -> Answer<Body<T>> {
+        if !is_json(header_text(request.headers(), header::CONTENT_TYPE)) {
+            return Err(Problem::invalid("the request must have the header Content-Type: application/json"));
+        }
+        let bytes = receive(request).await?;
+        let body = Body::parse_exactly(&bytes).map_or_else(|| Body::parse_leniently(&bytes), Ok)?;
+        strictness.check_fields(&body.notes.ignored_fields)?;
+        Ok(body)
+    }
+
     /// The fast path for a body that needs neither a conversion nor an explanation.
     fn parse_exactly(bytes: &[u8]) -> Option<Body<T>> {
         let mut notes = Notes::default();
@@ -135,6 +136,9 @@ impl<T: DeserializeOwned> Body<T> {
 
 /// Accepts `application/json` and `application/…+json`, in any case and with any parameters.
 fn is_json(content_type: &str) -> bool {
+    if content_type == "application/json" {
+        return true;
+    }
     let media_type = content_type.split(';').next().unwrap_or_default().trim();
     let Some((kind, subtype)) = media_type.split_once('/') else { return false };
     let format = subtype.rsplit('+').next().unwrap_or_default();
@@ -195,7 +199,8 @@ mod tests {
         let never = futures_util::stream::pending::<Result<String, std::io::Error>>();
         let request = Request::builder().header(header::CONTENT_TYPE, "application/json");
         let request = request.body(axum::body::Body::from_stream(never)).unwrap();
-        let rejected = Body::<Value>::from_request(request, &()).await.map(|body| body.value).unwrap_err();
+        let rejected =
+            Body::<Value>::read(request, Strictness::Lenient).await.map(|body| body.value).unwrap_err();
         assert_eq!(rejected.status, StatusCode::REQUEST_TIMEOUT);
     }
 }

@@ -15,6 +15,8 @@ use crate::books::Event;
 pub(super) struct EventsQuery {
     /// The position of the last event that the reader has processed.
     after: Option<String>,
+    /// The time of that event. After a restore of the database, another event may have its position.
+    after_at: Option<String>,
     limit: Option<usize>,
 }
 
@@ -23,6 +25,8 @@ pub(super) struct EventsPage {
     events: Vec<Event>,
     /// The value of `after` for the next request.
     next: i64,
+    /// The value of `after_at` for the next request. It is `None` if no event has the position `next`.
+    next_at: Option<i64>,
     /// Whether further events are already waiting.
     more: bool,
 }
@@ -33,9 +37,24 @@ pub(super) async fn list(
     Parameters(query): Parameters<EventsQuery>,
 ) -> Answer<Json<EventsPage>> {
     let size = PageSize::new(query.limit)?;
-    let after = query.after.filter(|text| !text.is_empty()).map(|text| parse_position(&text)).transpose()?;
+    let after = parse_cursor(query.after, "after must be the value of next from the previous page")?;
+    let after_at =
+        parse_cursor(query.after_at, "after_at must be the value of next_at from the previous page")?;
+    if after.is_none() && after_at.is_some() {
+        return Err(Problem::invalid("after_at must come with after"));
+    }
+    let position = after.unwrap_or(0);
     let (mut events, bounds) =
-        context.service.books().events(after.unwrap_or(0), size.with_lookahead()).await?;
+        context.service.books().events(position - 1, size.with_lookahead() + 1).await?;
+    let last_read = events.first().is_some_and(|event| event.position == position).then(|| events.remove(0));
+    let last_read_at = last_read.map(|event| event.at);
+    if position > bounds.deleted && after_at.is_some() && after_at != last_read_at {
+        let detail = format!(
+            "the event at position {position} is not the one from after_at, so the database has lost events; read the \
+             orders, and continue without after"
+        );
+        return Err(Problem::new(StatusCode::GONE, "events-deleted", detail));
+    }
     match after {
         Some(after) if after > bounds.last => {
             return Err(Problem::invalid(format!(
@@ -54,10 +73,13 @@ pub(super) async fn list(
     }
     let more = size.cut(&mut events).is_some();
     let next = events.last().map_or(after.unwrap_or(bounds.deleted), |event| event.position);
-    Ok(Json(EventsPage { events, next, more }))
+    let next_at = events.last().map(|event| event.at).or(last_read_at);
+    Ok(Json(EventsPage { events, next, next_at, more }))
 }
 
-fn parse_position(text: &str) -> Answer<i64> {
-    let position = text.parse().ok().filter(|position| *position >= 0);
-    position.ok_or_else(|| Problem::invalid("after must be the value of next from the previous page"))
+/// Reads a number that the previous page has given. An empty text counts as absent.
+fn parse_cursor(text: Option<String>, requirement: &str) -> Answer<Option<i64>> {
+    let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(None) };
+    let number = text.parse().ok().filter(|number| *number >= 0);
+    number.map(Some).ok_or_else(|| Problem::invalid(requirement))
 }

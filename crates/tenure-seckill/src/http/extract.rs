@@ -3,9 +3,9 @@
 use std::net::{IpAddr, SocketAddr};
 
 use axum::extract::{ConnectInfo, FromRequestParts, Path, Query};
-use axum::http::HeaderMap;
 use axum::http::header::AsHeaderName;
 use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderName};
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
@@ -14,6 +14,7 @@ use crate::admission::ProxyHeaders;
 use crate::sale::Name;
 use crate::service::Refusal;
 
+const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 const DEFAULT_PAGE_SIZE: usize = 100;
 const MAX_PAGE_SIZE: usize = 1000;
 
@@ -24,7 +25,7 @@ pub(super) fn header_text(headers: &HeaderMap, name: impl AsHeaderName) -> &str 
 
 /// Reads the header `Idempotency-Key`, with or without the quotes that its specification requires.
 pub(super) fn idempotency_key(headers: &HeaderMap) -> Answer<Name> {
-    let text = header_text(headers, "idempotency-key");
+    let text = header_text(headers, IDEMPOTENCY_KEY);
     let key = text.strip_prefix('"').and_then(|text| text.strip_suffix('"')).unwrap_or(text);
     if key.is_empty() {
         return Err(Problem::invalid(

@@ -8,6 +8,7 @@ mod extract;
 mod orders;
 mod problem;
 mod sales;
+mod strictness;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,7 +20,6 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, patch, post};
 use axum::{Json, Router};
 use metrics_exporter_prometheus::PrometheusHandle;
-use serde_json::json;
 use tower_service::Service as _;
 use uuid::{Builder, Uuid};
 
@@ -27,6 +27,7 @@ use self::auth::Verifier;
 pub use self::auth::{Secrets, signed};
 use self::extract::Reader;
 use self::problem::Problem;
+use self::strictness::{Strictness, TakesParameter};
 use crate::now_ms;
 use crate::sale::Name;
 use crate::service::Service;
@@ -49,6 +50,7 @@ struct Context {
     service: Service,
     verifier: Verifier,
     metrics: PrometheusHandle,
+    strictness: Strictness,
 }
 
 type Shared = Arc<Context>;
@@ -68,9 +70,18 @@ impl Api {
     /// Creates the API.
     #[must_use]
     pub fn new(app: App) -> Api {
-        let context =
-            Context { service: app.service, verifier: Verifier::new(&app.secrets), metrics: app.metrics };
-        let context = Arc::new(context);
+        Api::with_strictness(app, Strictness::Lenient)
+    }
+
+    /// Creates an API that rejects every unused field and query parameter.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn strict(app: App) -> Api {
+        Api::with_strictness(app, Strictness::Strict)
+    }
+
+    fn with_strictness(App { service, secrets, metrics }: App, strictness: Strictness) -> Api {
+        let context = Arc::new(Context { service, verifier: Verifier::new(&secrets), metrics, strictness });
         Api { router: routes(context.clone()), context }
     }
 
@@ -78,14 +89,15 @@ impl Api {
     pub async fn handle(&self, peer: SocketAddr, mut request: Request) -> Response {
         let Some((crowd, sale)) = Crowd::of(&request) else {
             request.extensions_mut().insert(ConnectInfo(peer));
-            let Ok(response) = self.router.clone().call(request).await;
+            let Ok(response) = Box::pin(self.router.clone().call(request)).await;
             return response;
         };
         let context = &self.context;
         let request_id = request_id(&request);
-        let answer = match crowd {
-            Crowd::Order => orders::place(context, peer.ip(), sale, request).await,
-            Crowd::Stock => match Reader::admit(context, Some(peer.ip()), request.headers()) {
+        let answer = match (context.strictness.check_request(&request, |_| false), crowd) {
+            (Err(problem), _) => Err(problem),
+            (Ok(()), Crowd::Order) => orders::place(context, peer.ip(), sale, request).await,
+            (Ok(()), Crowd::Stock) => match Reader::admit(context, Some(peer.ip()), request.headers()) {
                 Ok(reader) => sales::read_stock(context, reader, &sale).await,
                 Err(problem) => Err(problem),
             },
@@ -120,20 +132,29 @@ pub fn router(app: App) -> Router {
 }
 
 fn routes(context: Shared) -> Router {
+    let checked = |takes: TakesParameter| {
+        middleware::from_fn_with_state((context.strictness, takes), strictness::check_route)
+    };
+    // A list rejects unknown parameters itself, on every node.
+    let lists = Router::new()
+        .route("/sales", get(sales::list))
+        .route("/sales/{sale}/orders", get(orders::list))
+        .route("/events", get(events::list))
+        .route_layer(checked(|_| true));
     let backend_routes = Router::new()
-        .route("/sales", get(sales::list).post(sales::create))
+        .route("/sales", post(sales::create))
         .route("/sales/{sale}", patch(sales::change).delete(sales::remove))
         .route("/sales/{sale}/close", post(sales::close))
         .route("/sales/{sale}/stock", post(sales::restock))
         .route("/sales/{sale}/audit", get(sales::audit))
-        .route("/sales/{sale}/orders", get(orders::list))
         .route("/orders/{number}", get(orders::show).delete(orders::cancel))
         .route("/orders/{number}/payment", post(orders::pay))
         .route("/orders/{number}/shipment", post(orders::ship))
         .route("/orders/{number}/refund", post(orders::refund))
-        .route("/events", get(events::list))
-        .route("/operator/figures", get(dashboard::figures))
         .route("/ready", get(ready))
+        .route_layer(checked(|_| false))
+        .route("/operator/figures", get(dashboard::figures).route_layer(checked(|name| name == "sales")))
+        .merge(lists)
         .route_layer(middleware::from_fn_with_state(context.clone(), run_on_backend));
     // These routes answer most requests from the node's memory.
     Router::new()
@@ -147,6 +168,7 @@ fn routes(context: Shared) -> Router {
             "/openapi.json",
             get(([(header::CONTENT_TYPE, "application/json")], include_str!("../openapi.json"))),
         )
+        .route_layer(checked(|_| false))
         .merge(backend_routes)
         .layer(middleware::from_fn(complete_response))
         .with_state(context)
@@ -188,17 +210,8 @@ fn request_id(request: &Request) -> Option<HeaderValue> {
     HeaderValue::from_str(id.hyphenated().encode_lower(&mut Uuid::encode_buffer())).ok()
 }
 
-/// A node is ready if its database is. It can sell without the other layers.
 async fn ready(State(context): State<Shared>) -> Response {
-    let cache = match context.service.cache() {
-        None => "none",
-        Some(cache) if cache.ping().await.is_ok() => "ok",
-        Some(_) => "away",
-    };
-    let (status, database) = if context.service.books().is_ready().await {
-        (StatusCode::OK, "ok")
-    } else {
-        (StatusCode::SERVICE_UNAVAILABLE, "away")
-    };
-    (status, Json(json!({ "database": database, "cache": cache }))).into_response()
+    let readiness = context.service.readiness().await;
+    let status = if readiness.is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    (status, Json(readiness)).into_response()
 }

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use axum::Json;
-use axum::extract::{ConnectInfo, FromRequest, Path, Request, State};
+use axum::extract::{ConnectInfo, Path, Request, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use serde::{Deserialize, Serialize};
@@ -45,7 +45,7 @@ pub(super) async fn place(context: &Context, peer: IpAddr, sale: Name, request: 
     let buyer = context.verifier.buyer(headers)?;
     let address = client_address(context, peer, headers);
     let key = idempotency_key(headers);
-    let Body { value: basket, notes } = Body::<Basket>::from_request(request, &()).await?;
+    let Body { value: basket, notes } = Body::<Basket>::read(request, context.strictness).await?;
     let outcome = context.service.purchase(Wish { sale, buyer, request: key?, basket }, address).await;
     Ok(notes
         .respond(outcome.map(|order| (StatusCode::CREATED, OrderView::from(order))).map_err(Problem::from)))

@@ -1,6 +1,8 @@
 //! Expires the orders that were not paid in time. A stuck item or order is skipped, so that it delays no other.
 
 use futures_util::{StreamExt, stream};
+use metrics::gauge;
+use rand::seq::SliceRandom;
 
 use super::RepairError;
 use crate::books::Items;
@@ -14,9 +16,13 @@ const CONCURRENT_EXPIRIES: usize = 2;
 /// A failure does not skip the other orders. Returns the first error.
 pub(super) async fn expire_overdue_orders(service: &Service) -> Result<(), RepairError> {
     let mut result = Ok(());
-    for (sale, items) in service.books().overdue_items().await? {
-        result = result.and(expire_in_sale(service, &sale, &items).await);
+    let overdue = service.books().overdue_items().await?;
+    for (sale, items) in &overdue {
+        result = result.and(expire_in_sale(service, sale, items).await);
     }
+    let oldest_ms =
+        if overdue.is_empty() { None } else { service.books().overdue_ages().await?.into_values().max() };
+    gauge!("seckill_overdue_seconds").set((oldest_ms.unwrap_or(0) / 1000) as f64);
     result
 }
 
@@ -26,7 +32,9 @@ async fn expire_in_sale(service: &Service, sale: &Name, items: &Items) -> Result
     if !stuck.is_empty() {
         tracing::warn!(%sale, items = ?stuck, "orders cannot expire while another transaction locks their stock rows");
     }
-    let overdue = books.overdue_in_sale(sale, &stuck, MAX_EXPIRIES_PER_SALE).await?;
+    let mut overdue = books.overdue_in_sale(sale, &stuck, MAX_EXPIRIES_PER_SALE).await?;
+    // The other nodes have the same list, and would otherwise compete for each order.
+    overdue.shuffle(&mut rand::rng());
     let expire = |number: String| async move {
         if !books.is_order_locked(&number).await? {
             service.expire(&number).await?;

@@ -1,9 +1,8 @@
 //! The reconciler: expires unpaid orders, releases abandoned reservations, repairs the cache, and deletes old events.
 //!
-//! One elected node does this for its whole shop. Every step checks for concurrent changes, so several reconcilers
-//! only duplicate work. That is why every node reconciles while the lock store is unavailable.
+//! Every node does this for its whole shop. Every step checks for concurrent changes, so several reconcilers only
+//! duplicate work. An elected one could keep its leadership without being able to work.
 
-mod election;
 mod expiry;
 mod repair;
 
@@ -39,23 +38,24 @@ pub(crate) enum RepairError {
     Expiry(#[from] Refusal),
 }
 
-/// Campaigns for the leadership, and reconciles while this node leads or the lock store is unavailable. Never returns.
-pub async fn run(service: Service, locks: Locks) {
-    loop {
-        if let Some(tenure) = locks.get()
-            && let Err(error) = election::while_leading(tenure, &service, reconcile_forever(&service)).await
-        {
-            tracing::warn!(%error, "this node reconciles without an election");
-        }
-        Reconciler::new(&service, service.abandoned_after()).run_round_and_pause(Comparison::Names).await;
-    }
+/// Reconciles twice a second, and watches this node's connection to the cache. Never returns.
+///
+/// The lock store is not used.
+pub async fn run(service: Service, _locks: Locks) {
+    tokio::join!(reconcile_forever(&service), service.watch_cache());
 }
 
 async fn reconcile_forever(service: &Service) {
-    let mut reconciler = Reconciler::new(service, service.abandoned_after());
+    let mut reconciler =
+        Reconciler { has_later_rounds: true, ..Reconciler::new(service, service.abandoned_after()) };
     for round in 0_u64.. {
         let is_due = round.is_multiple_of(ROUNDS_PER_NAME_COMPARISON);
-        reconciler.run_round_and_pause(if is_due { Comparison::Names } else { Comparison::Counts }).await;
+        if let Err(error) =
+            reconciler.run_round(if is_due { Comparison::Names } else { Comparison::Counts }).await
+        {
+            tracing::warn!(%error, "the reconciler failed, and will try again");
+        }
+        sleep(ROUND_INTERVAL).await;
     }
 }
 
@@ -72,6 +72,7 @@ pub async fn once(service: &Service, abandoned: Duration, names: bool) -> Result
 struct Reconciler<'a> {
     service: &'a Service,
     abandoned_after: Duration,
+    has_later_rounds: bool,
     visits: HashMap<Name, Visit>,
 }
 
@@ -83,14 +84,7 @@ struct Visit {
 
 impl<'a> Reconciler<'a> {
     fn new(service: &'a Service, abandoned_after: Duration) -> Reconciler<'a> {
-        Reconciler { service, abandoned_after, visits: HashMap::new() }
-    }
-
-    async fn run_round_and_pause(&mut self, comparison: Comparison) {
-        if let Err(error) = self.run_round(comparison).await {
-            tracing::warn!(%error, "the reconciler failed, and will try again");
-        }
-        sleep(ROUND_INTERVAL).await;
+        Reconciler { service, abandoned_after, has_later_rounds: false, visits: HashMap::new() }
     }
 
     /// A failure of one step does not skip the others. Returns the first error.
@@ -113,6 +107,7 @@ impl<'a> Reconciler<'a> {
                         sale: &sale,
                         abandoned_after: self.abandoned_after,
                         comparison,
+                        has_later_rounds: self.has_later_rounds,
                         previous: last_visit.and_then(|visit| visit.observation),
                     };
                     let observation = match repair.run().await {

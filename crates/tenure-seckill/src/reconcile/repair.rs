@@ -43,6 +43,7 @@ pub(super) struct SaleRepair<'a> {
     pub(super) sale: &'a Sale,
     pub(super) abandoned_after: Duration,
     pub(super) comparison: Comparison,
+    pub(super) has_later_rounds: bool,
     /// The last check, which shows what has been idle since.
     pub(super) previous: Option<Observation>,
 }
@@ -55,6 +56,11 @@ impl SaleRepair<'_> {
         let Some(mut snapshot) = self.cache.snapshot(id).await? else {
             // A second load of a new sale would reject its first orders.
             self.service.wait_for_creations().await;
+            // Another node may be loading the sale. Each further epoch would reject the orders of the previous one.
+            let can_wait = self.has_later_rounds && self.cache.has_epochs();
+            if can_wait && !self.service.is_outdated(id, 0).await? {
+                return Ok(None);
+            }
             if self.cache.filled(id).await?.is_none() {
                 self.reload(None).await?;
             }

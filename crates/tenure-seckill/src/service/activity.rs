@@ -8,14 +8,19 @@ use serde::Serialize;
 use tenure::unpoisoned::Mutex;
 use tokio::time::Instant;
 
+use super::purchase::Outcome;
 use super::refusal::{Refusal, Rejection};
+use crate::books::Bought;
 use crate::now_ms;
+use crate::sale::{Basket, Name};
 
 /// A backlog below this is always admitted. It fits into one batch, and says nothing about the node's capacity.
 const ALWAYS_ADMITTED: usize = 64;
 /// The time constant with which past orders fade from the measured throughput.
 const THROUGHPUT_WINDOW: Duration = Duration::from_secs(1);
 const HISTORY_SECONDS: usize = 120;
+/// An item is stuck if, within this time, a buyer of it was told to retry and none got an order.
+const STUCK_WINDOW: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct Activity(Mutex<State>);
@@ -31,6 +36,9 @@ struct State {
     history: VecDeque<Second>,
     current: Second,
     current_latencies: Vec<Duration>,
+    /// By item, when a buyer last got an order, and when one was last told to retry.
+    last_accepted: BTreeMap<Name, Instant>,
+    last_deferred: BTreeMap<Name, Instant>,
 }
 
 /// An exponentially weighted rate of decided orders.
@@ -74,6 +82,7 @@ pub(crate) struct ActivityReport {
     backlog: usize,
     /// For how long the oldest order of the backlog has waited. The latencies show only the orders that have ended.
     oldest_waiting_ms: Option<u64>,
+    stuck_items: Vec<Name>,
     outcomes: BTreeMap<&'static str, u64>,
     rejected_by: BTreeMap<&'static str, u64>,
     history: VecDeque<Second>,
@@ -130,12 +139,25 @@ impl Activity {
         }
     }
 
+    /// Notes for each item of a request whether its orders get through.
+    pub(super) fn record_progress(&self, basket: &Basket, outcome: &Outcome) {
+        let mut state = self.0.lock();
+        let times = match outcome {
+            Ok(Bought::New(_)) => &mut state.last_accepted,
+            Err(rejection) if rejection.refusal.is_transient() => &mut state.last_deferred,
+            _ => return,
+        };
+        let now = Instant::now();
+        times.extend(basket.lines().iter().map(|line| (line.item.clone(), now)));
+    }
+
     pub(super) fn report(&self) -> ActivityReport {
         let state = self.state();
         let oldest_wait = state.backlog.values().next().map(Instant::elapsed);
         ActivityReport {
             backlog: state.backlog.len(),
             oldest_waiting_ms: oldest_wait.map(|wait| u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)),
+            stuck_items: state.stuck_items(),
             outcomes: state.outcomes.clone(),
             rejected_by: state.rejected_by.clone(),
             history: state.history.clone(),
@@ -150,6 +172,12 @@ impl Activity {
 }
 
 impl State {
+    fn stuck_items(&self) -> Vec<Name> {
+        let is_recent = |time: &Instant| time.elapsed() < STUCK_WINDOW;
+        let deferred = self.last_deferred.iter().filter(|(_, time)| is_recent(time)).map(|(item, _)| item);
+        deferred.filter(|item| !self.last_accepted.get(*item).is_some_and(is_recent)).cloned().collect()
+    }
+
     /// Moves the seconds that have ended into the history.
     fn advance_to(&mut self, second: i64) {
         let elapsed = second - self.current.at;

@@ -12,6 +12,13 @@ use crate::sale::{Line, Name};
 /// How often the hours are copied while the cache keeps changing.
 const MAX_HOURS_ATTEMPTS: u32 = 5;
 
+/// The store because of which the cache gave no decision.
+#[derive(Clone, Copy)]
+pub(super) enum FailedStore {
+    Cache,
+    Database,
+}
+
 /// The database has the truth, so a failed update of the cache fails no request.
 pub(super) fn log_cache_failure(result: Result<(), CacheError>) {
     if let Err(error) = result {
@@ -36,7 +43,20 @@ impl Service {
         if let Some((cache, filled)) = self.cache().zip(filled) {
             log_cache_failure(cache.add(sale, lines, buyer, filled).await);
         }
-        self.clear_flags(sale);
+        if let Some(offer) = self.0.catalog.peek(sale) {
+            offer.runtime.flags.clear_items(lines);
+            offer.runtime.stock.invalidate();
+        }
+    }
+
+    /// Removes units that the database has taken off sale.
+    pub(super) async fn withdraw_from_cache(&self, sale: &Name, lines: &[Line], filled: Option<i64>) {
+        if let Some((cache, filled)) = self.cache().zip(filled) {
+            log_cache_failure(cache.withdraw(sale, lines, filled).await);
+        }
+        if let Some(offer) = self.0.catalog.peek(sale) {
+            offer.runtime.stock.invalidate();
+        }
     }
 
     /// Applies a restock, whose `delta` is negative if it removed units.
@@ -46,8 +66,8 @@ impl Service {
         let lines = [Line { item: item.clone(), quantity }];
         if delta >= 0 {
             self.add_to_cache(sale, &lines, None, filled).await;
-        } else if let Some((cache, filled)) = self.cache().zip(filled) {
-            log_cache_failure(cache.withdraw(sale, &lines, filled).await);
+        } else {
+            self.withdraw_from_cache(sale, &lines, filled).await;
         }
     }
 
@@ -125,18 +145,22 @@ impl Service {
         Ok(Some(contents.truth))
     }
 
-    /// Like [`load_cache`](Service::load_cache). Returns false if a store has failed.
+    /// Like [`load_cache`](Service::load_cache), but logs a failure and returns only the store that has caused it.
     pub(super) async fn load_cache_or_log(
         &self,
         cache: &dyn Cache,
         sale: &Name,
         changes: Option<i64>,
-    ) -> bool {
+    ) -> Result<(), FailedStore> {
         match self.load_cache(cache, sale, changes).await {
-            Ok(_) | Err(RepairError::Books(BooksError::Unknown)) => true,
+            Ok(_) | Err(RepairError::Books(BooksError::Unknown)) => Ok(()),
             Err(error) => {
                 tracing::warn!(%error, %sale, "the sale could not be loaded into the cache");
-                false
+                Err(if matches!(error, RepairError::Cache(_)) {
+                    FailedStore::Cache
+                } else {
+                    FailedStore::Database
+                })
             }
         }
     }

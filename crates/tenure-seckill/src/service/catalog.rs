@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use tenure::unpoisoned::Mutex;
 
 use super::activity::{Activity, ActivityReport};
+use super::cache_updates::FailedStore;
 use super::epoch::EpochView;
 use super::flags::Flags;
 use super::intake::Intake;
@@ -43,7 +44,7 @@ pub(super) struct SaleRuntime {
     pub(super) stock: StockCopy,
     /// When this node last finished loading the sale into the cache, and whether that has succeeded. It is locked
     /// during a load.
-    pub(super) last_cache_load: tokio::sync::Mutex<Option<(tokio::time::Instant, bool)>>,
+    pub(super) last_cache_load: tokio::sync::Mutex<Option<(tokio::time::Instant, Result<(), FailedStore>)>>,
     /// When this node last finished loading the names of the sale's customers. It is locked during a load.
     pub(super) last_customers_load: tokio::sync::Mutex<Option<tokio::time::Instant>>,
 }

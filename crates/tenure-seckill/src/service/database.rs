@@ -1,7 +1,7 @@
 //! The queues through which buyers' requests reach the database, each with a bounded number of connections.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use metrics::histogram;
 use tokio::sync::Semaphore;
@@ -14,12 +14,12 @@ use crate::sale::{Name, Wish};
 
 /// The connections for all requests of buyers other than new orders.
 const BUYER_CONNECTIONS: usize = 4;
-/// The limit on order lines for a sale's first batch. It doubles while full batches are written quickly.
+/// The limit on order lines for a sale's first batch.
 const INITIAL_BATCH_LINES: usize = 64;
 /// Larger batches are no faster per order.
 const MAX_BATCH_LINES: usize = 256;
-/// How long an idle sale keeps its connection.
-const KEEP_CONNECTION_FOR: Duration = Duration::from_millis(20);
+/// How long an idle sale keeps its connection. Another one may first have to prepare and plan the write.
+const KEEP_CONNECTION_FOR: Duration = Duration::from_millis(200);
 /// How long an idle sale remembers its stock rows, and which of them are stuck.
 const KEEP_WRITER_FOR: Duration = Duration::from_secs(10);
 
@@ -61,9 +61,8 @@ impl Service {
                 let Some(batch) = queue.next_batch(limit, weight) else { return };
                 let lines = batch.iter().map(|job| weight(&job.request)).sum();
                 histogram!("seckill_batch_orders").record(batch.len() as f64);
-                let start = Instant::now();
-                self.books().write_batch(queue.sale(), batch, &mut writer).await;
-                limit = self.next_batch_limit(limit, lines, start.elapsed());
+                let duration = self.books().write_batch(queue.sale(), batch, &mut writer).await;
+                limit = next_batch_limit(limit, lines, duration, self.books().operation_timeout());
                 if connections.available_permits() == 0 || !queue.linger(KEEP_CONNECTION_FOR).await {
                     break;
                 }
@@ -71,18 +70,6 @@ impl Service {
             writer.release_connection();
             drop(permit);
             queue.linger(KEEP_WRITER_FOR).await;
-        }
-    }
-
-    /// A database that is slow for each row would time out on every large batch.
-    fn next_batch_limit(&self, limit: usize, lines: usize, duration: Duration) -> usize {
-        let slow = self.books().operation_timeout() / 3;
-        if duration > slow {
-            (lines / 2).max(1)
-        } else if lines >= limit && duration < slow / 2 {
-            (limit * 2).min(MAX_BATCH_LINES)
-        } else {
-            limit
         }
     }
 
@@ -116,5 +103,30 @@ impl Service {
         let connection = timeout(self.max_queue_wait(), self.0.database.buyer_connections.acquire()).await;
         let Ok(Ok(_connection)) = connection else { return Err(Refusal::overloaded()) };
         operation.await.map_err(Into::into)
+    }
+}
+
+/// Returns the limit after a batch of `lines` has taken `duration`.
+///
+/// A slow commit calls for larger batches, so only a timeout lowers the limit. The limit grows to what would take three
+/// quarters of the timeout even if all time were spent on the rows.
+fn next_batch_limit(limit: usize, lines: usize, duration: Duration, timeout: Duration) -> usize {
+    if duration >= timeout {
+        return lines.div_ceil(2).min(limit);
+    }
+    let fitting = lines as u128 * (timeout * 3 / 4).as_micros() / duration.as_micros().max(1);
+    usize::try_from(fitting).unwrap_or(usize::MAX).max(lines + 1).clamp(limit, MAX_BATCH_LINES)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_limit_stays_within_its_bounds_after_a_basket_that_exceeds_it() {
+        let timeout = Duration::from_secs(3);
+        assert_eq!(next_batch_limit(64, 1000, timeout, timeout), 64);
+        assert_eq!(next_batch_limit(64, 1000, timeout / 2, timeout), MAX_BATCH_LINES);
+        assert_eq!(next_batch_limit(1, 1, timeout, timeout), 1);
     }
 }

@@ -7,22 +7,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metrics::counter;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
-use super::cache_updates::log_cache_failure;
+use super::cache_health::Reach;
+use super::cache_updates::{FailedStore, log_cache_failure};
 use super::catalog::Offer;
 use super::epoch::{Bypass, MAX_LEASE, Standing};
+use super::intake::Precedence;
 use super::purchase::Outcome;
 use super::refusal::{Evidence, Layer, Rejection};
 use super::reservation::Reservation;
 use super::write::Entitlement;
 use super::{Refusal, Service};
-use crate::cache::{Cache, CacheError, Decision, Taken};
+use crate::cache::{Cache, Decision, Taken};
 use crate::sale::Wish;
 
 /// The first and the longest pause before a request asks the cache again.
 const FIRST_POLL_DELAY: Duration = Duration::from_millis(5);
 const MAX_POLL_DELAY: Duration = Duration::from_millis(250);
+/// How often a request asks a cache that fails it but passes the probes.
+const MAX_CACHE_ATTEMPTS: u32 = 2;
 
 /// What a request does after a decision of the cache.
 enum Step {
@@ -40,13 +44,17 @@ struct Attempt<'a> {
     wish: &'a Arc<Wish>,
     /// Whether the database has shown that the idempotency key has no order.
     is_key_new: bool,
+    /// Kept until the cache has decided the request once.
+    precedence: Precedence,
 }
 
 impl Service {
-    pub(super) async fn decide(&self, offer: &Offer, wish: &Arc<Wish>) -> Outcome {
+    pub(super) async fn decide(&self, offer: &Offer, wish: &Arc<Wish>, precedence: Precedence) -> Outcome {
         let mut outcome = match self.cache() {
-            Some(cache) => Attempt { service: self, cache, offer, wish, is_key_new: false }.run().await,
-            None => self.place_unreserved_order(offer, wish, Bypass::Own).await,
+            Some(cache) => {
+                Attempt { service: self, cache, offer, wish, is_key_new: false, precedence }.run().await
+            }
+            None => Box::pin(self.place_unreserved_order(offer, wish, Bypass::Own, precedence)).await,
         };
         if let Err(Rejection { refusal: Refusal::Closed, evidence: evidence @ None, .. }) = &mut outcome {
             // An older copy of the hours would contradict the rejection.
@@ -57,9 +65,22 @@ impl Service {
         outcome
     }
 
-    async fn place_unreserved_order(&self, offer: &Offer, wish: &Arc<Wish>, bypass: Bypass) -> Outcome {
+    async fn place_unreserved_order(
+        &self,
+        offer: &Offer,
+        wish: &Arc<Wish>,
+        bypass: Bypass,
+        precedence: Precedence,
+    ) -> Outcome {
+        if self.cache().is_some() {
+            counter!("seckill_degraded_total", "without" => "cache").increment(1);
+        }
         let deadline = Instant::now() + self.0.layers.patience;
-        Box::pin(self.place_order(offer, wish, Entitlement::Bypass(bypass), deadline)).await
+        let epoch = timeout_at(deadline, self.bypass_cache(offer, bypass)).await;
+        let epoch = epoch.unwrap_or_else(|_| Err(Refusal::unavailable()));
+        let epoch = epoch.map_err(|refusal| Layer::Database.rejects(refusal))?;
+        drop(precedence);
+        self.place_order(offer, wish, Entitlement { epoch: Some(epoch), is_reserved: false }, deadline).await
     }
 
     /// Returns the order that an earlier, identical request got, and otherwise the rejection.
@@ -75,11 +96,11 @@ impl Attempt<'_> {
         let start = Instant::now();
         let mut poll_delay = FIRST_POLL_DELAY;
         loop {
-            let asked = Instant::now();
-            let Some(decision) = self.ask_cache().await else {
-                counter!("seckill_degraded_total", "without" => "cache").increment(1);
-                return service.place_unreserved_order(self.offer, self.wish, Bypass::Own).await;
+            let (decision, asked) = match self.ask_cache().await {
+                Ok(decided) => decided,
+                Err(reach) => return Box::pin(self.continue_without_cache(reach)).await,
             };
+            self.precedence = Precedence::default();
             let step = match decision.taken {
                 Taken::Held => Step::Answer(self.use_reservation(&decision, asked).await),
                 Taken::Again if decision.is_in_flight => {
@@ -102,48 +123,73 @@ impl Attempt<'_> {
         }
     }
 
-    /// Returns the cache's decision, or `None` if the cache is unavailable or cannot be loaded.
-    async fn ask_cache(&self) -> Option<Decision> {
-        let breaker = &self.service.0.cache_breaker;
-        if !breaker.allows_request() {
-            return None;
-        }
-        let asked = Instant::now();
-        let mut decision = self.reserve().await;
-        if decision.as_ref().is_ok_and(Decision::needs_load) {
-            if !Box::pin(self.load_cache(asked)).await {
-                return None;
+    /// Returns the cache's decision with the time of its request, or else what is known about the cache.
+    async fn ask_cache(&self) -> Result<(Decision, Instant), Reach> {
+        let service = self.service;
+        let mut attempts = 0;
+        loop {
+            let reach = service.cache_reach().await;
+            if reach != Reach::Reachable {
+                return Err(reach);
             }
-            decision = self.reserve().await;
+            if attempts == MAX_CACHE_ATTEMPTS {
+                // The server's errors concern every node, whereas a lossy link concerns only this one.
+                return Err(if self.cache.has_lost_a_reply() { Reach::CutOff } else { reach });
+            }
+            attempts += 1;
+            let asked = Instant::now();
+            match self.load_and_reserve(asked).await {
+                Ok(decision) => {
+                    service.record_cache_success();
+                    return Ok((decision, asked));
+                }
+                Err(FailedStore::Cache) => service.record_cache_failure(),
+                Err(FailedStore::Database) => return Err(reach),
+            }
         }
-        match decision {
-            Ok(_) => breaker.record_success(),
-            Err(_) => breaker.record_failure(),
-        }
-        decision.ok()
     }
 
-    async fn reserve(&self) -> Result<Decision, CacheError> {
-        let mut decision = if self.is_key_new {
-            self.cache.reserve(self.wish).await?
+    /// Bypasses a cache that is of no use to any node. A node that alone lacks it answers only the repeats of orders.
+    async fn continue_without_cache(&mut self, reach: Reach) -> Outcome {
+        let Attempt { service, offer, wish, .. } = *self;
+        let precedence = std::mem::take(&mut self.precedence);
+        if reach != Reach::CutOff {
+            return service.place_unreserved_order(offer, wish, Bypass::Own, precedence).await;
+        }
+        drop(precedence);
+        service.earlier_order_or(wish, Layer::Cache.rejects(Refusal::unavailable())).await
+    }
+
+    async fn load_and_reserve(&self, asked: Instant) -> Result<Decision, FailedStore> {
+        let decision = self.reserve().await?;
+        if !decision.needs_load() {
+            return Ok(decision);
+        }
+        Box::pin(self.load_cache(asked)).await?;
+        self.reserve().await
+    }
+
+    async fn reserve(&self) -> Result<Decision, FailedStore> {
+        let decision = if self.is_key_new {
+            self.cache.reserve(self.wish).await
         } else {
-            self.cache.reserve_unless_former(self.wish).await?
+            self.cache.reserve_unless_former(self.wish).await
         };
+        let mut decision = decision.map_err(|_| FailedStore::Cache)?;
         // A user's wrapper passes on the decisions of Redis, but never gives it an epoch.
         decision.epoch = decision.epoch.filter(|_| self.cache.has_epochs());
         Ok(decision)
     }
 
-    /// Gives the cache the sale and a new epoch, unless another request has tried that since `asked`. Returns false if
-    /// a store has failed.
-    async fn load_cache(&self, asked: Instant) -> bool {
+    /// Gives the cache the sale and a new epoch, unless another request has tried that since `asked`.
+    async fn load_cache(&self, asked: Instant) -> Result<(), FailedStore> {
         let mut last_load = self.offer.runtime.last_cache_load.lock().await;
-        if let Some((_, is_loaded)) = last_load.filter(|(ended, _)| *ended >= asked) {
-            return is_loaded;
+        if let Some((_, result)) = last_load.filter(|(ended, _)| *ended >= asked) {
+            return result;
         }
-        let is_loaded = self.service.load_cache_or_log(self.cache, &self.wish.sale, None).await;
-        *last_load = Some((Instant::now(), is_loaded));
-        is_loaded
+        let result = self.service.load_cache_or_log(self.cache, &self.wish.sale, None).await;
+        *last_load = Some((Instant::now(), result));
+        result
     }
 
     async fn use_reservation(&self, decision: &Decision, asked: Instant) -> Outcome {
@@ -158,7 +204,8 @@ impl Attempt<'_> {
             && let Some(epoch) = decision.epoch
             && Box::pin(service.is_left_behind(offer, epoch)).await
         {
-            Box::pin(self.load_cache(asked)).await;
+            // After a failure, the buyer's retry tries again.
+            let _ = Box::pin(self.load_cache(asked)).await;
         }
         outcome
     }
@@ -186,16 +233,20 @@ impl Attempt<'_> {
         Step::Poll
     }
 
+    async fn renew_epoch(&mut self, outdated: Instant) -> Step {
+        match self.load_cache(outdated).await {
+            Ok(()) => return Step::Poll,
+            Err(FailedStore::Cache) => self.service.record_cache_failure(),
+            Err(FailedStore::Database) => {}
+        }
+        let reach = self.service.cache_reach().await;
+        Step::Answer(self.continue_without_cache(reach).await)
+    }
+
     /// Passes on the cache's rejection, if it is final.
-    async fn reject(&self, decision: Decision) -> Step {
+    async fn reject(&mut self, decision: Decision) -> Step {
         let Attempt { service, offer, wish, .. } = *self;
         let decided = Instant::now();
-        if let Some(wait) = decision.wait
-            && let Ok(_slot) = service.0.lease_waiters.try_acquire()
-        {
-            sleep(wait).await;
-            return Step::AskAgain;
-        }
         if decision.taken == Taken::Unknown {
             return Step::Answer(Err(Layer::Cache.rejects(Refusal::unavailable())));
         }
@@ -203,13 +254,12 @@ impl Attempt<'_> {
             match service.standing(offer, epoch, decided).await {
                 Ok(Standing::Current { .. }) => {}
                 Ok(Standing::Bypassed) => {
-                    return Step::Answer(service.place_unreserved_order(offer, wish, Bypass::Joined).await);
+                    let order =
+                        service.place_unreserved_order(offer, wish, Bypass::Joined, Precedence::default());
+                    return Step::Answer(Box::pin(order).await);
                 }
                 Ok(Standing::Loading) => return Step::Poll,
-                Ok(Standing::Outdated) if self.load_cache(decided).await => return Step::Poll,
-                Ok(Standing::Outdated) => {
-                    return Step::Answer(service.place_unreserved_order(offer, wish, Bypass::Own).await);
-                }
+                Ok(Standing::Outdated) => return Box::pin(self.renew_epoch(decided)).await,
                 Err(refusal) => return Step::Answer(Err(Layer::Database.rejects(refusal))),
             }
         }

@@ -1,13 +1,14 @@
-//! Probes the stores for the dashboard, so that an outage shows whether or not orders arrive.
+//! Probes the stores for `/ready` and the dashboard, so that an outage shows whether or not orders arrive.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{OptionFuture, join_all};
 use serde::Serialize;
 use tokio::time::timeout;
 
 use super::Service;
+use super::cache_health::Reach;
 use crate::cache::Snapshot;
 use crate::sale::Name;
 use crate::turns::Turns;
@@ -55,15 +56,44 @@ pub(crate) struct Probes {
     cached: BTreeMap<Name, BTreeMap<String, CachedItem>>,
 }
 
+/// The answer to `/ready`.
+#[derive(Debug, Serialize)]
+pub(crate) struct Readiness {
+    #[serde(skip)]
+    pub(crate) is_ready: bool,
+    database: Health,
+    cache: Health,
+}
+
 impl Service {
+    /// A node is ready if its database is, unless it lacks a cache that other nodes reach.
+    pub(crate) async fn readiness(&self) -> Readiness {
+        let (has_database, reach) = tokio::join!(
+            self.books().is_ready(),
+            OptionFuture::from(self.cache().map(|cache| self.probe_cache_briefly(cache)))
+        );
+        Readiness {
+            is_ready: has_database && reach != Some(Reach::CutOff),
+            database: if has_database { Health::Ok } else { Health::Away },
+            cache: match reach {
+                None => Health::None,
+                Some(Reach::Reachable) if !self.has_cache_failed_an_order() => Health::Ok,
+                Some(_) => Health::Away,
+            },
+        }
+    }
+
     /// Probes all stores concurrently, and reads the cache's counts of `sales`. Takes at most [`PROBE_TIMEOUT`].
     pub(crate) async fn probe_stores(&self, sales: Vec<Name>) -> Probes {
-        let (database, cache, lock, cached) = tokio::join!(
-            probe(Some(self.books().is_ready())),
-            probe(self.cache().map(|cache| async move { cache.ping().await.is_ok() })),
-            probe(self.0.layers.turns.as_ref().map(lock_store_answers)),
-            join_all(sales.into_iter().map(|sale| self.cached_items(sale))),
-        );
+        let (database, cache, lock, cached) =
+            tokio::join!(
+                probe(Some(self.books().is_ready())),
+                probe(self.cache().map(|cache| async move {
+                    cache.ping().await.is_ok() && !self.has_cache_failed_an_order()
+                })),
+                probe(self.0.layers.turns.as_ref().map(lock_store_answers)),
+                join_all(sales.into_iter().map(|sale| self.cached_items(sale))),
+            );
         Probes { stores: Stores { database, cache, lock }, cached: cached.into_iter().flatten().collect() }
     }
 

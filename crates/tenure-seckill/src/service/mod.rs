@@ -6,6 +6,7 @@
 //! all other requests of buyers take at most four. The rest are left to the operator and the reconciler.
 
 mod activity;
+mod cache_health;
 mod cache_updates;
 mod catalog;
 mod database;
@@ -33,9 +34,11 @@ use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
 pub(crate) use self::activity::ActivityReport;
+use self::cache_health::CacheHealth;
 use self::catalog::Catalog;
 use self::database::DatabaseQueues;
 pub(crate) use self::health::Probes;
+use self::purchase::CrowdCounters;
 pub use self::refusal::Refusal;
 pub(crate) use self::refusal::{Evidence, Rejection, retry_after_seconds};
 use self::settlements::Settlements;
@@ -45,8 +48,6 @@ use crate::breaker::Breaker;
 use crate::cache::Cache;
 use crate::turns::Turns;
 
-/// The most requests that wait for the leases of flags to expire. Further ones get the answer that those flags give.
-const MAX_LEASE_WAITERS: usize = 1024;
 /// The most rate-limited requests whose reservations are renewed concurrently.
 const MAX_PLACE_RENEWALS: usize = 256;
 
@@ -80,17 +81,17 @@ pub struct Service(Arc<Inner>);
 struct Inner {
     layers: Layers,
     catalog: Catalog,
-    cache_breaker: Breaker,
+    cache_health: CacheHealth,
     database_breaker: Breaker,
     /// One permit for each order between admission and its answer, over all sales.
     backlog_slots: Semaphore,
-    lease_waiters: Semaphore,
     place_renewals: Arc<Semaphore>,
     database: DatabaseQueues,
     /// The requests that continue even if their callers disconnect.
     in_flight: TaskTracker,
     runtime: OnceLock<Handle>,
     settlements: Settlements,
+    crowd_counters: CrowdCounters,
     /// Each creation of a sale holds this for reading, until it has loaded the cache.
     creations: RwLock<()>,
     /// Whether the lock store was unavailable at the last order, so that an outage is logged once.
@@ -107,15 +108,15 @@ impl Service {
         }
         Service(Arc::new(Inner {
             catalog: Catalog::default(),
-            cache_breaker: Breaker::default(),
+            cache_health: CacheHealth::default(),
             database_breaker: Breaker::default(),
             backlog_slots: Semaphore::new(writers.saturating_add(waiting).min(Semaphore::MAX_PERMITS)),
-            lease_waiters: Semaphore::new(MAX_LEASE_WAITERS),
             place_renewals: Arc::new(Semaphore::new(MAX_PLACE_RENEWALS)),
             database: DatabaseQueues::new(if layers.books.is_file() { 1 } else { writers }),
             in_flight: TaskTracker::new(),
             runtime: OnceLock::new(),
             settlements: Settlements::default(),
+            crowd_counters: CrowdCounters::default(),
             creations: RwLock::default(),
             is_lock_store_down: AtomicBool::new(false),
             layers,

@@ -1,7 +1,8 @@
 //! Operations on existing orders.
 
-use super::cache_updates::log_cache_failure;
 use super::{Refusal, Service};
+use crate::books::Payment;
+use crate::now_ms;
 use crate::sale::{Name, Order, State};
 
 impl Service {
@@ -62,13 +63,17 @@ impl Service {
     /// `Unknown`.
     pub async fn pay(&self, number: &str) -> Result<Order, Refusal> {
         let before = self.books().order(number).await?;
-        let filled = if before.state.has_units() { None } else { self.cache_filled(&before.sale).await };
-        let order = self.books().pay(number).await?;
-        // A late payment has taken the order's units again.
-        if order.state.has_units()
-            && let Some((cache, filled)) = self.cache().zip(filled)
-        {
-            log_cache_failure(cache.withdraw(&order.sale, &order.lines, filled).await);
+        // A punctual payment moves no units, so it does not wait for the cache. If this node's clock is wrong about
+        // that, the reconciler repairs the count.
+        let is_late =
+            !before.state.has_units() || (before.state == State::Reserved && before.pay_until <= now_ms());
+        let filled = if is_late { self.cache_filled(&before.sale).await } else { None };
+        let Payment { order, has_expired, has_revived } = self.books().record_payment(&before).await?;
+        if has_revived && !has_expired {
+            self.withdraw_from_cache(&order.sale, &order.lines, filled).await;
+        } else if has_expired && !has_revived {
+            let former_buyer = (!order.state.has_units()).then_some(&order.buyer);
+            self.add_to_cache(&order.sale, &order.lines, former_buyer, filled).await;
         }
         Ok(order)
     }

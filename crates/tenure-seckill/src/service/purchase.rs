@@ -3,10 +3,10 @@
 //! An order that passes them continues in `intake`, `decision` and `write`, in that order.
 
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use metrics::counter;
+use metrics::{Counter, counter};
 
 use super::catalog::{FRESH, Offer, USABLE};
 use super::refusal::{Layer, Rejection};
@@ -16,6 +16,14 @@ use crate::books::Bought;
 use crate::sale::{Order, Wish};
 
 pub(super) type Outcome = Result<Bought, Rejection>;
+
+/// The counters of the rejections that come in crowds. Looking them up would take a twentieth of a rejection's time.
+#[derive(Default)]
+pub(super) struct CrowdCounters {
+    sold_out: OnceLock<Counter>,
+    closed: OnceLock<Counter>,
+    by_flag: OnceLock<Counter>,
+}
 
 impl Service {
     /// Places an order. Repeating a request with the same idempotency key returns the same order.
@@ -36,10 +44,7 @@ impl Service {
         let outcome = match self.screen(&wish, address).await {
             Ok(offer) => match self.reject_by_flag(&offer, &wish) {
                 Some(rejection) => self.recorded(Some(&offer), Err(rejection)),
-                None => {
-                    let outcome = self.start_order(&offer, wish).await;
-                    outcome.unwrap_or_else(|_| Err(Layer::Database.rejects(Refusal::outcome_unknown())))
-                }
+                None => Box::pin(self.submit_order(&offer, wish)).await,
             },
             Err(refusal) => {
                 let rejection = Layer::Rules.rejects(refusal);
@@ -72,7 +77,7 @@ impl Service {
     }
 
     /// Counts an outcome that no new order has.
-    fn recorded(&self, offer: Option<&Offer>, outcome: Outcome) -> Outcome {
+    pub(super) fn recorded(&self, offer: Option<&Offer>, outcome: Outcome) -> Outcome {
         self.record(offer, Duration::ZERO, &outcome);
         outcome
     }
@@ -93,28 +98,28 @@ impl Service {
                 }
             }
             Err(rejection) => {
-                count_rejection(rejection);
+                self.count_rejection(rejection);
                 if let Some(activity) = activity {
                     activity.record_rejected(rejection);
                 }
             }
         }
     }
-}
 
-fn count_rejection(rejection: &Rejection) {
-    // The key of a metric with literal labels is built and hashed only once, which matters for the crowds.
-    let outcome = match rejection.refusal {
-        Refusal::SoldOut => counter!("seckill_orders_total", "outcome" => "sold-out"),
-        Refusal::Closed => counter!("seckill_orders_total", "outcome" => "closed"),
-        _ => counter!("seckill_orders_total", "outcome" => rejection.refusal.code()),
-    };
-    let layer = match rejection.layer {
-        Layer::Flag => counter!("seckill_stopped_total", "layer" => "flag"),
-        layer => counter!("seckill_stopped_total", "layer" => layer.label()),
-    };
-    outcome.increment(1);
-    layer.increment(1);
+    fn count_rejection(&self, rejection: &Rejection) {
+        let outcome = || counter!("seckill_orders_total", "outcome" => rejection.refusal.code());
+        let layer = || counter!("seckill_stopped_total", "layer" => rejection.layer.label());
+        let crowd = &self.0.crowd_counters;
+        match rejection.refusal {
+            Refusal::SoldOut => crowd.sold_out.get_or_init(outcome).increment(1),
+            Refusal::Closed => crowd.closed.get_or_init(outcome).increment(1),
+            _ => outcome().increment(1),
+        }
+        match rejection.layer {
+            Layer::Flag => crowd.by_flag.get_or_init(layer).increment(1),
+            _ => layer().increment(1),
+        }
+    }
 }
 
 fn check_terms(offer: &Offer, wish: &Wish) -> Result<(), Refusal> {

@@ -187,7 +187,7 @@ impl Layer {
 }
 
 /// The rejection of an order, with the details that the public [`Refusal`] has no room for.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Rejection {
     pub(crate) refusal: Refusal,
     pub(crate) evidence: Option<Evidence>,
@@ -195,7 +195,7 @@ pub(crate) struct Rejection {
 }
 
 /// The facts behind a rejection, which help the buyer to decide what to do next.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) enum Evidence {
     Shortage(Shortage),
     Hours { opens_at: i64, closes_at: i64 },

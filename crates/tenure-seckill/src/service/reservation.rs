@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 use super::cache_updates::log_cache_failure;
 use super::catalog::Offer;
@@ -75,7 +75,10 @@ pub(super) struct Reservation<'a> {
 impl Reservation<'_> {
     pub(super) async fn place_order(&self) -> Outcome {
         reached("after-cache");
-        let entitlement = Entitlement::Reservation { epoch: self.decision.epoch };
+        if let Some(wait) = self.decision.wait {
+            sleep_until(self.received + wait).await;
+        }
+        let entitlement = Entitlement { epoch: self.decision.epoch, is_reserved: true };
         let mut outcome = self.service.place_order(self.offer, self.wish, entitlement, self.deadline).await;
         match &mut outcome {
             Ok(Bought::New(order) | Bought::Before(order)) if order.state.has_units() => {
@@ -136,7 +139,7 @@ impl Reservation<'_> {
 
     async fn release(&self, open: Open) -> Result<(), CacheError> {
         if self.cache.undo(&self.wish.sale, &open).await? {
-            self.offer.runtime.flags.clear();
+            self.offer.runtime.flags.clear_items(self.wish.basket.lines());
         }
         Ok(())
     }

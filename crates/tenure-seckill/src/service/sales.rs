@@ -33,7 +33,8 @@ impl Service {
             log_cache_failure(cache.forget(&sale.id).await);
             // A cache that cannot forget is overwritten, unless a purchase is in flight.
             let stale = cache.known(&sale.id).await.ok().flatten().filter(|known| known.open.is_empty());
-            self.load_cache_or_log(cache, &sale.id, stale.map(|known| known.changes)).await;
+            // After a failure, the first order or the reconciler loads the sale.
+            let _ = self.load_cache_or_log(cache, &sale.id, stale.map(|known| known.changes)).await;
         }
         Ok(true)
     }

@@ -1,7 +1,8 @@
 //! This node's copy of a sale's available units, for the crowd that polls them.
 //!
 //! A few reads per second get the current counts and refresh the copy. So a quiet sale is always exact, and a crowd
-//! costs the stores no more than a few readers do.
+//! costs the stores no more than a few readers do. A change by this node invalidates the copy, so its clients read
+//! their own writes.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
@@ -26,6 +27,7 @@ pub(super) struct StockCopy {
     exact_reads: DefaultDirectRateLimiter,
     /// The last result, and when it was requested.
     last: Mutex<Option<(Instant, Counts)>>,
+    changed: Mutex<Option<Instant>>,
     /// Held during a read, which the waiting requests share.
     reading: tokio::sync::Mutex<()>,
 }
@@ -35,12 +37,17 @@ impl Default for StockCopy {
         StockCopy {
             exact_reads: RateLimiter::direct(EXACT_READS),
             last: Mutex::default(),
+            changed: Mutex::default(),
             reading: tokio::sync::Mutex::default(),
         }
     }
 }
 
 impl StockCopy {
+    pub(super) fn invalidate(&self) {
+        *self.changed.lock() = Some(Instant::now());
+    }
+
     fn requested_after(&self, earliest: Instant) -> Option<Counts> {
         self.last.lock().as_ref().filter(|(asked, _)| *asked >= earliest).map(|(_, counts)| counts.clone())
     }
@@ -62,6 +69,7 @@ impl Service {
         let now = Instant::now();
         let earliest =
             if copy.exact_reads.check().is_ok() { now } else { now.checked_sub(MAX_AGE).unwrap_or(now) };
+        let earliest = copy.changed.lock().map_or(earliest, |changed| changed.max(earliest));
         match copy.requested_after(earliest) {
             Some(counts) => counts,
             None => Box::pin(self.refresh_stock(&offer, earliest)).await,

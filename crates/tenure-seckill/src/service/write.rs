@@ -10,7 +10,6 @@ use tenure::Lease;
 use tokio::time::{Instant, timeout_at};
 
 use super::catalog::Offer;
-use super::epoch::Bypass;
 use super::purchase::Outcome;
 use super::refusal::{Layer, Rejection};
 use super::settlements::Settlement;
@@ -21,12 +20,11 @@ use crate::turns::NoTurn;
 
 /// What entitles a request to be written.
 #[derive(Clone, Copy)]
-pub(super) enum Entitlement {
-    /// The cache has reserved its units, in this epoch if it has epochs.
-    Reservation {
-        epoch: Option<i64>,
-    },
-    Bypass(Bypass),
+pub(super) struct Entitlement {
+    /// The epoch in which the request was admitted, if the sale's cache has epochs.
+    pub(super) epoch: Option<i64>,
+    /// Whether the cache has reserved the request's units. Otherwise the request bypasses the cache.
+    pub(super) is_reserved: bool,
 }
 
 impl Service {
@@ -59,20 +57,14 @@ impl Service {
         entitlement: Entitlement,
         deadline: Instant,
     ) -> Outcome {
-        let epoch = match entitlement {
-            Entitlement::Reservation { epoch } => epoch,
-            Entitlement::Bypass(bypass) => {
-                let epoch = Box::pin(self.bypass_cache(offer, bypass)).await;
-                Some(epoch.map_err(|refusal| Layer::Database.rejects(refusal))?)
-            }
-        };
+        let Entitlement { epoch, is_reserved } = entitlement;
         let lease = self.lock_buyer(wish).await?;
         let token = lease.as_ref().and_then(|lease| i64::try_from(lease.token().get()).ok());
         let request = |token| OrderRequest {
             wish: wish.clone(),
             token,
             epoch,
-            is_reserved: matches!(entitlement, Entitlement::Reservation { .. }),
+            is_reserved,
             deadline: Some(deadline.into_std()),
         };
         let start = Instant::now();

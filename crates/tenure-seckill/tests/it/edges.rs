@@ -61,6 +61,38 @@ fn sighup_reloads_the_blocklist_and_a_bad_file_keeps_the_old_one() {
 }
 
 #[test]
+fn a_named_column_is_the_only_one_that_is_blocked_and_must_exist_after_a_reload() {
+    let database = Database::sqlite();
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "name;UID\nann;700\n").unwrap();
+    let mut command = serve(&database.url(), "none");
+    let log = Log::of(command.args(["--dev", "--denied-column", "uid", "--denied"]).arg(file.path()));
+    let node = Served::ready(&mut command);
+    std::fs::write(&file, "").unwrap();
+    node.signal(Signal::HUP);
+    wait_until("the empty file is rejected", || log.text().contains("was not reloaded"));
+    assert!(is_blocked(&node, "700") && !is_blocked(&node, "ann"));
+}
+
+#[test]
+fn a_guessed_column_and_a_list_that_became_empty_are_warnings() {
+    let database = Database::sqlite();
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "uid,name\n700,ann\n").unwrap();
+    let mut command = serve(&database.url(), "none");
+    let log = Log::of(command.args(["--dev", "--denied"]).arg(file.path()));
+    let node = Served::ready(&mut command);
+    let warnings =
+        |text: &str| log.text().lines().filter(|line| line.contains("WARN") && line.contains(text)).count();
+    assert_eq!(warnings("--denied-column"), 1, "{}", log.text());
+    for (count, list) in (1..).zip(["", "email\n"]) {
+        std::fs::write(&file, list).unwrap();
+        node.signal(Signal::HUP);
+        wait_until("the empty list is reported", || warnings("is empty") == count);
+    }
+}
+
+#[test]
 fn sighup_does_not_end_a_node_without_a_blocklist() {
     let database = Database::sqlite();
     let mut command = serve(&database.url(), "none");

@@ -80,6 +80,33 @@ fn each_change_of_an_order_has_one_event() {
 }
 
 #[test]
+fn a_reader_learns_that_a_restore_has_reused_its_position() {
+    for database in Database::all() {
+        let node = Served::start(&database.url(), "memory");
+        node.open(9);
+        let buy =
+            |buyers: &[&str]| assert!(buyers.iter().all(|buyer| node.buy_until_decided(buyer).0 == 201));
+        let continue_after =
+            |page: &Value| node.get(&format!("/events?after={}&after_at={}", page["next"], page["next_at"]));
+        buy(&["ann"]);
+        let before_dump = node.get("/events").1;
+        buy(&["bob", "cid"]);
+        let after_dump = continue_after(&before_dump).1;
+        assert_eq!(after_dump["next"], 3, "{after_dump}");
+        assert_eq!(continue_after(&after_dump).1["next_at"], after_dump["next_at"]);
+
+        database.run("delete from seckill_events where place > 1");
+        database.run("update seckill_feed set last_place = 1");
+        for buyers in [&[][..], &["dan", "eve"], &["fay"]] {
+            buy(buyers);
+            let (status, problem) = continue_after(&after_dump);
+            assert_eq!((status, &problem["code"]), (410, &json!("events-deleted")), "{}", database.product());
+        }
+        assert_eq!(continue_after(&before_dump).1["events"].as_array().unwrap().len(), 3);
+    }
+}
+
+#[test]
 fn readers_see_each_change_once_while_nodes_are_killed() {
     std::thread::scope(|scope| {
         for database in Database::all() {

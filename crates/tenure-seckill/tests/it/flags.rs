@@ -1,25 +1,33 @@
 //! A node's flags spare the cache, and never outlast their cause by more than their lease.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use tenure_seckill::service::{Refusal, Service};
+use tenure_testkit::proxy::{Direction, Proxy, Verdict};
 use tokio::time::sleep;
 
-use crate::support::retries::{PROPAGATION, final_answer};
+use crate::support::retries::{PROPAGATION, eventual_order, final_answer};
 use crate::support::shop::Shop;
-use crate::support::{Database, buy, open, tea, until, wish};
+use crate::support::{Database, LOCALHOST, basket, buy, name, new_order, open, sale, tea, until, wish};
+
+async fn until_a_flag_rejects_late_buyers(node: &Service, proxy: &Proxy) {
+    until("a hundred buyers cost the cache fewer than ten requests", async || {
+        let before = proxy.requests();
+        for buyer in 0..100 {
+            assert_eq!(final_answer(node, &tea(buyer)).await, Err(Refusal::SoldOut));
+        }
+        proxy.requests() - before < 10
+    })
+    .await;
+}
 
 #[tokio::test]
 async fn a_flag_rejects_late_buyers_without_the_cache_but_not_the_winner() {
     let shop = Shop::on_redis(Database::sqlite());
     let order = buy(&open(shop.layers().await, 1).await, "ann").await.unwrap();
     let (node, proxy) = shop.node_with_cache_proxy().await;
-    until("a hundred buyers cost the cache fewer than ten requests", async || {
-        let before = proxy.requests();
-        for buyer in 0..100 {
-            assert_eq!(final_answer(&node, &tea(buyer)).await, Err(Refusal::SoldOut));
-        }
-        proxy.requests() - before < 10
-    })
-    .await;
+    until_a_flag_rejects_late_buyers(&node, &proxy).await;
     assert_eq!(buy(&node, "ann").await, Ok(order));
 }
 
@@ -46,4 +54,61 @@ async fn a_flag_that_is_in_constant_use_ends_when_another_node_returns_a_unit() 
     };
     let keep_asking = until("bob gets the unit", async || buy(&second, "bob").await.is_ok());
     tokio::join!(cancel, keep_asking);
+}
+
+#[tokio::test]
+async fn a_large_sale_keeps_its_flags_through_cancellations_and_sends_each_name_once() {
+    let shop = Shop::on_redis(Database::sqlite());
+    let (node, proxy) = shop.node_with_cache_proxy().await;
+    node.create(&sale("s"), &basket(&[("cup", 9), ("tea", 1)])).await.unwrap();
+    let names: Vec<String> = (0..110_000).map(|number| format!("b{number:06}")).collect();
+    for chunk in names.chunks(10_000) {
+        node.cache().unwrap().add_former_buyers(&name("s"), chunk).await.unwrap();
+    }
+    let fetches = Arc::new(AtomicUsize::new(0));
+    let counter = fetches.clone();
+    proxy.rule(move |message| {
+        let has_name = message.direction == Direction::Reply && message.holds("b077777");
+        counter.fetch_add(usize::from(has_name), Ordering::SeqCst);
+        Verdict::Pass
+    });
+
+    for round in 0..3 {
+        let winner = tea(format!("winner-{round}"));
+        let order = eventual_order(&node, &winner).await;
+        until_a_flag_rejects_late_buyers(&node, &proxy).await;
+        let cup =
+            node.buy(wish("s", &format!("other-{round}"), "r", &[("cup", 1)]), LOCALHOST).await.unwrap();
+        node.cancel(&cup.number, &cup.buyer).await.unwrap();
+        until_a_flag_rejects_late_buyers(&node, &proxy).await;
+        assert_eq!(final_answer(&node, &winner).await.as_ref(), Ok(&order));
+        node.cancel(&order.number, &order.buyer).await.unwrap();
+    }
+    assert_eq!(fetches.load(Ordering::SeqCst), 1);
+}
+
+#[tokio::test]
+async fn a_flag_spares_a_winner_whom_the_log_of_names_has_missed() {
+    // A released node leaves the log as it is. A failover can replace its last entries.
+    for is_failover in [false, true] {
+        let shop = Shop::on_redis(Database::sqlite());
+        let (node, proxy) = shop.node_with_cache_proxy().await;
+        node.create(&sale("s"), &basket(&[("tea", 2)])).await.unwrap();
+        buy(&node, "ann").await.unwrap();
+        let order = new_order(node.books().buy(&tea("bob"), None).await);
+        let send = |command: &[&str]| shop.redis().raw(0).unwrap().demand(command).unwrap();
+        send(&["HSET", "seckill:{s}:counts", "tea", "0"]);
+        until_a_flag_rejects_late_buyers(&node, &proxy).await;
+
+        send(&["HSET", "seckill:{s}:buyers", "bob", "r"]);
+        if is_failover {
+            let last = send(&["HGET", "seckill:{s}:names", "length"]).text().unwrap();
+            send(&["HSET", "seckill:{s}:names", &last, "1000000000000000 bob"]);
+        } else {
+            send(&["HINCRBY", "seckill:{s}:counts", "#changes", "1"]);
+        }
+        sleep(PROPAGATION).await;
+        until_a_flag_rejects_late_buyers(&node, &proxy).await;
+        assert_eq!(final_answer(&node, &tea("bob")).await, Ok(order), "failover: {is_failover}");
+    }
 }

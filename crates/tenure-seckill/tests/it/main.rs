@@ -4,6 +4,7 @@
 mod support;
 
 mod answers;
+mod arrival;
 mod batches;
 mod books;
 mod cache_losses;
@@ -15,11 +16,13 @@ mod fairness;
 mod faults;
 mod flags;
 mod hours;
+mod isolation;
 mod late_writes;
 mod locked_rows;
 mod migration;
 mod openapi;
 mod permanent_errors;
+mod pipelining;
 mod readiness;
 mod released;
 mod removal;
@@ -32,4 +35,5 @@ mod security;
 mod served;
 mod sharing;
 mod shop_day;
+mod strict;
 mod turns;

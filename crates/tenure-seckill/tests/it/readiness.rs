@@ -1,9 +1,10 @@
 //! `/ready` tests what an order needs, and not only that the stores reply.
 
+use serde_json::json;
 use tenure_testkit::server::{PostgresOptions, PostgresServer};
 
-use crate::support::served::{Served, wait_until};
-use crate::support::{Database, redis, redis_url};
+use crate::support::served::{FAR_FUTURE, Served, new_sale, wait_until};
+use crate::support::{Database, HOUR, redis, redis_url};
 
 fn selling(database: &Database, cache: &str) -> Served {
     let node = Served::start(&database.url(), cache);
@@ -81,5 +82,57 @@ fn until_reconnected_but_not_ready(node: &Served) {
         streak = if is_expected { streak + 1 } else { 0 };
         // The node has ten connections.
         streak > 10
+    });
+}
+
+/// The cache's timeout outlasts the test's, so `/ready` cannot have waited for it.
+#[test]
+fn a_node_is_ready_without_waiting_for_a_cache_that_hangs() {
+    let database = Database::sqlite();
+    let cache = redis();
+    let node = selling(&database, &format!("redis://{}?timeout=600s", cache.address()));
+    cache.pause().unwrap();
+    assert_eq!(node.get("/ready").0, 200);
+    cache.resume().unwrap();
+}
+
+#[test]
+fn the_cache_is_reported_as_away_if_its_user_lacks_a_command_of_an_order() {
+    for command in ["-evalsha", "-hset"] {
+        let database = Database::sqlite();
+        let cache = redis();
+        let node = selling(&database, &redis_url(&cache));
+        cache.raw(0).unwrap().demand(&["ACL", "SETUSER", "default", command]).unwrap();
+        let mut buyer = 0;
+        wait_until(&format!("the cache is reported with {command}"), || {
+            buyer += 1;
+            node.buy(&buyer.to_string());
+            node.get("/ready") == (200, json!({ "database": "ok", "cache": "away" }))
+        });
+    }
+}
+
+#[test]
+fn the_figures_name_a_locked_item_and_its_overdue_orders_while_another_item_sells() {
+    let database = Database::postgres();
+    let node = Served::start(&database.plain_url(), "memory");
+    let sale = new_sale("s", (0, FAR_FUTURE), &[("cup", 100_000), ("tea", 9)]);
+    assert_eq!(node.send("POST", "/sales", &[], &sale.to_string()).0, 201);
+    assert_eq!(node.buy_until_decided("ann").0, 201);
+    let lock = database.lock_item("s", "tea");
+    database.run(&format!("update seckill_orders set pay_until = {}", tenure_seckill::now_ms() - HOUR));
+    let mut buyer = 0;
+    wait_until("only the locked item is stuck", || {
+        buyer += 1;
+        node.buy("bob");
+        node.buy_of("s", &[("cup", 1)], &format!("x-buyer: {buyer}"));
+        node.get("/operator/figures").1["activity"]["s"]["stuck_items"] == json!(["tea"])
+    });
+    let overdue_ms = || node.get("/operator/figures").1["sales"][0]["overdue_ms"].as_i64();
+    assert!(overdue_ms() >= Some(HOUR));
+    wait_until("the metric has the age", || node.metric("seckill_overdue_seconds") >= 3600);
+    drop(lock);
+    wait_until("the order has expired", || {
+        overdue_ms().is_none() && node.metric("seckill_overdue_seconds") == 0
     });
 }

@@ -3,15 +3,17 @@
 use std::num::NonZeroU32;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tenure_seckill::admission::{Admission, Rules};
 use tenure_seckill::cache::Open;
 use tenure_seckill::reconcile;
 use tenure_seckill::sale::{Sale, State};
 use tenure_seckill::service::{Layers, Refusal, Service};
+use tenure_seckill::turns::Turns;
 use tokio::time::sleep;
 
 use crate::support::retries::{PROPAGATION, eventual_order, final_answer, is_final};
-use crate::support::shop::{order_and_cancel, with_each_cache, with_redis};
+use crate::support::shop::{Shop, order_and_cancel, with_each_cache, with_redis};
 use crate::support::{
     HOUR, LOCALHOST, assert_sound, basket, buy, name, open, sale, tea, until, until_the_cache_agrees, wish,
 };
@@ -103,6 +105,26 @@ async fn the_winner_of_a_returned_unit_gets_the_order_on_a_node_that_remembers_s
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_concurrent_repeat_waits_for_the_flags_against_a_returned_unit_too() {
+    with_each_cache(async |shop| {
+        let layers = async || Layers { sold_out_for: Duration::from_millis(500), ..shop.layers().await };
+        let first = open(layers().await, 1).await;
+        let second = Service::new(layers().await);
+        let with_flag = Service::new(layers().await);
+        let returned = final_answer(&first, &tea("bob")).await.unwrap();
+        assert_eq!(final_answer(&with_flag, &tea("late")).await, Err(Refusal::SoldOut), "{shop}");
+        first.cancel(&returned.number, &returned.buyer).await.unwrap();
+        let ann = tea("ann");
+        let order = tokio::select! {
+            order = eventual_order(&first, &ann) => order,
+            order = eventual_order(&second, &ann) => order,
+        };
+        assert_eq!(final_answer(&with_flag, &ann).await, Ok(order), "{shop}");
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_retry_that_exceeds_the_rate_limit_renews_its_reservation() {
     with_each_cache(async |shop| {
         let node = open(shop.layers().await, 1).await;
@@ -128,4 +150,41 @@ async fn a_retry_that_exceeds_the_rate_limit_renews_its_reservation() {
         final_answer(&node, &tea("ann")).await.unwrap();
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn concurrent_late_payments_of_one_order_take_its_unit_once() {
+    with_each_cache(async |shop| {
+        let node = open(shop.layers().await, 10).await;
+        for (sold, buyer) in (1..).zip(["cancelled", "overdue"]) {
+            let order = final_answer(&node, &tea(buyer)).await.unwrap();
+            if buyer == "cancelled" {
+                node.cancel(&order.number, &order.buyer).await.unwrap();
+            } else {
+                shop.database.run("update seckill_orders set pay_until = 0 where buyer = 'overdue'");
+            }
+            for paid in join_all((0..3).map(|_| node.pay(&order.number))).await {
+                assert_eq!(paid.unwrap().state, State::Paid, "{shop}: {buyer}");
+            }
+            let known = node.cache().unwrap().known(&name("s")).await.unwrap().unwrap();
+            assert_eq!(known.available["tea"], 10 - sold, "{shop}: {buyer}");
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_double_click_shares_the_lock_and_the_write_of_the_first_click() {
+    let shop = Shop::in_memory();
+    let turns = Some(Turns::new(tenure::connect("memory:").await.unwrap()));
+    let node = open(Layers { turns, ..shop.layers().await }, 5).await;
+    shop.database.run(
+        "create table writes (buyer text);
+         create trigger count_writes before insert on seckill_orders begin insert into writes values (new.buyer); end",
+    );
+    let other_basket = node.buy(wish("s", "ann", "r", &[("tea", 2)]), LOCALHOST);
+    let (first, second, third) = tokio::join!(biased; buy(&node, "ann"), buy(&node, "ann"), other_basket);
+    assert_eq!(first.unwrap(), second.unwrap());
+    assert_eq!(third, Err(Refusal::Reused));
+    assert_eq!(shop.database.count("select count(*) from writes"), 1);
 }

@@ -149,7 +149,6 @@ fn an_interrupted_or_unauthorized_load_fails_and_removes_its_sale() {
     assert_eq!(database.value("select id from seckill_sales"), None);
 }
 
-/// The node on SQLite starts first, so it would win a shared election. It does not know the other node's sale.
 #[test]
 fn a_node_with_a_private_database_does_not_block_the_reconciler() {
     let redis = redis();

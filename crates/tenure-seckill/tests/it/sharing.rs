@@ -92,10 +92,9 @@ fn two_shops_with_one_cache_have_separate_counts() {
 fn two_shops_with_one_lock_store_both_expire_their_orders() {
     let redis = redis();
     let url = redis_url(&redis);
-    let shops = [Database::postgres(), Database::postgres()].map(|database| {
-        let mut command = serve(&database.url(), &url);
-        let log = Log::of(&mut command);
-        let node = Served::ready(command.args(["--dev", "--patience", "60", "--lock", &url]));
+    let _running = [Database::postgres(), Database::postgres()].map(|database| {
+        let node =
+            Served::ready(serve(&database.url(), &url).args(["--dev", "--patience", "60", "--lock", &url]));
         node.open(1);
         assert_eq!(node.buy("ann").unwrap().0, 201);
         database.run("update seckill_orders set pay_until = 0");
@@ -104,9 +103,8 @@ fn two_shops_with_one_lock_store_both_expire_their_orders() {
         });
         // The unit returns to the cache only after the database has committed the expiry.
         wait_until("the unit is sold again", || node.buy("bob").unwrap().0 == 201);
-        (node, database, log)
+        (node, database)
     });
-    assert_eq!(shops.each_ref().map(|(_, _, log)| log.text().contains("separate election")), [false, true]);
 }
 
 #[tokio::test]

@@ -146,6 +146,17 @@ fn the_dashboard_shows_a_stalled_database() {
     browser.until("the orders are shown", &has_row(&["tea", "1", "0", "4", "0"]));
     browser.until("the stall is over", &format!("!{} && {audit_is_green}", shows("stuck")));
 
+    let lock = database.lock_item("s", "tea");
+    database.run(&format!("update seckill_orders set pay_until = {} where buyer = 'ann'", now_ms() - HOUR));
+    database.run(&format!("update seckill_epochs set bypass_until = {FAR_FUTURE}"));
+    browser.until("the overdue order is reported", &shows("Unpaid orders do not expire"));
+    browser.until("another node's bypass is reported", &shows("A node sells without the cache"));
+    drop(lock);
+    database.run("update seckill_epochs set bypass_until = 0");
+    browser.until("both faults are over", &format!("{}.hidden", part("faults")));
+    let stall = browser.evaluate("describeStall(0, 0, [{ accepted: 9, deferred: 1 }], ['tea'])");
+    assert!(stall.as_str().unwrap().starts_with("Orders are stuck for tea"), "{stall}");
+
     database.pause();
     let figures = node.get("/operator/figures?sales=false").1;
     assert_ne!(figures["stores"]["database"], "ok", "{figures}");

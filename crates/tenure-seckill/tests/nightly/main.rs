@@ -9,9 +9,11 @@ mod dead_node;
 #[path = "../../../tenure-testkit/tests/support/releases.rs"]
 mod releases;
 mod search;
+mod slow_database;
 
 mod compatibility {
     pub(crate) mod mixed_fleet;
+    mod restored;
 }
 
 mod load {

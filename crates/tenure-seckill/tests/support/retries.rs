@@ -62,8 +62,8 @@ pub(crate) async fn open_books(url: &str, guard: Guard, connections: u32) -> Boo
     books
 }
 
-/// Runs a node's reconciler, without a shared election, until the handle is dropped.
+/// Runs a node's reconciler until the handle is dropped.
 pub(crate) async fn start_reconciler(node: &Service) -> AbortOnDropHandle<()> {
-    let election = Locks::connect("memory:").await.unwrap();
-    AbortOnDropHandle::new(tokio::spawn(reconcile::run(node.clone(), election)))
+    let locks = Locks::connect("memory:").await.unwrap();
+    AbortOnDropHandle::new(tokio::spawn(reconcile::run(node.clone(), locks)))
 }

@@ -32,13 +32,17 @@ pub(crate) async fn with_redis(scene: impl AsyncFn(&Shop)) {
 
 /// Like [`with_redis`], and also on SQLite with the memory cache.
 pub(crate) async fn with_each_cache(scene: impl AsyncFn(&Shop)) {
-    let shop = Shop { database: Database::sqlite(), cache: SharedCache::Memory(in_memory()) };
+    let shop = Shop::in_memory();
     tokio::join!(with_redis(&scene), scene(&shop));
 }
 
 impl Shop {
     pub(crate) fn on_redis(database: Database) -> Shop {
         Shop { database, cache: SharedCache::Redis(Box::new(redis())) }
+    }
+
+    pub(crate) fn in_memory() -> Shop {
+        Shop { database: Database::sqlite(), cache: SharedCache::Memory(in_memory()) }
     }
 
     pub(crate) fn redis(&self) -> &RedisServer {

@@ -193,8 +193,13 @@ impl Books {
         outcomes
     }
 
-    /// Decides all jobs, and answers each as soon as its outcome is known.
-    pub(crate) async fn write_batch(&self, sale: &Name, jobs: Vec<OrderJob>, writer: &mut SaleWriter) {
+    /// Decides all jobs, and answers each as soon as its outcome is known. Returns how long the slowest round took.
+    pub(crate) async fn write_batch(
+        &self,
+        sale: &Name,
+        jobs: Vec<OrderJob>,
+        writer: &mut SaleWriter,
+    ) -> Duration {
         let mut batch = Batch {
             books: self,
             sale,
@@ -206,15 +211,19 @@ impl Books {
             lock_timeout: self.operation_timeout() / 4,
             conflicts: 0,
         };
+        let mut slowest_round = Duration::ZERO;
         while !batch.undecided.is_empty() {
+            let start = Instant::now();
             if let Err(error) = batch.run_round().await {
                 tracing::warn!(%error, orders = batch.undecided.len(), "a batch of orders has an unknown outcome");
                 for job in batch.undecided.drain(..) {
                     job.finish(Err(OrderFailure::Books(error.duplicate())));
                 }
             }
+            slowest_round = slowest_round.max(start.elapsed());
             batch.undecided.retain(Job::is_awaited);
         }
+        slowest_round
     }
 }
 

@@ -3,7 +3,7 @@
 if not is_loaded then return 0 end
 local buyer = ARGV[3]
 local is_current = redis.call('HGET', counts, '#filled') == ARGV[2]
-if buyer ~= '' then redis.call('SADD', former, buyer) end
+if buyer ~= '' then add_former_buyers(3, 3) end
 if is_current then
   -- If this call is late, the buyer may have a new reservation, which must stay visible.
   local key = buyer ~= '' and redis.call('HGET', buyers, buyer)

@@ -4,9 +4,11 @@
 //! so Redis decides a node's requests in their order of arrival.
 
 use std::fmt::Write;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join;
+use redis::RedisError;
 use tokio::time::timeout;
 
 use super::{FINISH, RedisCache, TAKE, reservation_field};
@@ -23,6 +25,8 @@ type Reply<T> = Result<T, CacheError>;
 pub(super) struct Batches {
     takes: Batcher<Take, Reply<Decision>>,
     finishes: Batcher<Finish, Reply<bool>>,
+    /// Whether the latest batch of takes got no reply.
+    pub(super) has_lost_a_reply: AtomicBool,
 }
 
 struct Take {
@@ -59,24 +63,23 @@ impl RedisCache {
         let lines = wish.basket.lines().len();
         let take =
             Take { buyer: wish.buyer.clone(), request: wish.request.clone(), basket, lines, key_check };
-        self.await_reply(
-            self.0.batches.takes.submit(&wish.sale, take, |queue| self.clone().send_takes(queue)),
-        )
-        .await
+        let batches = &self.0.batches;
+        let reply = batches.takes.submit(&wish.sale, take, |queue| self.clone().send_takes(queue));
+        self.await_reply(reply).await.unwrap_or_else(|| {
+            batches.has_lost_a_reply.store(true, Ordering::Relaxed);
+            Err(timed_out())
+        })
     }
 
     pub(super) async fn finish_in_batch(&self, sale: &Name, open: &Open, action: Action) -> Reply<bool> {
         let finish = Finish { field: reservation_field(open), action };
-        self.await_reply(
-            self.0.batches.finishes.submit(sale, finish, |queue| self.clone().send_finishes(queue)),
-        )
-        .await
+        let reply = self.0.batches.finishes.submit(sale, finish, |queue| self.clone().send_finishes(queue));
+        self.await_reply(reply).await.unwrap_or_else(|| Err(timed_out()))
     }
 
     /// A request may wait for the batch before its own, so it gets twice the timeout of a call.
-    async fn await_reply<T>(&self, reply: impl Future<Output = Option<Reply<T>>>) -> Reply<T> {
-        let reply = timeout(self.0.connection.timeout() * 2, reply).await;
-        reply.ok().flatten().unwrap_or_else(|| Err(CacheError("the request timed out".to_owned())))
+    async fn await_reply<T>(&self, reply: impl Future<Output = Option<T>>) -> Option<T> {
+        timeout(self.0.connection.timeout() * 2, reply).await.ok()?
     }
 
     async fn send_takes(self, mut queue: Queue<Take, Reply<Decision>>) {
@@ -100,7 +103,9 @@ impl RedisCache {
             // The next batch is sent first, so that Redis works while the callers of the previous one continue.
             let previous = finished.take();
             let (replies, ()) = join(self.0.connection.invoke(&call), async { answer_takes(previous) }).await;
-            finished = Some((batch, replies));
+            let is_lost = replies.as_ref().is_err_and(RedisError::is_io_error);
+            self.0.batches.has_lost_a_reply.store(is_lost, Ordering::Relaxed);
+            finished = Some((batch, replies.map_err(CacheError::from)));
         }
         answer_takes(finished);
     }
@@ -118,10 +123,15 @@ impl RedisCache {
                     Action::Park { shift_ms } => call.arg("park").arg(shift_ms),
                 };
             }
-            let replies = self.0.connection.invoke::<Vec<i64>>(&call).await;
+            // A late copy could release or age the reservation of the buyer's next request.
+            let replies = self.0.connection.invoke_at_most_once::<Vec<i64>>(&call).await;
             answer(batch, &replies, |reply| reply == Some(&1));
         }
     }
+}
+
+fn timed_out() -> CacheError {
+    CacheError("the request timed out".to_owned())
 }
 
 /// Gives each job its element of the script's reply, or the error of the whole call.

@@ -1,21 +1,26 @@
 //! The connection to the cache, which is replaced when its server stops replying or becomes a replica.
 
 use std::fmt::Display;
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use redis::aio::{ConnectionManager, ConnectionManagerConfig};
-use redis::{Client, ClientTlsConfig, Cmd, FromRedisValue, RedisError, ScriptInvocation, TlsCertificates};
+use redis::{
+    Client, ClientTlsConfig, Cmd, FromRedisValue, RedisError, Script, ScriptInvocation, TlsCertificates,
+};
 use tenure::unpoisoned::Mutex;
 use url::Url;
 
 use crate::cache::CacheError;
 
-/// After this timeout a request continues without the cache, unless the URL sets another one.
+/// The timeout of a request, unless the URL sets another one.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The shortest time between two reconnections while the address still leads to a replica.
 const MIN_RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
 /// A key that is written only to see whether the server accepts that. A replica and a full server do not.
 const PROBE_KEY: &str = "seckill:{none}:probe";
+static PROBE: LazyLock<Script> =
+    LazyLock::new(|| Script::new("return redis.call('SET', KEYS[1], '', 'PX', 1)"));
 
 pub(super) struct Connection {
     client: Client,
@@ -45,7 +50,7 @@ impl Connection {
         let mut manager = current.manager.clone();
         match redis::cmd("PING").exec_async(&mut manager).await {
             Err(error) if error.is_io_error() => {
-                tracing::warn!(%error, "the database decides every order until the cache is available");
+                tracing::warn!(%error, "the cache is not available yet");
             }
             result => result?,
         }
@@ -62,22 +67,41 @@ impl Connection {
     }
 
     pub(super) async fn query<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, CacheError> {
-        self.send(|mut manager| async move { command.query_async(&mut manager).await }).await
+        Ok(self.send(|mut manager| async move { command.query_async(&mut manager).await }).await?)
     }
 
     pub(super) async fn invoke<T: FromRedisValue>(
         &self,
         call: &ScriptInvocation<'_>,
-    ) -> Result<T, CacheError> {
+    ) -> Result<T, RedisError> {
         self.send(|mut manager| async move { call.invoke_async(&mut manager).await }).await
     }
 
-    /// Fails unless the server accepts writes. Otherwise it still answers reads, with counts that may be stale.
-    pub(super) async fn check_writable(&self) -> Result<(), CacheError> {
-        self.query(redis::cmd("SET").arg(PROBE_KEY).arg("").arg("PX").arg(1)).await
+    /// Like [`invoke`](Connection::invoke), for a script that must not run twice.
+    pub(super) async fn invoke_at_most_once<T: FromRedisValue>(
+        &self,
+        call: &ScriptInvocation<'_>,
+    ) -> Result<T, CacheError> {
+        Ok(self.send_to_primary(|mut manager| async move { call.invoke_async(&mut manager).await }).await?)
     }
 
-    pub(super) async fn send<T, F>(&self, request: impl Fn(ConnectionManager) -> F) -> Result<T, CacheError>
+    /// Fails unless the server runs a script that writes. Otherwise it may still answer reads, with stale counts.
+    pub(super) async fn check_writable(&self) -> Result<(), CacheError> {
+        Ok(self.invoke(&PROBE.key(PROBE_KEY)).await?)
+    }
+
+    /// Sends a request, and repeats it once on a new connection if the old one turns out to be closed.
+    pub(super) async fn send<T, F>(&self, request: impl Fn(ConnectionManager) -> F) -> Result<T, RedisError>
+    where
+        F: Future<Output = Result<T, RedisError>>,
+    {
+        match self.send_to_primary(&request).await {
+            Err(error) if error.is_io_error() && !error.is_timeout() => self.send_to_primary(&request).await,
+            result => result,
+        }
+    }
+
+    async fn send_to_primary<T, F>(&self, request: impl Fn(ConnectionManager) -> F) -> Result<T, RedisError>
     where
         F: Future<Output = Result<T, RedisError>>,
     {
@@ -85,14 +109,14 @@ impl Connection {
             // The address may lead to the new primary by now. A replica writes nothing, so the request can be repeated.
             Err(error) if is_from_replica(&error) => {
                 self.replace_if_older_than(MIN_RECONNECT_INTERVAL)?;
-                Ok(request(self.manager()).await?)
+                request(self.manager()).await
             }
             // A socket that is open but unresponsive would stay so.
             Err(error) if error.is_timeout() => {
                 self.replace_if_older_than(self.timeout)?;
-                Err(error.into())
+                Err(error)
             }
-            result => Ok(result?),
+            result => result,
         }
     }
 

@@ -27,7 +27,7 @@ local function renew(name, reservation, shift)
   -- The other request needs the reservation for its whole timeout.
   if reservation.is_joined then shift = math.max(shift, 0) end
   if now - reservation.first <= tonumber(ARGV[2]) then reservation.since = now + shift end
-  redis.call('HSET', reservations, name, encode(reservation))
+  redis.call('HSET', reservations, name, encode(reservation, now))
   return 1
 end
 

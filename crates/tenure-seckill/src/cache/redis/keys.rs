@@ -2,12 +2,13 @@
 
 use crate::sale::Name;
 
-/// The four keys that hold a sale.
+/// The keys that hold a sale.
 pub(super) struct SaleKeys {
     pub(super) counts: String,
     pub(super) buyers: String,
     pub(super) reservations: String,
     pub(super) former_buyers: String,
+    names: String,
 }
 
 impl SaleKeys {
@@ -35,10 +36,11 @@ impl SaleKeys {
             buyers: format!("{prefix}:buyers"),
             reservations: format!("{prefix}:open"),
             former_buyers: format!("{prefix}:former"),
+            names: format!("{prefix}:names"),
         }
     }
 
-    fn into_array(self) -> [String; 4] {
-        [self.counts, self.buyers, self.reservations, self.former_buyers]
+    fn into_array(self) -> [String; 5] {
+        [self.counts, self.buyers, self.reservations, self.former_buyers, self.names]
     }
 }

@@ -1,38 +1,52 @@
--- Lets a node reject orders by itself for a moment. take.lua reserves nothing that the node would reject meanwhile.
+-- Lets a node reject orders by itself for a moment. take.lua delays every order that the node would reject meanwhile.
 --
--- ARGV from 2: the item, or nothing for the hours; the requested milliseconds; the version of the customers' names
--- that the node has; and the most names that it wants to receive.
+-- ARGV from 2: the item, or nothing for the hours; the requested milliseconds; and the node's position in the log of
+-- names, as 'ENTRY MICROSECONDS'.
 -- Returns nothing if there is no lease. Otherwise it returns the granted milliseconds, the epoch, the item's ceiling,
--- the hours, the version of the names, and the names with blanks between them, unless the node has them.
+-- the hours, the node's new position, and the names up to there. While more names follow, it grants 0 ms.
 if not is_loaded then return false end
+local PAGE_BYTES = 65536
 local now, item = now_ms(), ARGV[2]
 local values = redis.call('HMGET', counts, item, '#lease:' .. item, '#ceiling:' .. item)
 local available, leased_until, ceiling = math.max(values[1] or 0, 0), tonumber(values[2] or 0), tonumber(values[3] or 0)
-local wanted_until, opens = now + ARGV[3], sale.opens
+local wanted_until = now + ARGV[3]
 
 -- If units have come back or the sale has opened, the current lease runs out, and nobody can extend it.
-local is_ending
 if item ~= '' then
-  is_ending = leased_until > now and available > ceiling
-  if not is_ending then ceiling = available end
-elseif now < opens then
-  wanted_until = math.min(wanted_until, opens)
+  if leased_until > now and available > ceiling then return false end
+elseif now < sale.opens then
+  wanted_until = math.min(wanted_until, sale.opens)
 elseif now < sale.closes then
-  is_ending, opens = true, leased_until
+  return false
 end
-if is_ending then wanted_until = math.min(wanted_until, leased_until) end
-if wanted_until <= now then return false end
 
-if not sale.is_sealed then seal(false) end
--- A buyer can join the customers whom this lease concerns only by changing one of these.
-local revision = redis.call('HGET', counts, '#revision') or 0
-local phase = now < sale.opens and 'upcoming' or now < sale.closes and 'open' or 'over'
-local version = string.format('%.0f %s %d %s', generation(), revision, available, phase)
-local names = false
-if version ~= ARGV[4] then
-  if redis.call('HLEN', buyers) + redis.call('SCARD', former) > tonumber(ARGV[5]) then return false end
-  names = table.concat(redis.call('HKEYS', buyers), ' ') .. ' ' .. table.concat(redis.call('SMEMBERS', former), ' ')
+if not log.is_complete then
+  if now < log.earliest_restart then return false end
+  restart_log()
+  seal(false)
 end
-redis.call('HSET', counts, '#lease:' .. item, integer(math.max(wanted_until, leased_until)),
-  '#ceiling:' .. item, integer(ceiling))
-return { wanted_until - now, integer(sale.epoch), ceiling, integer(opens), integer(sale.closes), version, names }
+
+-- A restart of the log or a failover gives the node's last entry another time. The node then reads all names again.
+local position, stamp = string.match(ARGV[4], '^(%d+) (%d+)$')
+if not position or string.match(redis.call('HGET', names, position) or '', '^%d+') ~= stamp then
+  position, stamp = 0, '0'
+end
+position = tonumber(position)
+local page, bytes = {}, 0
+while position < log.length and bytes < PAGE_BYTES do
+  position = position + 1
+  local entry = redis.call('HGET', names, position)
+  stamp, page[#page + 1] = string.match(entry, '^(%d+) (.*)$')
+  bytes = bytes + #entry
+end
+
+if position < log.length then
+  wanted_until = now
+else
+  redis.call('HSET', counts, '#lease:' .. item, integer(math.max(wanted_until, leased_until)),
+    '#ceiling:' .. item, integer(available))
+end
+return {
+  wanted_until - now, integer(sale.epoch), available, integer(sale.opens), integer(sale.closes),
+  position .. ' ' .. stamp, table.concat(page, ' '),
+}

@@ -1,7 +1,7 @@
 -- Replaces a sale, unless it has changed. Even a sale that has changed takes over the customers and a newer epoch.
 --
 -- ARGV from 2: the change count that was seen or nothing, the keys' TTL in milliseconds, the epoch or nothing, and for
--- how many milliseconds an unknown sale reserves nothing. Three lists follow, each after its length: fields and values
+-- how many milliseconds an unknown sale delays its orders. Three lists follow, each after its length: fields and values
 -- of the counts, buyers and their keys, and all customers.
 -- Returns 1 if the sale was replaced.
 local epoch = math.max(sale.epoch, tonumber(ARGV[4]) or 0)
@@ -19,15 +19,16 @@ if is_replaced then
   redis.call('DEL', buyers, reservations)
   for i = 7, last_count, 2 do redis.call('HSET', counts, ARGV[i], ARGV[i + 1]) end
   for i = last_count + 2, last_buyer, 2 do redis.call('HSET', buyers, ARGV[i], ARGV[i + 1]) end
-  local time = redis.call('TIME')
-  redis.call('HSET', counts, '#filled', integer(time[1] * 1000000 + time[2]))
+  redis.call('HSET', counts, '#filled', integer(now_us()))
   if not is_loaded then
     epoch = tonumber(ARGV[4]) or 0
     redis.call('HSET', counts, '#held', integer(now_ms() + ARGV[5]))
   end
   redis.call('PEXPIRE', counts, ARGV[3])
+  log.is_complete = false
 end
-for i = last_buyer + 2, #ARGV do redis.call('SADD', former, ARGV[i]) end
+add_former_buyers(last_buyer + 2, #ARGV)
+if is_replaced then restart_log() end
 redis.call('HSET', counts, '#epoch', integer(epoch))
 redis.call('HINCRBY', counts, '#revision', 1)
 align_keys()

@@ -5,6 +5,7 @@ mod connection;
 mod keys;
 
 use std::collections::{BTreeMap, HashSet};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, LazyLock, Once, OnceLock};
 use std::time::Duration;
 
@@ -134,7 +135,7 @@ impl RedisCache {
         for (item, delta) in deltas {
             call.arg(item.as_str()).arg(delta);
         }
-        self.run(&call).await.map(drop)
+        self.0.connection.invoke_at_most_once(&call).await
     }
 }
 
@@ -199,23 +200,26 @@ impl Cache for RedisCache {
         sale: &Name,
         request: &LeaseRequest<'_>,
     ) -> Result<Option<RejectionLease>, CacheError> {
-        type Reply = (u64, i64, i64, i64, i64, String, Option<String>);
+        type Reply = (u64, i64, i64, i64, i64, String, String);
         let mut call = self.call(&LEASE, sale);
-        call.arg(request.item.map_or("", Name::as_str)).arg(millis(request.duration));
-        call.arg(request.known_version).arg(request.max_names);
+        call.arg(request.item.map_or("", Name::as_str)).arg(millis(request.duration)).arg(request.position);
         let reply: Option<Reply> = self.0.connection.invoke(&call).await?;
-        Ok(reply.map(|(duration_ms, epoch, ceiling, opens_at, closes_at, version, names)| RejectionLease {
+        Ok(reply.map(|(duration_ms, epoch, ceiling, opens_at, closes_at, position, names)| RejectionLease {
             duration: Duration::from_millis(duration_ms),
             epoch: Some(epoch),
             ceiling,
             hours: (opens_at, closes_at),
-            version,
-            customers: names.map(|names| names.split_ascii_whitespace().map(str::to_owned).collect()),
+            position,
+            new_customers: names.split_ascii_whitespace().map(str::to_owned).collect(),
         }))
     }
 
     fn has_epochs(&self) -> bool {
         true
+    }
+
+    fn has_lost_a_reply(&self) -> bool {
+        self.0.batches.has_lost_a_reply.load(Ordering::Relaxed)
     }
 
     async fn settle(&self, sale: &Name, open: &Open) -> Result<(), CacheError> {

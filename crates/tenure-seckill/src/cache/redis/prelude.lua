@@ -1,30 +1,34 @@
--- Precedes every script. It chooses the keys of a sale, checks that none has vanished, and reads and writes
--- reservations.
+-- Precedes every script. It chooses the keys of a sale, checks that none has vanished, keeps the log of names, and
+-- reads and writes reservations.
 --
--- KEYS 1 to 4 are the shared keys, 5 names the shop that owns them, and 6 to 9 are this shop's separate keys.
+-- KEYS 1 to 5 are the shared keys, 6 names the shop that owns them, and 7 to 11 are this shop's separate keys.
 -- ARGV[1] is this shop's identity, or empty if it is unknown.
 --
 --   counts        hash: the available units of each item, and the metadata fields that start with '#'
 --   buyers        hash: the idempotency key of each buyer who has a reservation or a live order
 --   reservations  hash: one field 'buyer:key' for each request that holds units and has no confirmed order yet
 --   former        set: the buyers who may have an order that `buyers` does not show, such as one that has ended
+--   names         hash: a log of everybody in `buyers` and `former`, so that a node fetches only the additions
 --
 -- The metadata are integers, because released nodes read the whole hash as such:
 --   #opens, #closes   the hours of the sale
 --   #changes          grows with every change
 --   #filled, #returns grow with every load, and whenever units may have come back or the hours have changed
 --   #epoch            the fencing token for the orders that this cache admits
---   #held             until when no unit may be reserved, because the leases of lost data may still be valid
+--   #held             until when no order may be written, because the leases of lost data may still be valid
 --   #lease:ITEM       until when nodes may reject orders for more than #ceiling:ITEM units by themselves
 --   #lease:           until when they may reject orders because the sale is closed
 --   #keys, #sealed    how many of the other three keys existed when #changes was #sealed
 --   #revision         grows with every other change to the set of customers, and after each change by a released node
+--
+-- The log has the entries 1 to 'length', each as 'MICROSECONDS NAME …'. Released nodes do not write it, so it is
+-- complete only while its 'version' matches the counts. 'restart' is the earliest time at which a lease may rebuild it.
 local shop = ARGV[1]
-local owner = shop ~= '' and redis.call('GET', KEYS[5])
+local owner = shop ~= '' and redis.call('GET', KEYS[6])
 -- A shop that has moved to separate keys keeps them, so that all of its nodes use the same counts.
-local is_separate = shop ~= '' and owner ~= shop and (owner ~= false or redis.call('EXISTS', KEYS[6]) == 1)
-local base = is_separate and 5 or 0
-local counts, buyers, reservations, former = KEYS[base + 1], KEYS[base + 2], KEYS[base + 3], KEYS[base + 4]
+local is_separate = shop ~= '' and owner ~= shop and (owner ~= false or redis.call('EXISTS', KEYS[7]) == 1)
+local base = is_separate and 6 or 0
+local counts, buyers, reservations, former, names = unpack(KEYS, base + 1, base + 5)
 
 local stored = redis.call('HMGET', counts, '#opens', '#closes', '#changes', '#sealed', '#keys', '#epoch', '#held',
   '#lease:')
@@ -42,12 +46,62 @@ if not is_loaded and stored[3] then redis.call('DEL', counts) end
 
 local function integer(number) return string.format('%.0f', number) end
 
+local function now_us()
+  local time = redis.call('TIME')
+  return time[1] * 1000000 + time[2]
+end
+
+local function now_ms() return math.floor(now_us() / 1000) end
+
+-- Returns a text that changes whenever any version may have added a customer.
+local function version()
+  local parts = redis.call('HMGET', counts, '#filled', '#changes', '#revision')
+  return string.format('%s %s %s', parts[1] or '', parts[2] or '', parts[3] or '')
+end
+
+local stored_log = redis.call('HMGET', names, 'version', 'length', 'restart')
+local log = {
+  is_complete = stored_log[1] == version(), length = tonumber(stored_log[2]) or 0,
+  earliest_restart = tonumber(stored_log[3]) or 0,
+}
+local NAMES_PER_ENTRY = 1000
+
+local function append_to_log(list)
+  if not log.is_complete then return end
+  for first = 1, #list, NAMES_PER_ENTRY do
+    log.length = log.length + 1
+    local entry = table.concat(list, ' ', first, math.min(first + NAMES_PER_ENTRY - 1, #list))
+    redis.call('HSET', names, log.length, integer(now_us()) .. ' ' .. entry)
+  end
+end
+
+-- The script must then call `seal`.
+local function restart_log()
+  redis.call('DEL', names)
+  log.is_complete, log.length = true, 0
+  append_to_log(redis.call('HKEYS', buyers))
+  append_to_log(redis.call('SMEMBERS', former))
+  -- While released nodes keep changing the sale, this pause leaves the server most of its time.
+  redis.call('HSET', names, 'restart', integer(now_ms() + math.max(log.length - 2, 0) * 50))
+  redis.call('PEXPIRE', names, math.max(redis.call('PTTL', counts), 60000))
+end
+
+-- Adds the arguments from `first` to `last` to the former buyers. Returns whether any was new.
+local function add_former_buyers(first, last)
+  local added = {}
+  for i = first, last do
+    if redis.call('SADD', former, ARGV[i]) == 1 then added[#added + 1] = ARGV[i] end
+  end
+  append_to_log(added)
+  return #added > 0
+end
+
 -- Gives all keys the expiry of the counts, and claims the shared keys if nobody owns them.
 local function align_keys()
   local ttl = redis.call('PTTL', counts)
   if ttl <= 0 then return end
-  for _, key in ipairs({ buyers, reservations, former }) do redis.call('PEXPIRE', key, ttl) end
-  if shop ~= '' and not is_separate then redis.call('SET', KEYS[5], shop, 'PX', ttl) end
+  for _, key in ipairs({ buyers, reservations, former, names }) do redis.call('PEXPIRE', key, ttl) end
+  if shop ~= '' and not is_separate then redis.call('SET', KEYS[6], shop, 'PX', ttl) end
 end
 
 -- Ends every script that has changed the sale, or may have created or deleted a key.
@@ -57,16 +111,12 @@ local function seal(has_changed)
   if not sale.is_sealed then redis.call('HINCRBY', counts, '#revision', 1) end
   local changes = integer(has_changed and sale.changes + 1 or sale.changes)
   redis.call('HSET', counts, '#changes', changes, '#sealed', changes, '#keys', keys)
+  if log.is_complete then redis.call('HSET', names, 'version', version(), 'length', log.length) end
 end
 
 local function generation()
   local parts = redis.call('HMGET', counts, '#filled', '#returns')
   return (parts[1] or 0) + (parts[2] or 0)
-end
-
-local function now_ms()
-  local time = redis.call('TIME')
-  return time[1] * 1000 + math.floor(time[2] / 1000)
 end
 
 -- A reservation is stored as 'SINCE BUYER ITEM QUANTITY …'. The reconciler of every version releases it a fixed time
@@ -75,13 +125,17 @@ end
 --   '#moved N'   SINCE has moved by N milliseconds since the units were first reserved
 --   '#parked 1'  the buyer was told to retry, and the request created no order
 --   '#joined 1'  a second request with the same key has arrived, and may still be in flight
+--   '#wait N'    the order must not be written until N milliseconds after the units were first reserved; version
+--                0.1.2 takes this for a different basket, so it does not write the order either
 local function decode(text)
   local since, buyer, rest = string.match(text, '^(%S+) (%S+) (.*)$')
-  local reservation = { since = tonumber(since), first = tonumber(since), buyer = buyer }
+  local reservation = { since = tonumber(since), first = tonumber(since), wait = 0, buyer = buyer }
   local lines = {}
   for item, number in string.gmatch(rest, '(%S+) (%S+)') do
     if item == '#moved' then
       reservation.first = reservation.since - number
+    elseif item == '#wait' then
+      reservation.wait = tonumber(number)
     elseif item == '#parked' then
       reservation.is_parked = true
     elseif item == '#joined' then
@@ -100,9 +154,10 @@ local function field(buyer, key)
   return buyer .. ':' .. key
 end
 
-local function encode(reservation)
+local function encode(reservation, now)
   local moved = reservation.since - reservation.first
   local text = string.format('%.0f %s %s #moved %d', reservation.since, reservation.buyer, reservation.basket, moved)
+  if reservation.first + reservation.wait > now then text = string.format('%s #wait %d', text, reservation.wait) end
   return text .. (reservation.is_parked and ' #parked 1' or '') .. (reservation.is_joined and ' #joined 1' or '')
 end
 

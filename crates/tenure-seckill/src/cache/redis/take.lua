@@ -7,18 +7,13 @@ if not is_loaded then return {} end
 local now = now_ms()
 local stamp = integer(now) .. ' '
 
--- The rejection for every request while the sale is closed, or while a node may still believe that it is.
-local closed
-if now < sale.opens or now >= sale.closes then
-  closed = string.format('closed #opens=%.0f #closes=%.0f', sale.opens, sale.closes)
-elseif now < sale.closed_until then
-  closed = string.format('closed #opens=%.0f #closes=%.0f #wait=%d', sale.closed_until, sale.closes,
-    sale.closed_until - now)
-end
+local closed = (now < sale.opens or now >= sale.closes)
+  and string.format('closed #opens=%.0f #closes=%.0f', sale.opens, sale.closes)
 
 local available, stored_available, leases, parsed_baskets = {}, {}, {}, {}
 -- The arguments of the two HSETs, their number, and each buyer's position in them.
 local new_buyers, new_reservations, written, stored_in_batch = {}, {}, 0, {}
+local new_customers = {}
 
 local function lines_of(basket)
   local lines = parsed_baskets[basket]
@@ -29,8 +24,7 @@ local function lines_of(basket)
       local values = redis.call('HMGET', counts, item, '#lease:' .. item, '#ceiling:' .. item)
       available[item] = tonumber(values[1] or 0)
       stored_available[item] = available[item]
-      local remaining = (values[2] or 0) - now
-      if remaining > 0 then leases[item] = { remaining = remaining, ceiling = tonumber(values[3]) } end
+      if values[2] then leases[item] = { ends = tonumber(values[2]), ceiling = tonumber(values[3]) } end
     end
     lines[#lines + 1] = { item, tonumber(quantity) }
   end
@@ -50,14 +44,23 @@ local function deduct(basket)
     local item = lines[i][1]
     if available[item] < lines[i][2] then return string.format('sold-out %s=%d', item, available[item]) end
   end
-  -- Units that have come back wait until no node rejects their new buyer's repeat.
-  for i = 1, #lines do
-    local item, lease = lines[i][1], leases[lines[i][1]]
-    if lease and lease.ceiling < lines[i][2] then
-      return string.format('sold-out %s=%d #wait=%d', item, lease.ceiling, lease.remaining)
-    end
-  end
   add(basket, -1)
+end
+
+-- Returns until when a node may reject a request for this basket from a buyer whose name it does not have yet.
+local function rejected_until(basket)
+  local ends = math.max(now, sale.held_until, sale.closed_until)
+  for _, line in ipairs(lines_of(basket)) do
+    local lease = leases[line[1]]
+    if lease and lease.ceiling < line[2] then ends = math.max(ends, lease.ends) end
+  end
+  return ends
+end
+
+-- Returns the detail that delays the order of a reservation.
+local function wait_of(reservation)
+  local wait = reservation.first + reservation.wait - now
+  return wait > 0 and string.format(' #wait=%d', wait) or ''
 end
 
 local function store(buyer, key, text)
@@ -83,12 +86,13 @@ local function resume(reservation, key, stored_key, basket)
       return rejection .. ' may-have-order'
     end
     redis.call('HINCRBY', counts, '#returns', 1)
+    reservation.wait = rejected_until(basket) - reservation.first
   end
   if key ~= stored_key then redis.call('HDEL', reservations, field(reservation.buyer, stored_key)) end
   reservation.basket, reservation.is_parked, reservation.is_joined = basket, false, false
   local age = renew(reservation)
-  store(reservation.buyer, key, encode(reservation))
-  return (key == stored_key and 'held' or 'held taken-over') .. age
+  store(reservation.buyer, key, encode(reservation, now))
+  return (key == stored_key and 'held' or 'held taken-over') .. age .. wait_of(reservation)
 end
 
 -- Only an identical request may use a reservation that is in flight. Returns the reply, and the reservation's new text
@@ -97,7 +101,7 @@ local function join(reservation, key, stored_key, basket)
   if key ~= stored_key or basket ~= reservation.basket then return 'already in-flight' end
   reservation.is_joined = true
   local age = renew(reservation)
-  return 'again in-flight' .. age, encode(reservation)
+  return 'again in-flight' .. age .. wait_of(reservation), encode(reservation, now)
 end
 
 local has_former_buyers
@@ -130,18 +134,19 @@ local function take(buyer, key, stored_key, basket, must_check)
   local may_have_order = stored_key or is_former(buyer)
   -- A repeat of an order that has ended must reserve nothing, and only the database knows its key.
   if may_have_order and must_check then return 'already check-key' end
-  if not closed and now < sale.held_until then return string.format('unknown #wait=%d', sale.held_until - now) end
   local rejection = closed or deduct(basket)
   if rejection then return may_have_order and rejection .. ' may-have-order' or rejection end
-  store(buyer, key, stamp .. buyer .. ' ' .. basket)
-  return 'held'
+  if not may_have_order then new_customers[#new_customers + 1] = buyer end
+  local wait = rejected_until(basket) - now
+  store(buyer, key, stamp .. buyer .. ' ' .. basket .. (wait > 0 and string.format(' #wait %d', wait) or ''))
+  return wait > 0 and string.format('held #wait=%d', wait) or 'held'
 end
 
-local names = {}
-for i = 3, #ARGV, 4 do names[#names + 1] = ARGV[i] end
-local stored_keys = redis.call('HMGET', buyers, unpack(names))
+local requesters = {}
+for i = 3, #ARGV, 4 do requesters[#requesters + 1] = ARGV[i] end
+local stored_keys = redis.call('HMGET', buyers, unpack(requesters))
 local replies = {}
-for n, buyer in ipairs(names) do
+for n, buyer in ipairs(requesters) do
   replies[n] = take(buyer, ARGV[4 * n], stored_keys[n], ARGV[4 * n + 1], ARGV[4 * n + 2] == '1')
 end
 
@@ -151,6 +156,7 @@ if written > 0 then
   for item, units in pairs(available) do
     if units ~= stored_available[item] then redis.call('HSET', counts, item, integer(units)) end
   end
+  append_to_log(new_customers)
   seal(true)
 end
 replies[#replies + 1] = integer(sale.epoch)

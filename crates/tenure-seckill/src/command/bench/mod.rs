@@ -6,9 +6,11 @@ mod crowds;
 mod deductions;
 mod fairness;
 mod latency;
+mod mixed;
 mod node;
 mod overload;
 mod rejections;
+mod steady;
 mod stores;
 mod summary;
 mod traffic;
@@ -21,13 +23,17 @@ use clap::Args;
 use serde_json::{Value, json};
 use tenure_seckill::books::Guard;
 
+use self::mixed::Mix;
 use self::node::{Node, guard_name};
+use self::steady::{ORDERS_PER_SECOND, Steady};
 use self::stores::Stores;
 use super::process::shutdown_signal;
 use crate::Result;
 
 /// Each throughput is the median of this many rounds, which alternate with those of its baseline.
 const ROUNDS: usize = 3;
+/// The requests that a connection pipelines at the peak.
+const PEAK_REQUESTS_PER_WRITE: u64 = 32;
 
 #[derive(Args)]
 pub(crate) struct Bench {
@@ -47,11 +53,11 @@ pub(crate) struct Bench {
     #[arg(long, value_name = "FILE")]
     plot: Option<PathBuf>,
 
-    /// Run only these measurements, separated by commas. By default, all run, which takes about six minutes.
+    /// Run only these measurements, separated by commas. By default, all run, which takes about eight minutes.
     #[arg(long, value_name = "NAMES", value_enum, value_delimiter = ',')]
     only: Vec<Measurement>,
 
-    /// Run cold, steady and order-cpu once with each of these guards, separated by commas.
+    /// Run cold, steady, peak and order-cpu once with each of these guards, separated by commas.
     #[arg(
         long,
         value_name = "GUARDS",
@@ -65,12 +71,17 @@ pub(crate) struct Bench {
     #[arg(long, value_name = "RATE", default_value_t = 10_000)]
     sold_out_rate: u32,
 
+    /// Send RATE requests per second in peak, of which 700 are orders.
+    #[arg(long, value_name = "RATE", default_value_t = 100_000)]
+    #[arg(value_parser = clap::value_parser!(u32).range(i64::from(ORDERS_PER_SECOND)..=10_000_000))]
+    peak_rate: u32,
+
     /// Start N new nodes for each guard in cold.
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     cold_starts: u32,
 
-    /// Apply each load of steady, order-cpu, rejections, crowds and cpu for SECONDS. By default, steady takes 30 s,
-    /// order-cpu 10 s, and each round of the others 3 s.
+    /// Apply each load of steady, peak, order-cpu, rejections, crowds and cpu for SECONDS. By default, steady and peak
+    /// take 30 s, order-cpu 10 s, and each round of the others 3 s.
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=600))]
     duration: Option<u64>,
 }
@@ -82,8 +93,10 @@ enum Measurement {
     Cold,
     /// The latency of 1,000 winners within 0.2 s.
     Burst,
-    /// The latency of 700 orders per second, and its floor.
+    /// The latency of 700 orders per second while a dashboard is open, and its floor.
     Steady,
+    /// The latency of 700 orders per second among a crowd of pipelined sold-out requests, and its floor.
+    Peak,
     /// The early buyers who lose during a stall of the database.
     Fairness,
     /// Sold-out rejections per second.
@@ -111,9 +124,7 @@ impl Bench {
             );
         }
         if !wrk::is_installed() {
-            tracing::warn!(
-                "wrk is not installed, so crowds and overload are skipped and the latency is measured without background load"
-            );
+            tracing::warn!("wrk is not installed, so crowds and overload are skipped");
         }
         let stores = Stores::connect(&self.db, &self.cache).await?;
         let report = tokio::select! {
@@ -143,6 +154,17 @@ impl Bench {
         self.duration.map_or(default, Duration::from_secs)
     }
 
+    fn steady(&self, rejections_per_second: u32, requests_per_write: u64) -> Steady<'_> {
+        Steady {
+            lock: self.lock.as_deref(),
+            guards: &self.guard,
+            mix: Mix { orders_per_second: ORDERS_PER_SECOND, rejections_per_second, requests_per_write },
+            duration: self.duration_or(steady::DURATION),
+            has_dashboard: false,
+            plot: None,
+        }
+    }
+
     async fn order_cpu(&self, stores: &Stores, guard: Guard) -> Result<Value> {
         let node = Node::start(stores, self.lock.as_deref(), &["--guard", &guard_name(guard)]).await?;
         latency::cpu_per_order(stores, &node, self.duration_or(latency::CPU_DURATION)).await
@@ -168,18 +190,20 @@ impl Bench {
                 }
             }
             Measurement::Steady => {
-                let steady = latency::Steady {
-                    lock,
-                    guards: &self.guard,
-                    rejections_per_second: self.sold_out_rate,
-                    duration: self.duration_or(latency::STEADY_DURATION),
+                let steady = Steady {
+                    has_dashboard: true,
                     plot: self.plot.as_deref(),
+                    ..self.steady(self.sold_out_rate, 1)
                 };
                 let by_guard = steady.measure(stores).await?;
                 if let Some(figures) = by_guard.get(&default_guard) {
                     report["steady"] = figures.clone();
                 }
                 report["steady_by_guard"] = by_guard;
+            }
+            Measurement::Peak => {
+                let peak = self.steady(self.peak_rate - ORDERS_PER_SECOND, PEAK_REQUESTS_PER_WRITE);
+                report["peak"] = peak.measure(stores).await?;
             }
             Measurement::Fairness => {
                 report["fairness"] = fairness::measure(stores, &node(lock).await?).await?

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use axum::http::Method;
 use clap::ValueEnum;
-use futures_util::future::try_join_all;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tenure_seckill::books::Guard;
@@ -104,12 +103,12 @@ impl Node {
         let sale = stores.new_sale_id();
         let stock = json!([{ "item": ITEM, "quantity": units }, { "item": SOLD_OUT_ITEM, "quantity": 0 }]);
         self.shop.create_sale(&sale, 1, stock).await?;
-        self.open_connections().await?;
+        self.open_connections().await;
         Ok(sale)
     }
 
-    pub(super) async fn open_connections(&self) -> Result<()> {
-        try_join_all((0..WARM_CONNECTIONS).map(|_| self.shop.check_health())).await.map(drop)
+    pub(super) async fn open_connections(&self) {
+        self.shop.open_connections(WARM_CONNECTIONS).await;
     }
 
     pub(super) fn buyers(&self, sale: &str, item: &str) -> Buyers {
@@ -144,7 +143,7 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // After SIGTERM the node releases its leadership, so that the next node reconciles immediately.
+        // After SIGTERM the node releases its locks, whose expiry would disturb the next measurement.
         let _ = kill_process(Pid::from_child(&self.child), Signal::TERM);
         let _ = self.child.wait();
     }

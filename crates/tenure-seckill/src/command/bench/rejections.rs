@@ -46,6 +46,7 @@ pub(super) async fn throughput(stores: &Stores, node: &Node, duration: Duration)
     let rejected = median(rejected);
     let empty = median(empty);
     Ok(json!({
+        "protocol": "HTTP/1.1, one request per packet",
         "generator": if has_wrk { "wrk" } else { "seckill" },
         "refused_per_second": rejected,
         "empty_per_second": empty,

@@ -40,13 +40,17 @@ fn rows_by_guard(report: &Value) -> Vec<Row> {
         ("  of those orders, not accepted; degraded".to_owned(), counts)
     };
     let mut rows = Vec::new();
-    for (guard, run) in entries(&report["steady_by_guard"]) {
+    for (guard, run) in entries(&report["steady_by_guard"]).chain(entries(&report["peak"])) {
         rows.push((
             format!(
                 "p99 of 700 orders/s, with {} sold-out requests/s ({guard})",
                 count(run, "/sold_out_per_second")
             ),
             format!("{} ms (floor: {} ms)", ms(run, "/p99_us"), ms(run, "/floor_p99_us")),
+        ));
+        rows.push((
+            format!("  p99 of the rejections, over {}", run["protocol"].as_str().unwrap_or(MISSING)),
+            format!("{} ms (audit sound: {})", ms(run, "/sold_out_p99_us"), run["audit"]["sound"]),
         ));
         rows.push(failures(run));
     }
@@ -124,7 +128,7 @@ fn other_rows(report: &Value) -> Vec<Row> {
         ),
         ("first 100 buyers who lose in a 5 s stall".to_owned(), count("/fairness/early_buyers_lost")),
         (
-            "sold-out rejections/s".to_owned(),
+            "sold-out rejections/s, over HTTP/1.1 with one request per packet".to_owned(),
             format!(
                 "{} ({} % of an empty handler)",
                 count("/http/refused_per_second"),

@@ -12,7 +12,7 @@ use crate::command::client::micros;
 
 /// Tokio rounds each deadline up to a millisecond, which would count as the service's latency. So an open loop sets its
 /// timer this much earlier.
-const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
+pub(super) const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
 
 /// Repeats `work` in concurrent tasks, each time with a new number. Returns its successes per second.
 pub(super) async fn closed_loop<F>(
@@ -52,7 +52,7 @@ pub(super) struct Sample {
     /// The time to the answer from `due`, or from the start of the request if that was earlier.
     pub(super) latency: Duration,
     /// The part of the latency for which the request waited in the generator.
-    send_delay: Duration,
+    pub(super) send_delay: Duration,
     pub(super) succeeded: bool,
 }
 

@@ -1,5 +1,7 @@
-//! Finds the buyers' columns of a table, by its headings or else by its content. A wrong guess would block innocent
-//! buyers and admit the listed ones, so a table with two plausible readings is an error.
+//! Finds the buyers' columns of a table.
+//!
+//! The operator should name the column. Otherwise it is guessed as in version 0.1.2, on which users rely: by the
+//! headings or else by the content. A table with two plausible readings is an error. These guesses must not grow.
 
 use std::collections::HashSet;
 
@@ -48,6 +50,10 @@ fn heading(cell: &str) -> Option<Heading> {
 
 pub(super) fn is_heading(cell: &str) -> bool {
     heading(cell).is_some()
+}
+
+pub(super) fn is_same_heading(cell: &str, heading: &str) -> bool {
+    cell.to_lowercase() == heading.trim().to_lowercase()
 }
 
 pub(super) fn is_number(cell: &str) -> bool {
@@ -115,14 +121,49 @@ impl Column<'_> {
 }
 
 /// Where the buyers are in a file.
+#[derive(Debug)]
 pub(super) struct Layout {
     /// Counted from zero, and never empty.
     pub(super) columns: Vec<usize>,
     pub(super) rows_before_data: usize,
     headings: Vec<String>,
+    is_named: bool,
+    /// Whether the table has several columns, and neither the operator nor the heading `buyer` has chosen one.
+    pub(super) is_guessed: bool,
 }
 
 impl Layout {
+    /// Finds the column with this heading. Title rows may precede the headings.
+    pub(super) fn named(rows: &[Row], heading: &str) -> Result<Layout, String> {
+        let Some(first) = rows.first() else {
+            return Err(format!(
+                "the file is empty; to block nobody, let it contain only the heading {heading:?}"
+            ));
+        };
+        for (index, row) in rows.iter().enumerate().take(MAX_HEADING_ROWS) {
+            let matching = row.values().filter(|(_, cell)| is_same_heading(cell, heading));
+            let columns: Vec<usize> = matching.map(|(column, _)| column).collect();
+            match columns.len() {
+                0 => {}
+                1 => {
+                    let headings = row.cells();
+                    return Ok(Layout {
+                        columns,
+                        rows_before_data: index + 1,
+                        headings,
+                        is_named: true,
+                        is_guessed: false,
+                    });
+                }
+                _ => return Err(format!("several columns have the heading {heading:?}; rename all but one")),
+            }
+        }
+        let found: String = first.cells().join(", ").chars().take(200).collect();
+        Err(format!(
+            "no column has the heading {heading:?} of --denied-column; the file starts with {found:?}"
+        ))
+    }
+
     /// Examines the first rows of a file. An error states why the columns are unclear.
     pub(super) fn of(rows: &[Row]) -> Result<Layout, String> {
         let is_title = |row: &Row| row.values().count() == 1 && !row.values().any(|(_, cell)| is_name(cell));
@@ -130,7 +171,13 @@ impl Layout {
             rows.iter().take(MAX_HEADING_ROWS).take_while(|row| is_title(row) && !has_headings(row)).count();
         let Some(header) = rows.get(titles).filter(|row| has_headings(row)) else {
             check_no_later_headings(rows, None)?;
-            return Ok(Layout { columns: by_content(rows)?, rows_before_data: 0, headings: Vec::new() });
+            return Ok(Layout {
+                columns: by_content(rows)?,
+                rows_before_data: 0,
+                headings: Vec::new(),
+                is_named: false,
+                is_guessed: Column::all_of(rows).len() > 1,
+            });
         };
         check_no_later_headings(&rows[titles..], Some(header))?;
         // In a plain list, a first line such as "user" may be a buyer instead of a heading.
@@ -138,13 +185,20 @@ impl Layout {
         Ok(Layout {
             columns: by_headings(header, &rows[titles + 1..])?,
             rows_before_data: titles + usize::from(!may_be_buyer),
-            headings: (0..header.0.len()).map(|column| header.cell(column).to_owned()).collect(),
+            headings: header.cells(),
+            is_named: false,
+            is_guessed: Column::all_of(&rows[titles..]).len() > 1
+                && !header.values().any(|(_, cell)| heading(cell) == Some(Heading::Buyer)),
         })
     }
 
     /// Exports that were joined repeat their headings.
     pub(super) fn is_repeated_heading(&self, row: &Row) -> bool {
-        self.headings.len() > 1
+        (self.is_named || self.headings.len() > 1) && self.is_heading_row(row)
+    }
+
+    pub(super) fn is_heading_row(&self, row: &Row) -> bool {
+        !self.headings.is_empty()
             && self.headings.iter().enumerate().all(|(column, cell)| row.cell(column) == cell)
     }
 
@@ -156,7 +210,7 @@ impl Layout {
             0 => !(is_number(row.cell(0)) && is_number(row.cell(1))),
             _ => is_email(row.cell(column)) || is_number(row.cell(column)),
         };
-        if is_wider && !self.columns.iter().all(is_intact) {
+        if is_wider && (self.is_named || !self.columns.iter().all(is_intact)) {
             return Err(format!(
                 "line {} has more cells than there are headings; put quotation marks around a cell with a delimiter",
                 row.line()

@@ -22,6 +22,7 @@ use super::shop::Shop;
 use crate::Result;
 
 const REJECTIONS_METRIC: &str = "seckill_stopped_total";
+const MAX_WARM_CONNECTIONS: u32 = 1000;
 
 #[derive(Args)]
 pub(crate) struct Load {
@@ -122,6 +123,10 @@ impl Load {
 async fn measure(run: &Arc<Run>) -> Result<bool> {
     let options = &run.options;
     let rejected_before = run.shop.counters(REJECTIONS_METRIC).await;
+    // Opening a connection costs more CPU time than an order. A shop's proxy has done that before the sale.
+    run.shop
+        .open_connections((options.rate / 10).min(options.buyers).min(MAX_WARM_CONNECTIONS) as usize)
+        .await;
     run.tally().start = Instant::now();
     let (sent, restocked) = tokio::join!(run.send_buyers(), run.restock());
     sent.and(restocked)?;

@@ -1,18 +1,18 @@
 //! Checks the body of a call that needs none.
 //!
-//! Such a call applies now, and to the whole order or sale. A client that names items, an amount or a time expects
-//! something else, and cannot undo the call, so it is rejected. Clients also send reasons and payment references, in
-//! any format. Those must keep working, so their fields are only reported.
+//! Such a call applies now, and to the whole order or sale. A strict node rejects every body that has any content.
+//!
+//! Otherwise the rule of version 0.1.2 applies, on which clients rely: a body that names items, an amount or a time is
+//! rejected, and the fields of any other are reported. Its word lists can only guess, so they must not grow.
 
 use axum::body::Bytes;
 use axum::extract::{FromRequest, Request};
 use serde_json::Value;
 
-use super::{MAX_FIELD_CHARS, Notes, receive};
-use crate::http::{Answer, Problem};
+use super::{Notes, receive};
+use crate::http::strictness::{Strictness, WHOLE_BODY, shorten};
+use crate::http::{Answer, Problem, Shared};
 
-/// Stands for a body without fields in `ignored_fields`.
-const WHOLE_BODY: &str = "(body)";
 /// A field with one of these words in its name, such as `line_items` or `amountCents`, selects a part.
 const PART_WORDS: &str = "item items sku skus lines quantity quantities qty units amount amounts partial";
 // These lists have whole names, in lower case without punctuation. As words, they occur in harmless names too.
@@ -80,6 +80,26 @@ impl Call {
         }
     }
 
+    /// Rejects a body that could change the meaning of the call.
+    fn check_meaning(self, json: &Value) -> Answer<()> {
+        if let Some(field) = self.find_conflict(json) {
+            return Err(self.reject_field(field));
+        }
+        match json {
+            Value::Array(elements) if !elements.is_empty() => Err(self.reject("a list")),
+            // A number that comes with a cancellation is a quantity. With the other calls it may be a reference.
+            Value::Number(_) if !matches!(self, Call::Pay | Call::Ship) => Err(self.reject("a number")),
+            // In XML, multipart data or malformed JSON, any word may be a field.
+            Value::String(text) if text.contains(['{', '<', ':', '=']) => {
+                let mut fields =
+                    text.split(|character: char| !character.is_alphanumeric() && character != '_');
+                let conflict = fields.find(|field| self.conflicts_with(field, &Value::Bool(true)));
+                conflict.map_or(Ok(()), |field| Err(self.reject_field(field)))
+            }
+            _ => Ok(()),
+        }
+    }
+
     fn reject(self, cause: &str) -> Problem {
         Problem::invalid(format!(
             "the body has {cause}, but this call always {}; nothing was changed; if you want that effect, send no body",
@@ -88,49 +108,38 @@ impl Call {
     }
 
     fn reject_field(self, field: &str) -> Problem {
-        self.reject(&format!("the field \"{}\"", field.chars().take(MAX_FIELD_CHARS).collect::<String>()))
+        self.reject(&format!("the field \"{}\"", shorten(field)))
     }
 }
 
 /// The body of a [`Call`], of any content type.
-pub(in crate::http) struct UnusedBody(Bytes);
+pub(in crate::http) struct UnusedBody {
+    bytes: Bytes,
+    strictness: Strictness,
+}
 
-impl<S: Send + Sync> FromRequest<S> for UnusedBody {
+impl FromRequest<Shared> for UnusedBody {
     type Rejection = Problem;
 
-    async fn from_request(request: Request, _: &S) -> Answer<UnusedBody> {
-        receive(request).await.map(UnusedBody)
+    async fn from_request(request: Request, context: &Shared) -> Answer<UnusedBody> {
+        Ok(UnusedBody { bytes: receive(request).await?, strictness: context.strictness })
     }
 }
 
 impl UnusedBody {
-    /// Rejects a body that could change the meaning of the call, and notes the fields of any other.
+    /// Rejects the body, or notes its fields.
     pub(in crate::http) fn check(self, call: Call) -> Answer<Notes> {
-        let json = parse(&self.0);
-        if let Some(field) = call.find_conflict(&json) {
-            return Err(call.reject_field(field));
+        let json = parse(&self.bytes);
+        if self.strictness == Strictness::Lenient {
+            call.check_meaning(&json)?;
         }
         let mut notes = Notes::default();
         match &json {
             _ if is_blank(&json) => {}
             Value::Object(members) => members.keys().for_each(|field| notes.ignore_field(field)),
-            Value::Array(_) => return Err(call.reject("a list")),
-            // A number that comes with a cancellation is a quantity. With the other calls it may be a reference.
-            Value::Number(_) if !matches!(call, Call::Pay | Call::Ship) => {
-                return Err(call.reject("a number"));
-            }
-            other => {
-                // In XML, multipart data or malformed JSON, any word may be a field.
-                let text =
-                    other.as_str().filter(|text| text.contains(['{', '<', ':', '='])).unwrap_or_default();
-                let mut fields =
-                    text.split(|character: char| !character.is_alphanumeric() && character != '_');
-                if let Some(field) = fields.find(|field| call.conflicts_with(field, &Value::Bool(true))) {
-                    return Err(call.reject_field(field));
-                }
-                notes.ignore_field(WHOLE_BODY);
-            }
+            _ => notes.ignore_field(WHOLE_BODY),
         }
+        self.strictness.check_fields(&notes.ignored_fields)?;
         Ok(notes)
     }
 }

@@ -6,7 +6,7 @@ const NODE_SILENCE_MS = 15000;
 const OUTAGE_MEMORY_MS = 600000;
 const STORES = [
   { field: "database", name: "Database", effect: "Orders cannot be placed." },
-  { field: "cache", name: "Cache", effect: "Orders go straight to the database." },
+  { field: "cache", name: "Cache", effect: "Orders go straight to the database, unless another node reaches the cache." },
   { field: "lock", name: "Lock store", effect: "Orders are placed without locks." },
 ];
 const FAILURES = { away: "unavailable", slow: "not answering" };
@@ -46,7 +46,7 @@ class Nodes {
   reportsFor(sale) {
     const running = this.running();
     return [...this.byId.values()].filter(node => Object.hasOwn(node.activity, sale)).map(node =>
-      running.includes(node) ? node.activity[sale] : { ...node.activity[sale], backlog: 0, oldest_waiting_ms: null });
+      running.includes(node) ? node.activity[sale] : { ...node.activity[sale], backlog: 0, oldest_waiting_ms: null, stuck_items: [] });
   }
 
   failuresOf(field) {

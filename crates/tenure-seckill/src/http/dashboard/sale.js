@@ -23,6 +23,8 @@ const FUNNEL_BAR = [
 const STUCK_MS = 2000;
 // A stuck order leaves the backlog when it times out, so the last seconds of the history count as well.
 const RECENT_SECONDS = 5;
+// The reconciler expires an order within about a second.
+const OVERDUE_ORDER_MS = 5000;
 
 const segments = (bar, values) => bar.map(segment => ({ ...segment, value: values[segment.field] }));
 
@@ -48,13 +50,24 @@ function mergeHistories(reports, now) {
 }
 
 // Returns a sentence if orders do not get through, and otherwise an empty text.
-function describeStall(backlog, oldestMs, recentSeconds) {
+function describeStall(backlog, oldestMs, recentSeconds, stuckItems) {
   if (oldestMs >= STUCK_MS) {
     return `Orders are stuck: ${formatNumber(backlog)} waiting, the oldest for ${formatSeconds(oldestMs)}.`;
   }
   const deferred = sum(recentSeconds.map(second => second.deferred));
-  if (deferred === 0 || recentSeconds.some(second => second.accepted > 0)) return "";
-  return `Orders are stuck: in the last ${RECENT_SECONDS} s, none was accepted and ${formatNumber(deferred)} had to retry.`;
+  if (deferred > 0 && !recentSeconds.some(second => second.accepted > 0)) {
+    return `Orders are stuck: in the last ${RECENT_SECONDS} s, none was accepted and ${formatNumber(deferred)} had to retry.`;
+  }
+  if (stuckItems.length === 0) return "";
+  return `Orders are stuck for ${stuckItems.join(", ")}: in the last ${RECENT_SECONDS} s, buyers had to retry and none was accepted.`;
+}
+
+// Returns a sentence for each fault that the database shows, whichever node has caused it.
+function describeFaults({ overdue_ms, bypasses_cache }) {
+  return [
+    overdue_ms >= OVERDUE_ORDER_MS ? `Unpaid orders do not expire: the oldest is ${formatSeconds(overdue_ms)} overdue.` : "",
+    bypasses_cache ? "A node sells without the cache, so the database decides all late buyers." : "",
+  ].join(" ").trim();
 }
 
 class SaleCard {
@@ -88,6 +101,7 @@ class SaleCard {
     this.updateStock(status.items, cached, cacheNote, Boolean(old.cache));
     this.updateActivity(reports, now);
     this.updateFunnel(reports);
+    showText(this.part("faults"), describeFaults(status));
     for (const [source, text] of Object.entries(old)) this.root.classList.toggle(`old-${source}`, Boolean(text));
     // If the node is silent, all figures are old, and one sentence says so.
     showText(this.part("old"), old.node || `${old.database} ${old.cache}`.trim());
@@ -145,7 +159,8 @@ class SaleCard {
     this.part("rate").textContent = formatNumber(accepted);
     const backlog = sum(reports.map(report => report.backlog));
     const oldest = Math.max(0, ...reports.map(report => report.oldest_waiting_ms ?? 0));
-    this.stuck = describeStall(backlog, oldest, seconds.slice(-RECENT_SECONDS));
+    const stuckItems = [...new Set(reports.flatMap(report => report.stuck_items ?? []))];
+    this.stuck = describeStall(backlog, oldest, seconds.slice(-RECENT_SECONDS), stuckItems);
     showText(this.part("stuck"), this.stuck);
     this.part("p99").textContent = p99_ms === null ? "–" : `${formatNumber(Math.round(p99_ms))} ms`;
     this.part("p99-note").textContent =

@@ -6,6 +6,7 @@ use std::process::Command;
 use tenure_testkit::server::RedisServer;
 
 use crate::releases;
+use crate::support::retries::PROPAGATION;
 use crate::support::served::{Served, report, seckill, serve_with, wait_until};
 use crate::support::{Database, redis, redis_url};
 
@@ -29,38 +30,51 @@ fn mixed_pairs() -> [[PathBuf; 2]; 2] {
     [[released.clone(), current().into()], [current().into(), released]]
 }
 
-pub(crate) fn until_a_reconciler_leads(redis: &RedisServer) {
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    let tenure = runtime.block_on(tenure::connect(redis_url(redis))).unwrap();
-    wait_until("a node leads", || {
-        !runtime.block_on(tenure.inspect("seckill/reconciler")).unwrap().holders.is_empty()
-    });
-}
-
 fn repairs(node: &Served) -> u64 {
     node.metric("seckill_repairs_total{kind=\"RECONCILE\"}")
 }
 
 #[test]
-fn released_and_current_nodes_share_their_keys_and_one_reconciler() {
+fn released_and_current_nodes_share_their_keys_and_release_a_reservation_once() {
     for database in [Database::postgres, Database::mariadb] {
         for [first, second] in &mixed_pairs() {
             let database = database();
             let redis = redis();
-            let leader = Served::ready(&mut node(first, &database, &redis));
-            until_a_reconciler_leads(&redis);
-            let follower = Served::ready(&mut node(second, &database, &redis));
-            leader.open(3);
-            let order = follower.buy_until_decided("ann").1;
-            assert_eq!(leader.buy_until_decided("ann").1["number"], order["number"]);
-            park_a_reservation(&database, &redis, &leader);
-            assert_eq!([&leader, &follower].map(|node| node.get("/sales/s/stock").1["tea"].clone()), [0, 0]);
-            wait_until("the reservation is released", || repairs(&leader) == 1);
-            assert_eq!(follower.get("/sales/s/stock").1, serde_json::json!({ "tea": 1 }));
-            assert_eq!(repairs(&follower), 0);
+            let first = Served::ready(&mut node(first, &database, &redis));
+            let second = Served::ready(&mut node(second, &database, &redis));
+            first.open(3);
+            let order = second.buy_until_decided("ann").1;
+            assert_eq!(first.buy_until_decided("ann").1["number"], order["number"]);
+            park_a_reservation(&database, &redis, &first);
+            assert_eq!([&first, &second].map(|node| node.get("/sales/s/stock").1["tea"].clone()), [0, 0]);
+            wait_until("the reservation is released", || repairs(&first) + repairs(&second) == 1);
+            assert_eq!(second.get("/sales/s/stock").1, serde_json::json!({ "tea": 1 }));
             let counts = redis.raw(0).unwrap().demand(&["KEYS", "*:counts"]).unwrap().texts();
             assert_eq!(counts, ["seckill:{s}:counts"]);
-            wait_until("the cache agrees", || follower.get("/sales/s/audit").1["cache_agrees"] == true);
+            wait_until("the cache agrees", || second.get("/sales/s/audit").1["cache_agrees"] == true);
+            assert_eq!(database.count("select count(*) from seckill_ledger where kind = 'RECONCILE'"), 1);
+        }
+    }
+}
+
+#[test]
+fn a_flag_of_either_version_spares_the_winner_of_the_other() {
+    for [first, second] in &mixed_pairs() {
+        let database = Database::postgres();
+        let redis = redis();
+        let [first, second] =
+            [first, second].map(|program| Served::ready(&mut node(program, &database, &redis)));
+        first.open(1);
+        for winner in ["ann", "bob"] {
+            wait_until("the unit is sold", || first.buy(winner).unwrap().0 == 201);
+            // Nodes before 0.1.2 ignore leases, so an earlier flag may still be in use.
+            std::thread::sleep(PROPAGATION);
+            let by_flag = || second.metric("seckill_stopped_total{layer=\"flag\"}");
+            let before = by_flag();
+            wait_until("a flag rejects late buyers", || second.buy("late").is_some() && by_flag() > before);
+            let (status, order) = second.buy_until_decided(winner);
+            assert_eq!(status, 201, "{order}");
+            first.send("DELETE", &format!("/orders/{}", order["number"].as_str().unwrap()), &[], "");
         }
     }
 }

@@ -29,7 +29,14 @@ fn the_benchmark_measures_each_guard_a_new_node_and_each_crowd() {
     let database = Database::postgres();
     let redis = redis();
     let mut bench = seckill(&["bench", "--cache", &redis_url(&redis), "--db", &database.url()]);
-    bench.args(["--only", "cold,steady,crowds,order-cpu,cpu", "--lock", "memory:"]);
+    bench.args([
+        "--only",
+        "cold,steady,peak,crowds,order-cpu,cpu",
+        "--lock",
+        "memory:",
+        "--peak-rate",
+        "3000",
+    ]);
     let end =
         bench.args(["--duration", "1", "--cold-starts", "1", "--sold-out-rate", "500"]).output().unwrap();
     assert!(end.status.success(), "{end:?}");
@@ -40,6 +47,9 @@ fn the_benchmark_measures_each_guard_a_new_node_and_each_crowd() {
     };
     for guard in ["decrement", "version"] {
         assert_measured(format!("/steady_by_guard/{guard}/p99_us"));
+        assert_measured(format!("/peak/{guard}/sold_out_p99_us"));
+        let peak = &printed["peak"][guard];
+        assert!(peak["accepted"] == 700 && peak["audit"]["orders"] == 700, "{peak}");
         assert_measured(format!("/cold/{guard}/p99_us"));
         assert_measured(format!("/order_cpu/{guard}/accepted"));
     }

@@ -1,6 +1,7 @@
 //! Two nodes, each of which reaches the shared stores through its own proxies.
 
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +21,9 @@ use crate::support::retries::open_books;
 use crate::support::{Database, redis, until, with_cache, with_long_timeout, with_parameter};
 
 pub(super) const NODES: usize = 2;
+/// The node that may lose a store for good.
+pub(super) const CUT_NODE: usize = 0;
+pub(super) const HEALTHY_NODE: usize = 1;
 const DATABASE_TIMEOUT: &str = "timeout=600ms";
 /// The timeout of the cache and the lock store.
 const STORE_TIMEOUT: &str = "timeout=300ms";
@@ -32,6 +36,8 @@ pub(super) struct Setup {
     database: Product,
     guard: Guard,
     lock_store: Option<LockStore>,
+    /// The store that [`CUT_NODE`] loses for good.
+    lost_store: Option<Store>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -60,7 +66,14 @@ impl Setup {
         };
         let guard = if (seed + seed / 4) % 2 == 1 { Guard::Decrement } else { Guard::Version };
         let lock_store = *[LockStore::Redis, LockStore::Etcd].choose(random).unwrap();
-        Setup { database, guard, lock_store: random.random_bool(0.5).then_some(lock_store) }
+        let lost_store = match seed % 5 {
+            1 if !matches!(database, Product::Sqlite) => Some(Store::Database),
+            1 | 3 => Some(Store::Cache),
+            4 => Some(Store::Locks),
+            _ => None,
+        };
+        let has_locks = random.random_bool(0.5) || lost_store == Some(Store::Locks);
+        Setup { database, guard, lock_store: has_locks.then_some(lock_store), lost_store }
     }
 }
 
@@ -77,6 +90,7 @@ pub(super) struct Deployment {
     pub(super) books: Books,
     pub(super) database: Arc<Database>,
     pub(super) cache: RedisServer,
+    pub(super) lost_store: Option<Store>,
     _lock_server: Option<LockServer>,
 }
 
@@ -108,7 +122,19 @@ impl Deployment {
         for _ in 0..NODES {
             nodes.push(Node::start(setup, &database, &cache, lock_server.as_ref()).await);
         }
-        Deployment { nodes, books, database: Arc::new(database), cache, _lock_server: lock_server }
+        Deployment {
+            nodes,
+            books,
+            database: Arc::new(database),
+            cache,
+            lost_store: setup.lost_store,
+            _lock_server: lock_server,
+        }
+    }
+
+    /// Returns the nodes to which a load balancer sends requests once the faults have ended.
+    pub(super) fn healthy_nodes(&self) -> Range<usize> {
+        if self.lost_store.is_some() { HEALTHY_NODE..NODES } else { 0..NODES }
     }
 }
 

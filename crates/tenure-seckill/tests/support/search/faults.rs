@@ -11,7 +11,7 @@ use tenure_testkit::proxy::{Direction, Message, Proxy, Verdict};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
 
-use super::deployment::{Deployment, NODES, Store};
+use super::deployment::{CUT_NODE, Deployment, NODES, Store};
 use super::history::History;
 use super::workload::{BUYER_PREFIX, KEY_PREFIX, SalePlan};
 
@@ -107,7 +107,7 @@ fn network_fault(random: &mut StdRng) -> Kind {
     Kind::Network { node: random.random_range(0..NODES), store, fault }
 }
 
-/// Returns once all faults have ended, and all held messages have been delivered.
+/// Returns once all held messages have been delivered, and all faults but the loss of a store have ended.
 pub(super) async fn inject(
     deployment: &Deployment,
     history: &History,
@@ -115,9 +115,25 @@ pub(super) async fn inject(
     duration: Duration,
 ) {
     let origin = Instant::now();
+    let lost_proxy = deployment.lost_store.and_then(|store| deployment.nodes[CUT_NODE].proxy(store));
+    let lose_store = || {
+        if let Some(proxy) = lost_proxy {
+            proxy.refuse(true);
+            proxy.cut();
+        }
+    };
+    let loss = duration / 2;
+    let lose_store_in_time = async {
+        sleep_until(origin + loss).await;
+        lose_store();
+        sleep_until(origin + duration).await;
+    };
     let inject_one = async |Fault { start, end, kind }| {
         sleep_until(origin + start).await;
         match kind {
+            // The end of an outage would give the store back.
+            Kind::Network { node: CUT_NODE, store, fault: NetworkFault::Outage }
+                if deployment.lost_store == Some(store) && end >= loss => {}
             Kind::Network { node, store, fault } => {
                 if let Some(proxy) = deployment.nodes[node].proxy(store) {
                     disturb(proxy, fault, origin + end).await;
@@ -135,10 +151,11 @@ pub(super) async fn inject(
             }
         }
     };
-    tokio::join!(join_all(faults.into_iter().map(inject_one)), sleep_until(origin + duration));
+    tokio::join!(join_all(faults.into_iter().map(inject_one)), lose_store_in_time);
     for (_, proxy) in deployment.nodes.iter().flat_map(|node| &node.proxies) {
         proxy.heal();
     }
+    lose_store();
 }
 
 async fn disturb(proxy: &Proxy, fault: NetworkFault, end: Instant) {

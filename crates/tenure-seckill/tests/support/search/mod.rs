@@ -2,9 +2,10 @@
 //!
 //! A run has three phases:
 //!
-//! 1. Buyers order while faults are injected. Afterwards every held message is delivered.
+//! 1. Buyers order while faults are injected. Afterwards every held message is delivered. In three runs of five, one
+//!    node also loses one store for good.
 //! 2. Every buyer must get a final answer, and the cache must agree with the database again.
-//! 3. Only repeats run, and they must reserve nothing.
+//! 3. Repeats must reserve nothing, and a last buyer must get every unit that is left.
 //!
 //! Every answer is then compared with the final database. The seed decides the stores, the sales, each buyer's choices
 //! and the schedule of faults. The stores run in real time, so the same seed does not always give the same history.

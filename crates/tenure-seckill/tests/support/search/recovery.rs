@@ -1,15 +1,14 @@
-//! Checks each sale after the faults: the cache agrees again, and repeats reserve nothing.
+//! Checks each sale after the faults: the cache agrees again, repeats reserve nothing, and every unit sells.
 
 use std::time::Instant;
 
 use futures_util::future::join_all;
 use tenure_seckill::sale::{Name, State, Wish};
-use tenure_seckill::service::Refusal;
 use tenure_testkit::patience::{HANG, pause};
 use tokio::time::sleep;
 
 use super::checker::{Finding, Kind};
-use super::deployment::{Deployment, NODES};
+use super::deployment::{Deployment, HEALTHY_NODE};
 use super::history::History;
 use super::workload::{BUYER_PREFIX, SalePlan, reopening};
 use crate::support::retries::{PROPAGATION, decided};
@@ -35,7 +34,7 @@ impl Recovery<'_> {
     /// meanwhile, so the reconciler must get there alone.
     async fn until_idle(&self) -> Result<(), Finding> {
         let Recovery { deployment, sale, .. } = self;
-        let node = &deployment.nodes[0].service;
+        let node = &deployment.nodes[HEALTHY_NODE].service;
         let cache = node.cache().unwrap();
         // The operator's last reopening may have failed, or a late closing may have undone it.
         let mut terms = deployment.books.sale(sale).await.unwrap();
@@ -72,9 +71,9 @@ impl Recovery<'_> {
         let repeats: Vec<&Wish> = with_order.map(|call| &call.wish).collect();
         sleep(PROPAGATION).await;
         let repeat_all = async || {
-            for (number, wish) in repeats.iter().enumerate() {
+            for (node, wish) in deployment.healthy_nodes().cycle().zip(&repeats) {
                 // The checker judges the answer.
-                let _ = history.buy(deployment, number % NODES, wish).await;
+                let _ = history.buy(deployment, node, wish).await;
             }
         };
         tokio::select! {
@@ -86,7 +85,7 @@ impl Recovery<'_> {
 
     /// Returns when one of the requests has a reservation.
     async fn watch_reservations(&self, repeats: &[&Wish]) -> Finding {
-        let cache = self.deployment.nodes[0].service.cache().unwrap();
+        let cache = self.deployment.nodes[HEALTHY_NODE].service.cache().unwrap();
         loop {
             for open in cache.known(self.sale).await.ok().flatten().unwrap_or_default().open {
                 if let Some(wish) =
@@ -115,11 +114,14 @@ impl Recovery<'_> {
         }
         let buyer = name(&format!("{BUYER_PREFIX}{sale}-last"));
         let wish = Wish { sale: sale.clone(), buyer, request: name("key-0"), basket: basket(&lines) };
-        match decided(async || history.buy(deployment, 1, &wish).await).await {
-            Err(Refusal::SoldOut | Refusal::Closed) => {
-                Err(Finding::about(history, &wish, Kind::StockNotOnSale, &format!("did not get {lines:?}")))
-            }
-            _ => Ok(()),
-        }
+        let Err(refusal) = decided(async || history.buy(deployment, HEALTHY_NODE, &wish).await).await else {
+            return Ok(());
+        };
+        Err(Finding::about(
+            history,
+            &wish,
+            Kind::StockNotOnSale,
+            &format!("did not get {lines:?}: {refusal}"),
+        ))
     }
 }

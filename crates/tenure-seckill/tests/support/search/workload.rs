@@ -142,7 +142,7 @@ impl<'a> Actor<'a> {
         loop {
             let clicks = if double_clicks { 2 } else { 1 };
             let click = |_| {
-                let node = self.random.random_range(0..NODES);
+                let node = self.node_number();
                 let delay = Duration::from_millis(self.random.random_range(0..10));
                 async move {
                     sleep(delay).await;
@@ -196,7 +196,16 @@ impl<'a> Actor<'a> {
     }
 
     fn node(&mut self) -> &'a Service {
-        &self.workload.deployment.nodes[self.random.random_range(0..NODES)].service
+        &self.workload.deployment.nodes[self.node_number()].service
+    }
+
+    fn node_number(&mut self) -> usize {
+        let Workload { deployment, faults_ended, .. } = self.workload;
+        self.random.random_range(if faults_ended.is_cancelled() {
+            deployment.healthy_nodes()
+        } else {
+            0..NODES
+        })
     }
 
     /// Sleeps for a random time, but not beyond the end of the faults.

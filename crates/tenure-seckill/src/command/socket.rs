@@ -1,0 +1,84 @@
+//! A client's connection, which sends the responses to pipelined requests with one system call.
+//!
+//! hyper flushes after each response. Its `pipeline_flush` waits until no input is left instead, which holds a finished
+//! response back behind a slow or incomplete request. This socket ignores hyper's flushes, and flushes whenever hyper
+//! has nothing more to write.
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use tenure::unpoisoned::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
+use tokio::net::TcpStream;
+
+/// About fifty rejections.
+const BUFFER_BYTES: usize = 16 * 1024;
+/// How often a busy connection is polled before the other connections get their turn. Each poll answers a few requests.
+const MAX_POLLS: usize = 8;
+
+/// Clones share the stream. Only the task of the connection uses them, so the mutex is never contended.
+#[derive(Clone)]
+pub(super) struct Socket(Arc<Mutex<BufWriter<TcpStream>>>);
+
+impl Socket {
+    pub(super) fn new(stream: TcpStream) -> Socket {
+        // Otherwise a response would wait for the acknowledgement of the previous one. This fails only for a connection
+        // that is already closed.
+        let _ = stream.set_nodelay(true);
+        Socket(Arc::new(Mutex::new(BufWriter::with_capacity(BUFFER_BYTES, stream))))
+    }
+
+    /// Runs the HTTP connection on this socket until it ends. There is nobody to tell about its errors.
+    pub(super) async fn drive(&self, mut connection: Pin<&mut impl Future>) {
+        let buffered = || self.0.lock().buffer().len();
+        poll_fn(|context| {
+            for _ in 0..MAX_POLLS {
+                let before = buffered();
+                if connection.as_mut().poll(context).is_ready() {
+                    return Poll::Ready(());
+                }
+                if buffered() == before {
+                    break;
+                }
+            }
+            match self.poll_send(context) {
+                Poll::Ready(Err(_)) => Poll::Ready(()),
+                Poll::Ready(Ok(())) | Poll::Pending => Poll::Pending,
+            }
+        })
+        .await;
+    }
+
+    /// Sends the buffered responses.
+    pub(super) fn poll_send(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *self.0.lock()).poll_flush(context)
+    }
+}
+
+impl AsyncRead for Socket {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut *self.0.lock()).poll_read(context, buffer)
+    }
+}
+
+impl AsyncWrite for Socket {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut *self.0.lock()).poll_write(context, bytes)
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    /// Sends the rest of the buffer first.
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *self.0.lock()).poll_shutdown(context)
+    }
+}

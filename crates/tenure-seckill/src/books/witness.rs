@@ -19,7 +19,8 @@ impl Books {
         self.retry_conflicts(|| async {
             let ask = query!(self, "update seckill_epochs set opened_at = {now} where sale = ?", ROW);
             if self.execute(ask).await? == 0 {
-                let text = "insert {ignore} into seckill_epochs (sale, epoch, opened_at) values (?, 0, {now}) {nothing}";
+                let text = "insert {ignore} into seckill_epochs (sale, epoch, opened_at) \
+                            values (?, 0, {now}) {nothing}";
                 self.execute(query!(self, text, ROW)).await?;
             }
             let age = query!(self, "select {now} - epoch from seckill_epochs where sale = ?", ROW);

@@ -138,8 +138,10 @@ fn parse(bytes: &[u8], column: Option<&str>) -> Result<Blocklist, String> {
     let layout = match column {
         Some(heading) => Layout::named(&sample, heading)?,
         None => Layout::of(&sample).map_err(|cause| {
-            format!("the buyers' column is unclear: {cause}; start the file with one row of headings, and name that column \
-                     with --denied-column, or give it the heading \"buyer\"")
+            format!(
+                "the buyers' column is unclear: {cause}; start the file with one row of headings, and name that \
+                 column with --denied-column, or give it the heading \"buyer\""
+            )
         })?,
     };
     let has_rows = sample.iter().skip(layout.rows_before_data).any(|row| !layout.is_heading_row(row));

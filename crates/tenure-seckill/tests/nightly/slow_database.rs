@@ -15,7 +15,8 @@ async fn node_with_delay(database: &Database, unit: &str, seconds: f64) -> Servi
     let layers = with_cache(open_books(&database.plain_url(), Guard::Decrement, 8).await, in_memory());
     let node = open(Layers { patience: Duration::from_secs(8), ..layers }, 1000).await;
     database.run(&format!(
-        "create function delay() returns trigger language plpgsql as 'begin perform pg_sleep({seconds}); return new; end';
+        "create function delay() returns trigger language plpgsql
+           as 'begin perform pg_sleep({seconds}); return new; end';
          create trigger delay before insert on seckill_orders for each {unit} execute function delay()"
     ));
     node

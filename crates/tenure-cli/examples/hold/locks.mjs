@@ -4,21 +4,16 @@
 
 import { spawn } from "node:child_process";
 import { once } from "node:events";
-import os from "node:os";
 import { createInterface } from "node:readline";
 import { clearInterval, setInterval } from "node:timers";
 import { setImmediate as pollInput, setTimeout as sleep } from "node:timers/promises";
 import { pathToFileURL } from "node:url";
 
 const FINAL_EVENTS = new Set(["released", "cancelled", "lost", "skipped", "done", "failed"]);
-/** The uptime has steps of this size, so a reading can be this much too low. */
-const UPTIME_STEP_MS = 10;
 /** The time that the helper gets to answer `check`, unless the TTL is too short for that. */
 const CHECK_TIMEOUT_MS = 500;
 /** Timers stand still while the machine is suspended, so the clock is read at least this often. */
 const MAX_SLEEP_MS = 1000;
-
-const uptimeMs = () => os.uptime() * 1000;
 
 /** Keeps the program running until `promise` has settled. */
 async function keepAlive(promise) {
@@ -34,146 +29,228 @@ function noteValidity(lease, event) {
   lease.validUntil = Math.max(lease.validUntil, event.valid_until_boot_ms ?? 0);
 }
 
+/** A replacer for `JSON.stringify`, which writes these numbers as `null`. Only `Infinity` may thus select the default. */
+function rejectInvalidNumber(name, value) {
+  if (Number.isNaN(value) || value === -Infinity) {
+    throw new TenureError({ kind: "invalid", message: `${name} must not be ${value}` });
+  }
+  return value;
+}
+
 /** An error whose `kind` is one of the protocol's, such as "busy", "unavailable" or "lost". */
 export class TenureError extends Error {
-  constructor({ kind, message }) {
-    super(message);
+  constructor({ kind, message }, options) {
+    super(message, options);
     this.kind = kind;
   }
 }
 
-/** A client keeps the program running only while a call of `withLock` or `close` is in progress. */
-export class Client {
-  #helper;
+/** A clock in milliseconds that counts a suspend, unless the wall clock is also set back between two readings. */
+class Stopwatch {
+  #elapsed = 0;
+  #monotonic = process.hrtime.bigint();
+  #wall = Date.now();
+
+  /** On Linux, `hrtime` stands still while the machine is suspended, so the wall clock counts whenever it is faster. */
+  read() {
+    const monotonic = process.hrtime.bigint();
+    const wall = Date.now();
+    const monotonicStep = Number(monotonic - this.#monotonic) / 1e6;
+    const wallStep = wall - this.#wall;
+    // The wall clock has whole milliseconds. Counting its rounding would make frequent readings speed up the stopwatch.
+    this.#elapsed += wallStep > monotonicStep + 1 ? wallStep + 1 : monotonicStep;
+    this.#monotonic = monotonic;
+    this.#wall = wall;
+    return this.#elapsed;
+  }
+}
+
+/** One helper process, with its open requests and its clock. */
+class Helper {
+  /** The reason why the helper has ended, once it has. */
+  end;
+  #process;
+  #exited;
   #open = new Map();
   #lastId = 0;
-  /** The reason why the helper has ended, once it has. */
-  #end;
-  #exited;
-  #startedAt = uptimeMs();
-  /** How far the helper's clock is ahead of the uptime, at most. */
-  #clockOffset = 0;
+  #stopwatch = new Stopwatch();
+  /** How far the helper's clock is ahead of the stopwatch, at most. */
+  #clockOffset = Infinity;
 
-  constructor(url = process.env.TENURE_URL) {
+  constructor(url) {
     // A new session shields the helper from Ctrl-C, so that the locks outlast this program's cleanup.
     const options = { env: { ...process.env, TENURE_URL: url }, stdio: ["pipe", "pipe", "inherit"], detached: true };
-    this.#helper = spawn("tenure", ["hold", "--many", "--protocol", "2"], options);
+    this.#process = spawn("tenure", ["hold", "--many", "--protocol", "2"], options);
     // The helper exits by itself when this program's exit closes its input.
-    for (const handle of [this.#helper, this.#helper.stdin, this.#helper.stdout]) handle.unref();
+    for (const handle of [this.#process, this.#process.stdin, this.#process.stdout]) handle.unref();
     // A failed write means that the helper has exited, which is handled below.
-    this.#helper.stdin.on("error", () => {});
-    createInterface({ input: this.#helper.stdout }).on("line", (line) => this.#receive(JSON.parse(line)));
-    this.#exited = once(this.#helper, "close").then(
+    this.#process.stdin.on("error", () => {});
+    createInterface({ input: this.#process.stdout }).on("line", (line) => this.#receive(JSON.parse(line)));
+    this.#exited = once(this.#process, "close").then(
       () => this.#failAll("the helper has exited"),
       (error) => this.#failAll(`the helper could not be started: ${error.message}`),
     );
   }
 
-  /** Runs `work({ token, signal })` under the lock. `signal` is aborted if the lock is lost, or its validity runs out. */
-  withLock(key, options, work) {
-    return keepAlive(this.#hold(key, options, work));
-  }
-
-  /** Releases all locks, and waits for the helper to exit. */
-  async close() {
-    this.#helper.stdin.end();
-    await keepAlive(this.#exited);
-  }
-
-  async #hold(key, options, work) {
-    const lease = { validUntil: 0 };
-    let grant;
-    const granted = new Promise((resolve) => (grant = resolve));
-    const { id, ended } = this.#request({ op: "acquire", key, ...options }, (event) => {
-      noteValidity(lease, event);
-      if (event.event === "granted") grant(event);
-    });
-    const first = await Promise.race([granted, ended]);
-    if (first.event !== "granted") throw new TenureError(first);
-
-    const loss = new AbortController();
-    const lose = (cause) => loss.abort(new TenureError({ kind: "lost", message: `the lock was lost: ${cause}` }));
-    const watch = new AbortController();
-    let workEndedAt = Infinity;
-    // Every end of the request other than `released` is a loss, including the helper's exit.
-    const outcomes = [ended.then(({ event, cause, message }) => event === "released" || lose(cause ?? message))];
-    // A degraded lease has no validity.
-    if (!first.degraded) {
-      const expired = this.#untilExpired(id, lease, first.ttl_ms, watch.signal);
-      // An expiry after the end of the work is not a loss. It only ends the wait for a helper that does not reply.
-      outcomes.push(expired.then(() => lease.validUntil > workEndedAt || lose("expired")));
-    }
-    const settled = Promise.race(outcomes).finally(() => watch.abort());
-    try {
-      return await work({ token: BigInt(first.token), signal: loss.signal });
-    } finally {
-      workEndedAt = this.#bootMs();
-      this.#send({ id, op: "release" });
-      await settled;
-      loss.signal.throwIfAborted();
-    }
-  }
-
-  /** Resolves when the lease's validity has run out, even if the helper is stalled. Rejects when `signal` is aborted. */
-  async #untilExpired(id, lease, ttlMs, signal) {
-    const checkTimeout = Math.min(CHECK_TIMEOUT_MS, ttlMs / 6);
-    for (;;) {
-      const deadline = lease.validUntil;
-      const remaining = deadline - this.#bootMs();
-      if (remaining > 2 * checkTimeout) {
-        await sleep(Math.min(remaining - 2 * checkTimeout, MAX_SLEEP_MS), undefined, { signal });
-        continue;
-      }
-      // Renewals may be unread if this program has stalled, so the helper is asked. It is asked ahead of the deadline, because
-      // waiting for a stalled helper would otherwise delay the signal.
-      this.#request({ op: "check", lease: id }, () => {}).ended.then((event) => noteValidity(lease, event));
-      await sleep(Math.max(remaining, checkTimeout), undefined, { signal });
-      // After a stall, timers run before the input is read.
-      await pollInput(undefined, { signal });
-      // A renewal adds more than this, and the rounding of a reply adds less.
-      if (lease.validUntil < deadline + checkTimeout) return;
-    }
-  }
-
-  /** Returns the time on the helper's clock, `CLOCK_BOOTTIME`. It errs on the late side, which shortens a validity. */
-  #bootMs() {
-    return uptimeMs() + UPTIME_STEP_MS + this.#clockOffset;
-  }
-
   /** Sends a request. `ended` resolves with its final event, and `onEvent` receives the others. */
-  #request(fields, onEvent) {
+  request(fields, onEvent) {
     const id = ++this.#lastId;
-    const ended = new Promise((resolve) => (this.#end ? resolve(this.#end) : this.#open.set(id, { resolve, onEvent })));
     this.#send({ id, ...fields });
+    const ended = new Promise((resolve) => (this.end ? resolve(this.end) : this.#open.set(id, { resolve, onEvent })));
     return { id, ended };
   }
 
+  release(id) {
+    this.#send({ id, op: "release" });
+  }
+
+  close() {
+    this.#process.stdin.end();
+    return this.#exited;
+  }
+
+  /** Returns the time on the helper's clock. It errs on the late side, which shortens a validity. */
+  bootMs() {
+    return this.#stopwatch.read() + this.#clockOffset;
+  }
+
+  /** Corrects `bootMs` for the steps of the wall clock that the stopwatch has counted. */
+  ping() {
+    const sentAt = this.#stopwatch.read();
+    this.request({ op: "ping" }).ended.then((event) => this.#noteClock(event, sentAt));
+  }
+
+  /** The helper has read its clock after the stopwatch showed `earliest`, and has rounded it down. */
+  #noteClock({ boot_ms: reading }, earliest) {
+    if (reading !== undefined) this.#clockOffset = reading + 1 - earliest;
+  }
+
   #send(request) {
-    this.#helper.stdin.write(`${JSON.stringify(request)}\n`);
+    this.#process.stdin.write(`${JSON.stringify(request, rejectInvalidNumber)}\n`);
   }
 
   #receive(event) {
     const request = this.#open.get(event.id);
     if (event.event === "ready") {
-      // Some containers report their own uptime. The helper read its clock after it was started, which bounds the difference.
-      const isSameClock = this.#startedAt <= event.boot_ms && event.boot_ms <= this.#bootMs();
-      if (!isSameClock) this.#clockOffset = event.boot_ms - this.#startedAt;
+      this.#noteClock(event, 0);
     } else if (event.event === "fatal") {
-      this.#end = event;
+      this.end = event;
     } else if (event.event === "log" || event.event === "rejected") {
       console.warn(`tenure: ${event.message}`);
     } else if (request && FINAL_EVENTS.has(event.event)) {
       this.#open.delete(event.id);
       request.resolve(event);
     } else {
-      request?.onEvent(event);
+      request?.onEvent?.(event);
     }
   }
 
   #failAll(message) {
-    this.#end ??= { event: "failed", kind: "closed", message };
-    for (const request of this.#open.values()) request.resolve(this.#end);
+    this.end ??= { event: "failed", kind: "closed", message };
+    for (const request of this.#open.values()) request.resolve(this.end);
     this.#open.clear();
+  }
+}
+
+/** Waits for the lock, unless `signal` is aborted first. Returns the lease, whose `ended` resolves with the final event. */
+async function acquire(helper, key, { signal, ...options }) {
+  signal?.throwIfAborted();
+  const lease = { validUntil: 0 };
+  let endWait;
+  const waited = new Promise((resolve) => (endWait = resolve));
+  helper.ping();
+  const request = helper.request({ op: "acquire", key, ...options }, (event) => {
+    noteValidity(lease, event);
+    if (event.event === "granted") endWait(event);
+  });
+  signal?.addEventListener("abort", endWait);
+  const first = await Promise.race([waited, request.ended]);
+  signal?.removeEventListener("abort", endWait);
+  if (signal?.aborted) {
+    // This also releases a grant that is already on its way.
+    helper.release(request.id);
+    throw signal.reason;
+  }
+  if (first.event !== "granted") throw new TenureError(first);
+  return Object.assign(lease, request, { grant: first });
+}
+
+/** Resolves when the lease's validity has run out, even if the helper is stalled. Rejects when `signal` is aborted. */
+async function untilExpired(helper, lease, signal) {
+  const checkTimeout = Math.min(CHECK_TIMEOUT_MS, lease.grant.ttl_ms / 6);
+  for (;;) {
+    const deadline = lease.validUntil;
+    const remaining = deadline - helper.bootMs();
+    if (remaining > 2 * checkTimeout) {
+      await sleep(Math.min(remaining - 2 * checkTimeout, MAX_SLEEP_MS), undefined, { signal });
+      continue;
+    }
+    // Renewals may be unread if this program has stalled, so the helper is asked. It is asked ahead of the deadline, because
+    // waiting for a stalled helper would otherwise delay the signal.
+    helper.ping();
+    helper.request({ op: "check", lease: lease.id }).ended.then((event) => noteValidity(lease, event));
+    await sleep(Math.max(remaining, checkTimeout), undefined, { signal });
+    // After a stall, timers run before the input is read.
+    await pollInput(undefined, { signal });
+    // A renewal or a corrected clock adds more than `checkTimeout`, and the rounding of a reply adds less.
+    if (lease.validUntil < Math.min(deadline, helper.bootMs()) + checkTimeout) return;
+  }
+}
+
+async function hold(helper, key, options, work) {
+  const lease = await acquire(helper, key, options);
+  const loss = new AbortController();
+  const lose = (cause) => loss.abort(new TenureError({ kind: "lost", message: `the lock was lost: ${cause}` }));
+  const watch = new AbortController();
+  let workEndedAt = Infinity;
+  // Every end of the request other than `released` is a loss, including the helper's exit.
+  const outcomes = [lease.ended.then(({ event, cause, message }) => event === "released" || lose(cause ?? message))];
+  // A degraded lease has no validity.
+  if (!lease.grant.degraded) {
+    // An expiry after the end of the work is not a loss. It only ends the wait for a helper that does not reply.
+    outcomes.push(untilExpired(helper, lease, watch.signal).then(() => lease.validUntil > workEndedAt || lose("expired")));
+  }
+  const settled = Promise.race(outcomes).finally(() => watch.abort());
+
+  const runWork = async () => work({ token: BigInt(lease.grant.token), signal: loss.signal });
+  const [result] = await Promise.allSettled([runWork()]);
+  workEndedAt = helper.bootMs();
+  helper.release(lease.id);
+  await settled;
+  if (result.status === "rejected") {
+    const hidesLoss = loss.signal.aborted && result.reason !== loss.signal.reason;
+    throw hidesLoss ? new TenureError(loss.signal.reason, { cause: result.reason }) : result.reason;
+  }
+  loss.signal.throwIfAborted();
+  return result.value;
+}
+
+/** A client keeps the program running only while a call of `withLock` or `close` is in progress. */
+export class Client {
+  #url;
+  #helper;
+  #isClosed = false;
+
+  constructor(url = process.env.TENURE_URL) {
+    this.#url = url;
+    this.#helper = new Helper(url);
+  }
+
+  /**
+   * Runs `work({ token, signal })` under the lock. `signal` is aborted if the lock is lost, or its validity runs out. The call
+   * then fails with the kind "lost", whose `cause` is the error of the work, if any.
+   *
+   * `options` has the fields of the request `acquire`. An `AbortSignal` in `options.signal` cancels the wait for the lock.
+   */
+  withLock(key, options, work) {
+    if (this.#helper.end && !this.#isClosed) this.#helper = new Helper(this.#url);
+    return keepAlive(hold(this.#helper, key, options ?? {}, work));
+  }
+
+  /** Releases all locks, and waits for the helper to exit. */
+  async close() {
+    this.#isClosed = true;
+    await keepAlive(this.#helper.close());
   }
 }
 

@@ -22,16 +22,21 @@ function children() {
   return readFileSync(`/proc/self/task/${process.pid}/children`, "utf8").split(" ").filter(Boolean);
 }
 
-/** Returns a client, and a function that stops its helper until the end of the test. */
+function newChild(others) {
+  return Number(children().find((pid) => !others.includes(pid)));
+}
+
+/** Returns a client, and functions that stop and continue its helper. It continues at the end of the test at the latest. */
 function connect(context) {
   const others = children();
   const locks = new Client();
-  const helper = Number(children().find((pid) => !others.includes(pid)));
+  const helper = newChild(others);
+  const continueHelper = () => process.kill(helper, "SIGCONT");
   context.after(() => {
-    process.kill(helper, "SIGCONT");
+    continueHelper();
     return locks.close();
   });
-  return { locks, stopHelper: () => process.kill(helper, "SIGSTOP") };
+  return { locks, continueHelper, stopHelper: () => process.kill(helper, "SIGSTOP") };
 }
 
 function blockEventLoop(milliseconds) {
@@ -48,33 +53,86 @@ function start(context, key, text) {
   return { printed: once(program.stdout, "data"), ended: once(program, "close").then(([status]) => [status, output]) };
 }
 
-// Some containers report an uptime that is not the helper's clock.
-for (const shift of [0, -86_400, 86_400]) {
-  const shiftUptime = (context) => {
-    const uptime = os.uptime;
-    os.uptime = () => uptime() + shift;
-    context.after(() => (os.uptime = uptime));
+test("the signal is aborted while the helper is stopped", HANG, async (context) => {
+  const { locks, stopHelper } = connect(context);
+  const work = ({ signal }) => {
+    stopHelper();
+    return once(signal, "abort");
+  };
+  await assert.rejects(locks.withLock(randomUUID(), SHORT, work), { kind: "lost", message: /expired/ });
+});
+
+test("a renewed lock outlasts a blocked event loop", HANG, async (context) => {
+  await connect(context).locks.withLock(randomUUID(), SHORT, async ({ signal }) => {
+    blockEventLoop(SHORT.ttl_ms);
+    await sleep(SHORT.ttl_ms / 2, undefined, { signal });
+    blockEventLoop(SHORT.ttl_ms);
+  });
+});
+
+// The uptime has whole seconds on macOS, and some containers report their own.
+test("the signal is aborted although the uptime stands still", HANG, async (context) => {
+  const uptime = os.uptime();
+  context.mock.method(os, "uptime", () => uptime);
+  const { locks, stopHelper } = connect(context);
+  const work = async ({ signal }) => {
+    stopHelper();
+    await sleep(2 * SHORT.ttl_ms);
+    assert.ok(signal.aborted);
+  };
+  const isOnlyALoss = (error) => error.kind === "lost" && error.cause === undefined;
+  await assert.rejects(locks.withLock(randomUUID(), SHORT, work), isOnlyALoss);
+});
+
+for (const step of [-86_400_000, 86_400_000]) {
+  const stepWallClock = (context) => {
+    const now = Date.now;
+    context.mock.method(Date, "now", () => now() + step);
   };
 
-  test(`the signal is aborted while the helper is stopped, with the uptime off by ${shift} s`, HANG, async (context) => {
-    shiftUptime(context);
-    const { locks, stopHelper } = connect(context);
-    const work = ({ signal }) => {
-      stopHelper();
-      return once(signal, "abort");
-    };
-    await assert.rejects(locks.withLock(randomUUID(), SHORT, work), { kind: "lost", message: /expired/ });
-  });
-
-  test(`a renewed lock outlasts a blocked event loop, with the uptime off by ${shift} s`, HANG, async (context) => {
-    shiftUptime(context);
-    await connect(context).locks.withLock(randomUUID(), SHORT, async ({ signal }) => {
-      blockEventLoop(SHORT.ttl_ms);
-      await sleep(SHORT.ttl_ms / 2, undefined, { signal });
-      blockEventLoop(SHORT.ttl_ms);
+  test(`a renewed lock outlasts a step of the wall clock by ${step} ms`, HANG, async (context) => {
+    await connect(context).locks.withLock(randomUUID(), SHORT, ({ signal }) => {
+      stepWallClock(context);
+      return sleep(SHORT.ttl_ms, undefined, { signal });
     });
   });
+
+  test(`an expiry is noticed after a step of the wall clock by ${step} ms`, HANG, async (context) => {
+    const { locks, stopHelper } = connect(context);
+    const work = () => {
+      stopHelper();
+      stepWallClock(context);
+      blockEventLoop(SHORT.ttl_ms);
+    };
+    await assert.rejects(locks.withLock(randomUUID(), SHORT, work), { kind: "lost" });
+  });
 }
+
+test("an expiry is noticed after a suspend, during which hrtime stands still", HANG, async (context) => {
+  const { locks, stopHelper } = connect(context);
+  const work = () => {
+    stopHelper();
+    blockEventLoop(SHORT.ttl_ms);
+    const hrtime = process.hrtime.bigint;
+    context.mock.method(process.hrtime, "bigint", () => hrtime() - BigInt(SHORT.ttl_ms) * 1_000_000n);
+  };
+  await assert.rejects(locks.withLock(randomUUID(), SHORT, work), { kind: "lost" });
+});
+
+test("an expiry is noticed after both clocks have missed a suspend of the idle client", HANG, async (context) => {
+  const { locks, stopHelper } = connect(context);
+  await locks.withLock(randomUUID(), SHORT, () => {});
+  blockEventLoop(SHORT.ttl_ms);
+  const hrtime = process.hrtime.bigint;
+  const now = Date.now;
+  context.mock.method(process.hrtime, "bigint", () => hrtime() - BigInt(SHORT.ttl_ms) * 1_000_000n);
+  context.mock.method(Date, "now", () => now() - SHORT.ttl_ms);
+  const work = () => {
+    stopHelper();
+    blockEventLoop(SHORT.ttl_ms);
+  };
+  await assert.rejects(locks.withLock(randomUUID(), SHORT, work), { kind: "lost" });
+});
 
 test("work that blocks beyond its validity fails while the helper is stopped", HANG, async (context) => {
   const { locks, stopHelper } = connect(context);
@@ -92,6 +150,84 @@ test("work that ends within its validity succeeds while the helper is stopped", 
     return "paid";
   };
   assert.equal(await locks.withLock(randomUUID(), SHORT, work), "paid");
+});
+
+test("a loss keeps the error of the work as its cause", HANG, async (context) => {
+  const cause = new Error("the payment was declined");
+  const work = async ({ signal }) => {
+    await once(signal, "abort");
+    throw cause;
+  };
+  const outcome = connect(context).locks.withLock(randomUUID(), { max_hold_ms: 500 }, work);
+  await assert.rejects(outcome, { kind: "lost", cause });
+});
+
+test("a loss that the work throws is not wrapped", HANG, async (context) => {
+  let reason;
+  const work = async ({ signal }) => {
+    await once(signal, "abort");
+    reason = signal.reason;
+    throw reason;
+  };
+  const outcome = connect(context).locks.withLock(randomUUID(), { max_hold_ms: 500 }, work);
+  await assert.rejects(outcome, (error) => error === reason);
+});
+
+test("an abort cancels a wait, even while the helper is stopped", HANG, async (context) => {
+  const key = randomUUID();
+  const { locks } = connect(context);
+  const waiter = connect(context);
+  const reason = new Error("the caller has left");
+  await locks.withLock(key, LONG, async () => {
+    const caller = new AbortController();
+    const outcome = waiter.locks.withLock(key, { ...LONG, signal: caller.signal }, assert.fail);
+    await assert.rejects(waiter.locks.withLock(key, { wait_ms: 0 }, assert.fail), { kind: "busy" });
+    waiter.stopHelper();
+    caller.abort(reason);
+    await assert.rejects(outcome, reason);
+    waiter.continueHelper();
+    await assert.rejects(locks.withLock(key, { signal: caller.signal }, assert.fail), reason);
+  });
+  // A request that had stayed in the queue would now hold the lock for an hour.
+  await locks.withLock(key, {}, () => {});
+});
+
+test("an abort after the grant does not end the lock", HANG, async (context) => {
+  const key = randomUUID();
+  const { locks } = connect(context);
+  const caller = new AbortController();
+  await locks.withLock(key, { signal: caller.signal }, async () => {
+    caller.abort();
+    await assert.rejects(locks.withLock(key, { wait_ms: 0 }, assert.fail), { kind: "busy" });
+  });
+});
+
+test("NaN and -Infinity are rejected, and Infinity selects the default", HANG, async (context) => {
+  const { locks } = connect(context);
+  const cases = {
+    wait_ms: { wait_ms: NaN },
+    ttl_ms: { ttl_ms: NaN },
+    max_hold_ms: { max_hold_ms: -Infinity },
+    outage_wait_ms: { policy: { outage_wait_ms: NaN } },
+  };
+  for (const [name, options] of Object.entries(cases)) {
+    const expected = { kind: "invalid", message: new RegExp(`^${name} must not be `) };
+    await assert.rejects(locks.withLock(randomUUID(), options, assert.fail), expected);
+  }
+  await locks.withLock(randomUUID(), { wait_ms: Infinity, max_hold_ms: Infinity, policy: { max_waiting: Infinity } }, () => {});
+});
+
+test("a new helper replaces one that has died, but not after close", HANG, async () => {
+  const others = children();
+  const locks = new Client();
+  const work = ({ signal }) => {
+    process.kill(newChild(others), "SIGKILL");
+    return once(signal, "abort");
+  };
+  await assert.rejects(locks.withLock(randomUUID(), SHORT, work), { kind: "lost" });
+  assert.equal(await locks.withLock(randomUUID(), SHORT, () => "paid"), "paid");
+  await locks.close();
+  await assert.rejects(locks.withLock(randomUUID(), SHORT, assert.fail), { kind: "closed" });
 });
 
 test("a program exits without close", HANG, async (context) => {

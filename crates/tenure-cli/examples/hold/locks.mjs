@@ -255,7 +255,11 @@ export class Client {
 }
 
 if (import.meta.url === pathToFileURL(process.argv[1] ?? "").href) {
-  const [key, seconds] = process.argv.slice(2);
+  const [key, seconds = "0"] = process.argv.slice(2);
+  if (Number.isNaN(Number(seconds))) {
+    console.error(`SECONDS must be a number, but it is "${seconds}"`);
+    process.exit(64);
+  }
   const locks = new Client();
   try {
     await locks.withLock(key, { wait_ms: 10_000 }, async ({ token, signal }) => {

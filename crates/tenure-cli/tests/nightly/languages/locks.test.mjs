@@ -1,14 +1,14 @@
 // The Node example as a library. `languages.rs` runs these tests with `tenure` on the path, and a Redis server in TENURE_URL.
 
 import assert from "node:assert/strict";
-import { spawn } from "node:child_process";
+import { spawn, spawnSync } from "node:child_process";
 import { randomUUID } from "node:crypto";
 import { once } from "node:events";
 import { readFileSync } from "node:fs";
 import os from "node:os";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { URL } from "node:url";
+import { fileURLToPath, URL } from "node:url";
 
 import { Client } from "../../../examples/hold/locks.mjs";
 
@@ -215,6 +215,11 @@ test("NaN and -Infinity are rejected, and Infinity selects the default", HANG, a
     await assert.rejects(locks.withLock(randomUUID(), options, assert.fail), expected);
   }
   await locks.withLock(randomUUID(), { wait_ms: Infinity, max_hold_ms: Infinity, policy: { max_waiting: Infinity } }, () => {});
+});
+
+test("the program rejects SECONDS that are not a number", HANG, () => {
+  const { status, stdout, stderr } = spawnSync(process.execPath, [fileURLToPath(EXAMPLE), randomUUID(), "5s"]);
+  assert.equal(`${status} ${stdout}${stderr}`, '64 SECONDS must be a number, but it is "5s"\n');
 });
 
 test("a new helper replaces one that has died, but not after close", HANG, async () => {

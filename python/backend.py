@@ -2,7 +2,7 @@
 
 import sys
 
-if not sys.platform.startswith("linux"):
-    sys.exit(f"Tenure's Python package runs only on Linux, but this system is {sys.platform}.")
+if sys.platform == "win32":
+    sys.exit("Tenure's Python package does not run on Windows, because it needs the command tenure. Use WSL.")
 
 from maturin import *  # noqa: F403

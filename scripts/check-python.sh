@@ -11,3 +11,4 @@ tools=$PWD/../target/python-tools
 "$tools/bin/ruff" check --no-cache --config pyproject.toml ../bench/clients/python
 "$tools/bin/ruff" format --no-cache --check --config pyproject.toml ../bench/clients/python
 "$tools/bin/mypy" --cache-dir "$tools/cache" src backend.py
+"$tools/bin/mypy" --cache-dir "$tools/cache" --platform darwin src

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs the Debian packages that a kind of run needs and that are missing, as root or through sudo.
 #
-#     scripts/packages.sh quick|linters|nightly
+#     scripts/packages.sh quick|linters|nightly|windows
 set -euo pipefail
 
 say() { printf 'packages.sh: %s\n' "$*" >&2; }
@@ -31,6 +31,7 @@ missing_for_quick() {
     command -v systemd-analyze >/dev/null 2>&1 || echo systemd
     command -v git >/dev/null 2>&1 || echo git
     has_server ip || echo iproute2
+    [ -x /bin/ps ] || echo procps
     command -v tmux >/dev/null 2>&1 || echo tmux
     command -v strace >/dev/null 2>&1 || echo strace
     command -v faketime >/dev/null 2>&1 || echo faketime
@@ -55,8 +56,14 @@ missing_for_nightly() {
     command -v valgrind >/dev/null 2>&1 || echo valgrind
     command -v mvn >/dev/null 2>&1 || echo maven
     [ -e /usr/lib/uwsgi/plugins/python3_plugin.so ] || echo uwsgi-plugin-python3
+    command -v tini >/dev/null 2>&1 || echo tini
     command -v curl >/dev/null 2>&1 || echo curl
     command -v go >/dev/null 2>&1 || echo golang-go
+}
+
+missing_for_windows() {
+    command -v x86_64-w64-mingw32-gcc >/dev/null 2>&1 || echo gcc-mingw-w64-x86-64-win32
+    command -v wine >/dev/null 2>&1 || printf '%s\n' wine wine64
 }
 
 as_root() {
@@ -88,6 +95,6 @@ install_packages() { # KIND
 }
 
 case ${1:-} in
-    quick | linters | nightly) install_packages "$1" ;;
-    *) say 'the argument must be quick, linters or nightly' && exit 64 ;;
+    quick | linters | nightly | windows) install_packages "$1" ;;
+    *) say 'the argument must be quick, linters, nightly or windows' && exit 64 ;;
 esac

@@ -44,13 +44,26 @@ check_results() {
         }' "$1"
 }
 
+# The tests of the command and of the servers read /proc, and start Debian's builds of the servers.
+explain_other_tests() {
+    cat >&2 <<'END'
+test.sh: these tests need no server, and also run on macOS and Windows:
+    cargo test -p tenure --no-default-features --test it
+test.sh: the others need Linux and the servers. With Docker, this runs all of them in Debian:
+    docker run --rm --privileged --init --shm-size 8g -v "$PWD:/clone:ro" rust:1.95-bookworm \
+        sh -c 'cp -R /clone /tenure && /tenure/scripts/test.sh'
+END
+    exit 1
+}
+
+[ "$(uname -s)" = Linux ] || explain_other_tests
 find_cargo
 begun=$SECONDS
 nightly_targets='--test[ =](nightly|peers|languages)'
 if [ -n "${TENURE_NIGHT:-}${TENURE_CLOUD:-}" ] || [[ $* =~ $nightly_targets ]]; then
-    scripts/packages.sh nightly
+    scripts/packages.sh nightly || explain_other_tests
 else
-    scripts/packages.sh quick
+    scripts/packages.sh quick || explain_other_tests
 fi
 packages=$((SECONDS - begun))
 

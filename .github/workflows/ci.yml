@@ -35,6 +35,29 @@ jobs:
           go-version: stable
       - run: cargo xtask nightly
         if: github.event_name == 'schedule'
+  # The other tests read /proc, so these jobs run the library's own tests and take a lock as a user would.
+  macos:
+    runs-on: macos-latest
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: cargo test --locked -p tenure --no-default-features --features sqlite --test it
+      - run: cargo tenure run hello -- sh -c 'echo "held with token $TENURE_TOKEN"'
+      - run: scripts/check-supervision.sh target/trial/tenure
+      - run: python3 -m venv venv && venv/bin/pip install ./python
+      - run: venv/bin/python -c 'import tenure; tenure.Client("sqlite:locks.sqlite").lock("k").acquire().release()'
+  windows:
+    runs-on: windows-latest
+    defaults:
+      run:
+        shell: bash
+    steps:
+      # Some tests compare text with files of the repository.
+      - run: git config --global core.autocrlf false
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: cargo check --locked -p tenure --features full,s3
+      - run: cargo test --locked -p tenure --no-default-features --test it
   dependencies:
     runs-on: ubuntu-latest
     container: rust:1.95-bookworm

@@ -23,9 +23,12 @@ The nightly run also has these:
   semver        Compare the public API and the features with those of the last release
   features      Lint the library with each of its features alone
   licenses      Check the licenses and sources of the dependencies
+  macos         Type-check and lint the command for macOS
+  posix         Run the tests of the command, the SQLite engine and the Python package on the backend for macOS
 
-The release check has this:
-  targets       Check that the library compiles for macOS and musl
+The release check has these:
+  musl          Lint the library for musl
+  windows       Lint the library for Windows, with all engines
 
 These run only on demand:
   advisories    Look for security advisories on the dependencies (requires access to GitHub)
@@ -41,6 +44,13 @@ pub(crate) const ALL_FEATURES: [&str; 3] = [
 
 /// The small feature sets with which the library is also linted.
 const SMALL_FEATURE_SETS: [&str; 3] = ["", "redis-plain", "sqlite"];
+
+/// The features that need no C compiler.
+const MUSL_FEATURES: [&str; 1] = ["--features=daily,etcd,mysql,postgres,redis,zookeeper"];
+const WINDOWS_FEATURES: [&str; 2] = [
+    "--package=tenure-kubernetes",
+    "--features=tenure/full,tenure/s3,tenure/tls-ring,tenure-kubernetes/tls-ring",
+];
 
 const DENY_WARNINGS: [&str; 2] = ["--", "-Dwarnings"];
 
@@ -77,7 +87,11 @@ fn run_one(root: &Path, name: &str) -> Result<(), String> {
         "features" => run_steps(root, &single_features(root)?),
         "semver" => script("scripts/check-semver.sh", &[]),
         "licenses" => script("scripts/cargo-deny.sh", &["licenses", "sources"]),
-        "targets" => script("scripts/check-targets.sh", &["daily,etcd,mysql,postgres,redis,zookeeper"]),
+        "musl" => run_steps(root, &[lint_for("x86_64-unknown-linux-musl", &MUSL_FEATURES)]),
+        "windows" => script("scripts/packages.sh", &["windows"])
+            .and_then(|()| run_steps(root, &[lint_for("x86_64-pc-windows-gnu", &WINDOWS_FEATURES)])),
+        "macos" => script("scripts/check-macos.sh", &[]),
+        "posix" => run_steps(root, &posix_tests()),
         "advisories" => script("scripts/cargo-deny.sh", &["advisories"]),
         "flakes" => steady::run(root, 10),
         _ => Err(format!("there is no check named {name}; `cargo xtask check --help` lists them")),
@@ -118,6 +132,23 @@ fn single_features(root: &Path) -> Result<Vec<Step>, String> {
     let names = features.ok_or("cargo metadata does not list the library's features")?.keys();
     // Programs must not enable the features whose names start with an underscore.
     Ok(names.filter(|name| !name.starts_with('_')).map(|name| lint_library(name)).collect())
+}
+
+fn lint_for(target: &str, features: &[&str]) -> Step {
+    let lint =
+        Step::new("scripts/cross.sh", &[target, "clippy", "--package=tenure", "--no-default-features"]);
+    lint.args(features).args(&DENY_WARNINGS)
+}
+
+fn posix_tests() -> [Step; 2] {
+    // The time bounds are those of the backend for Linux, so only order and outcome are judged.
+    let test =
+        ["env", "-u", "TENURE_FIGURES", "-u", "TENURE_MISSED_BOUNDS", "scripts/test.sh", "--workspace"];
+    let test = || Step::new("scripts/posix.sh", &test);
+    [
+        test().args(&["--lib", "--bins", "--test=it"]),
+        test().args(&["--test=suite", "--test=suite_nightly", "--", "sqlite"]),
+    ]
 }
 
 fn rustdoc() -> Step {

@@ -92,7 +92,7 @@ impl Failure {
     }
 
     /// Converts an error of a subcommand that uses other clients besides the library.
-    #[cfg(feature = "lab")]
+    #[cfg(lab)]
     pub(crate) fn in_subcommand(
         subcommand: &str,
         error: Box<dyn std::error::Error + Send + Sync>,

@@ -8,6 +8,7 @@
 //! - [`args`] defines the options that several subcommands share.
 //! - [`output`] prints results and messages.
 //! - [`signals`] catches signals.
+//! - [`platform`] has what differs between Linux and macOS.
 //! - [`exit`] defines the exit statuses.
 //! - [`errors`] words the library's errors, and [`cloud`] describes the optional engines.
 
@@ -18,9 +19,6 @@ use crate::commands::cli::{self, Command};
 use crate::exit::Exit;
 use crate::output::log;
 
-#[cfg(not(target_os = "linux"))]
-compile_error!("the tenure command requires Linux: its supervisor is a subreaper and reads /proc");
-
 mod args;
 mod client;
 mod cloud;
@@ -28,6 +26,7 @@ mod commands;
 mod errors;
 mod exit;
 mod output;
+mod platform;
 mod signals;
 mod supervisor;
 

@@ -2,13 +2,17 @@
 
 use std::io::{self, IsTerminal as _};
 use std::os::unix::process::CommandExt as _;
-use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::process::{self, Signal};
 use tokio::signal::unix::{self, SignalKind};
 
 use crate::exit::{Exit, Failure};
+use crate::platform;
+
+const TERMINATING: [Signal; 6] =
+    [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2];
+const JOB_CONTROL: [Signal; 3] = [Signal::WINCH, Signal::TSTP, Signal::CONT];
 
 /// Whether this process is a candidate in an election.
 static IS_CANDIDATE: AtomicBool = AtomicBool::new(false);
@@ -25,8 +29,8 @@ pub(crate) fn ignore_reloads_as_standby() {
 /// then inherits that disposition, which it would not if this process installed a handler.
 pub(crate) struct Signals {
     caught: Vec<(Signal, unix::Signal)>,
-    /// The signals that were ignored at startup, one [`bit`] each.
-    ignored: u64,
+    /// The signals that were ignored at startup.
+    ignored: Vec<Signal>,
     had_terminal: bool,
     // If the parent process ignores SIGCHLD, the kernel discards children's exit statuses. This handler prevents that.
     _children: unix::Signal,
@@ -35,30 +39,29 @@ pub(crate) struct Signals {
 impl Signals {
     pub(crate) fn catch() -> Result<Signals, Failure> {
         let failed = |error| Exit::Internal.because(format!("cannot install signal handlers: {error}"));
-        let ignored = ignored_by(Path::new("/proc/self"));
         let children = unix::signal(SignalKind::child()).map_err(failed)?;
+        let ignored = platform::ignored_among(&[TERMINATING.as_slice(), &JOB_CONTROL].concat());
         let mut signals =
             Signals { caught: Vec::new(), ignored, had_terminal: has_terminal(), _children: children };
-        let terminating = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2];
-        signals.add(&terminating).map_err(failed)?;
+        signals.add(&TERMINATING).map_err(failed)?;
         Ok(signals)
     }
 
     /// Like [`catch`](Signals::catch), for `bench` and `torture`, which report all system errors with status 69.
-    #[cfg(feature = "lab")]
+    #[cfg(lab)]
     pub(crate) fn catch_or_unavailable() -> Result<Signals, Failure> {
         Signals::catch().map_err(|failure| Failure { exit: Exit::Unavailable, ..failure })
     }
 
     /// Also catches the signals that do not terminate: window resize, stop and continue.
     pub(crate) fn catch_job_control(&mut self) -> io::Result<()> {
-        self.add(&[Signal::WINCH, Signal::TSTP, Signal::CONT])
+        self.add(&JOB_CONTROL)
     }
 
     fn add(&mut self, signals: &[Signal]) -> io::Result<()> {
         for signal in signals {
             let is_new = self.caught.iter().all(|(caught, _)| caught != signal);
-            if is_new && self.ignored & bit(*signal) == 0 {
+            if is_new && !self.ignored.contains(signal) {
                 self.caught.push((*signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?));
             }
         }
@@ -108,19 +111,6 @@ impl Signals {
 /// A terminal that has hung up no longer counts.
 fn has_terminal() -> bool {
     io::stdin().is_terminal() || io::stderr().is_terminal()
-}
-
-/// The signal's bit in the masks that /proc shows.
-pub(crate) fn bit(signal: Signal) -> u64 {
-    1 << (signal.as_raw() - 1)
-}
-
-/// The signals that a process ignores, one [`bit`] each. `process` is its directory in /proc. The mask is empty if it
-/// cannot be read.
-pub(crate) fn ignored_by(process: &Path) -> u64 {
-    let status = std::fs::read_to_string(process.join("status")).unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0)
 }
 
 /// After Ctrl-C on a terminal, terminates this process with SIGINT. A shell shows status 130 either way, but it treats

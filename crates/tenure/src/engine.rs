@@ -38,7 +38,7 @@ pub mod postgres;
 pub mod redis;
 #[cfg(feature = "s3")]
 pub mod s3;
-#[cfg(feature = "sqlite")]
+#[cfg(all(feature = "sqlite", unix))]
 pub mod sqlite;
 #[cfg(feature = "zookeeper")]
 pub mod zookeeper;

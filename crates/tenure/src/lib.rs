@@ -91,14 +91,9 @@
 #![cfg_attr(docsrs, doc(auto_cfg(hide(feature = "_servers", feature = "_tls"))))]
 // The build with all engines still reports the code that none of them uses.
 #![cfg_attr(
-    not(feature = "full"),
+    not(all(feature = "full", unix)),
     allow(dead_code, unused_macros, reason = "each engine uses only a part of the shared code")
 )]
-
-#[cfg(all(feature = "sqlite", not(target_os = "linux")))]
-compile_error!(
-    "the feature `sqlite` of tenure needs Linux; instead of `full`, enable the other features individually"
-);
 
 pub mod blocking;
 pub mod engine;

@@ -30,6 +30,7 @@ from typing import TYPE_CHECKING, Any, Callable
 
 from ._command import command
 from ._errors import Unavailable
+from ._platform import UNWRITABLE_DIRECTORY, wait_as_group
 from ._shutdown import running_helpers
 
 if TYPE_CHECKING:
@@ -50,24 +51,21 @@ _decode = json.JSONDecoder().raw_decode
 def wait_until_readable(descriptors: Sequence[int], timeout: float | None) -> list[int]:
     """Returns the descriptors that are readable. The functions are looked up late, because gevent replaces them."""
     if not hasattr(select, "poll"):
-        return _wait_under_eventlet(descriptors, timeout)
+        return _wait_without_poll(descriptors, timeout)
     poll = select.poll()
     for descriptor in descriptors:
         poll.register(descriptor, select.POLLIN)
     return [descriptor for descriptor, _ in poll.poll(None if timeout is None else timeout * 1000)]
 
 
-def _wait_under_eventlet(descriptors: Sequence[int], timeout: float | None) -> list[int]:
+def _wait_without_poll(descriptors: Sequence[int], timeout: float | None) -> list[int]:
     """eventlet removes ``poll``, so each waiter selects on one descriptor of its own, which stands for all the others.
 
     eventlet allows only one waiter per descriptor. Its ``select`` also resumes a thread once for each descriptor that is ready,
-    and a second time would end whatever the application waits for next.
+    and a second time would end whatever the application waits for next. Some builds of Python for macOS also lack ``poll``.
     """
-    with sys.modules["eventlet.patcher"].original("select").epoll() as group:
-        for descriptor in descriptors:
-            group.register(descriptor, select.POLLIN)
-        select.select((group.fileno(),), (), (), timeout)
-        return [descriptor for descriptor, _ in group.poll(0)]
+    patcher = sys.modules.get("eventlet.patcher")
+    return wait_as_group(patcher.original("select") if patcher else select, descriptors, timeout)
 
 
 def working_directory() -> str | None:
@@ -82,8 +80,8 @@ def _directory_for_helper(directory: str | None) -> str | None:
     # A process that has dropped its privileges can pass on a directory that it could not enter again.
     if directory is None or directory == working_directory():
         return None
-    # No file can be created in /proc, so a relative path fails there instead of naming another store.
-    return directory if os.access(directory, os.X_OK) else "/proc"
+    # A relative path must fail instead of naming another store.
+    return directory if os.access(directory, os.X_OK) else UNWRITABLE_DIRECTORY
 
 
 class Channel:
@@ -135,8 +133,10 @@ class Channel:
 
     def open_pipe(self) -> tuple[int, int]:
         """Returns another non-blocking pipe, which is closed with the channel."""
-        pipe = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        pipe = os.pipe()
         self._descriptors += pipe
+        for descriptor in pipe:
+            os.set_blocking(descriptor, False)
         return pipe
 
     def leave_to_parent(self) -> None:

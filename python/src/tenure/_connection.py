@@ -32,6 +32,7 @@ from typing import TYPE_CHECKING, Any, Callable
 
 from ._channel import Channel, Event, Ticket, wait_until_readable
 from ._errors import log
+from ._platform import BOOT_CLOCK
 from ._request import FINISHED, Request
 
 if TYPE_CHECKING:
@@ -60,7 +61,7 @@ def encode_fields(fields: dict[str, Any]) -> bytes:
 
 
 def boot_clock_ms() -> float:
-    return time.clock_gettime(time.CLOCK_BOOTTIME) * 1000
+    return time.clock_gettime(BOOT_CLOCK) * 1000
 
 
 class Connection:

@@ -4,15 +4,24 @@ from __future__ import annotations
 
 import os
 import posix
-import signal
+import select
 import sys
 import time
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from ._channel import Channel
 
 running_helpers: set[Channel] = set()
+
+
+def _native_select() -> Any:  # noqa: ANN401
+    """Returns a ``select.select`` that waits without the event loop of gevent or eventlet, which is gone at exit."""
+    if "eventlet.patcher" in sys.modules:
+        return sys.modules["eventlet.patcher"].original("select").select
+    if "gevent.monkey" in sys.modules:
+        return sys.modules["gevent.monkey"].get_original("select", "select")
+    return select.select
 
 
 class _ExitGuard:
@@ -33,8 +42,7 @@ class _ExitGuard:
         self._read = posix.read
         self._write = posix.write
         self._now = time.monotonic
-        # This sleeps without the event loop of gevent, which replaces time.sleep.
-        self._wait_for_signals = signal.sigtimedwait
+        self._select = _native_select()
 
     def __del__(self) -> None:
         helpers = [helper for helper in self._helpers if helper.pid == self._getpid()]
@@ -47,7 +55,7 @@ class _ExitGuard:
                 continue
         for helper in helpers:
             while self._now() < deadline and not self._has_exited(helper):
-                self._wait_for_signals((), 0.001)
+                self._select((), (), (), 0.001)
 
     def _has_exited(self, helper: Channel) -> bool:
         try:

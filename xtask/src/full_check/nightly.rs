@@ -23,6 +23,11 @@ pub(crate) const CHECK: Check = Check {
             summary: "Releases, other languages, and the oldest and newest servers",
             plan: compatibility,
         },
+        Stage {
+            name: "platforms",
+            summary: "The backend for macOS, and the command's types there",
+            plan: platforms,
+        },
     ],
 };
 
@@ -85,6 +90,12 @@ fn compatibility(workspace: &Workspace) -> Vec<Group<'_>> {
     }
     running.extend(servers::jobs(workspace, Age::OldestOrNewest));
     vec![Group::new(1, compiling), Group::new(3, running)]
+}
+
+fn platforms(_: &Workspace) -> Vec<Group<'_>> {
+    // With the features of the other stages, only the workspace's own crates are built again.
+    let posix = Step::cargo(&["xtask", "check", "posix"]).env("TENURE_CLOUD", "1");
+    vec![Group::new(1, [Job::xtask(&["check", "macos"]), Job::script(posix)])]
 }
 
 /// Returns a job for each test, in a fixed order that keeps the similar tests of a module apart.

@@ -154,13 +154,13 @@ pub(crate) fn sqlite_path(url: &str) -> PathBuf {
 }
 
 /// Parses a URL. Returns `None` if it is invalid or uses TLS.
-#[cfg(feature = "lab")]
+#[cfg(lab)]
 pub(crate) fn parse_without_tls(url: &str) -> Option<Url> {
     Url::read(url).ok().filter(|url| url.is_secure().is_ok_and(|is_secure| !is_secure))
 }
 
 /// Replaces the hosts of a URL.
-#[cfg(feature = "lab")]
+#[cfg(lab)]
 pub(crate) fn with_hosts(url: &str, hosts: &[std::net::SocketAddr]) -> tenure::Result<String> {
     let parsed = Url::read(url)?;
     let hosts: Vec<String> = hosts.iter().map(ToString::to_string).collect();
@@ -301,7 +301,7 @@ mod tests {
         }
     }
 
-    #[cfg(feature = "lab")]
+    #[cfg(lab)]
     #[test]
     fn replacing_hosts_keeps_the_rest_of_the_url() {
         let hosts = ["127.0.0.1:1", "[::1]:2"].map(|host| host.parse().unwrap());

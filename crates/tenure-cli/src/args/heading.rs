@@ -8,7 +8,7 @@ pub(crate) const SUPERVISION: &str = "Supervision";
 pub(crate) const ELECTION: &str = "Election";
 pub(crate) const FILTERS: &str = "Filters";
 pub(crate) const OUTPUT: &str = "Output";
-#[cfg(feature = "lab")]
+#[cfg(lab)]
 pub(crate) const WORKLOAD: &str = "Workload";
-#[cfg(feature = "lab")]
+#[cfg(lab)]
 pub(crate) const FAULTS: &str = "Faults";

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use clap::{Args as _, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
-#[cfg(feature = "lab")]
+#[cfg(lab)]
 use super::{bench, torture};
 use super::{
     doctor, elect, engines, fence, hold, init, jobs, manual, observe, prune, release, run, tips, who,
@@ -92,7 +92,7 @@ pub(crate) enum Command {
     ///
     /// The benchmark uses keys that begin with `tenure-bench:`, and removes them at the end. It saturates the server,
     /// which slows down the server's other clients.
-    #[cfg(feature = "lab")]
+    #[cfg(lab)]
     Bench(bench::BenchArgs),
 
     /// Inject faults into a locking workload and check the engine's guarantees.
@@ -103,17 +103,17 @@ pub(crate) enum Command {
     ///
     /// The run needs the same permissions as `tenure run`, for keys that begin with `tenure-torture/`.
     #[command(after_help = torture::HELP)]
-    #[cfg(feature = "lab")]
+    #[cfg(lab)]
     Torture(torture::Torture),
 
     /// Check a history that `tenure torture --save` recorded.
     #[command(after_help = torture::judge::HELP)]
-    #[cfg(feature = "lab")]
+    #[cfg(lab)]
     Judge(torture::judge::Judge),
 
     /// Run one worker process for `tenure torture`.
     #[command(hide = true)]
-    #[cfg(feature = "lab")]
+    #[cfg(lab)]
     TortureWorker(torture::worker::WorkerArgs),
 
     /// List the engines in this build, with their capabilities and guarantees.

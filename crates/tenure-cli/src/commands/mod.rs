@@ -1,6 +1,6 @@
 //! The subcommands. [`cli`] lists them, and each has a module with its options, help text and implementation.
 
-#[cfg(feature = "lab")]
+#[cfg(lab)]
 pub(crate) mod bench;
 pub(crate) mod cli;
 pub(crate) mod doctor;
@@ -13,12 +13,12 @@ pub(crate) mod jobs;
 pub(crate) mod manual;
 pub(crate) mod observe;
 pub(crate) mod prune;
-#[cfg(all(test, feature = "lab"))]
+#[cfg(all(test, lab))]
 mod reference;
 pub(crate) mod release;
 pub(crate) mod run;
 mod tips;
-#[cfg(feature = "lab")]
+#[cfg(lab)]
 pub(crate) mod torture;
 pub(crate) mod who;
 
@@ -46,14 +46,14 @@ pub(crate) fn execute(command: Command) -> Result<Exit, Failure> {
         Command::Engines(engines) => engines::engines(&engines),
         Command::Completions(completions) => manual::completions(&completions),
         Command::Man(man) => manual::man(&man),
-        #[cfg(feature = "lab")]
+        #[cfg(lab)]
         Command::Bench(bench) => runtime.block_on(bench::run(bench)),
-        #[cfg(feature = "lab")]
+        #[cfg(lab)]
         Command::Torture(torture) => runtime.block_on(torture::torture(torture)),
-        #[cfg(feature = "lab")]
+        #[cfg(lab)]
         Command::Judge(judge) => torture::judge::judge(&judge),
         Command::Doctor(doctor) => runtime.block_on(doctor::doctor(doctor)),
-        #[cfg(feature = "lab")]
+        #[cfg(lab)]
         Command::TortureWorker(worker) => runtime.block_on(torture::worker::work(worker)),
     }
 }

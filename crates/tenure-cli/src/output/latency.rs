@@ -26,7 +26,7 @@ impl Latencies {
     }
 
     /// Returns a quantile in milliseconds.
-    #[cfg(feature = "lab")]
+    #[cfg(lab)]
     pub(crate) fn quantile(&self, quantile: f64) -> f64 {
         self.0.value_at_quantile(quantile) as f64 / 1e6
     }
@@ -37,7 +37,7 @@ impl Latencies {
     }
 }
 
-#[cfg(feature = "lab")]
+#[cfg(lab)]
 pub(crate) fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }

@@ -34,7 +34,7 @@ impl Progress {
     }
 
     /// Like [`draw`](Progress::draw), with the elapsed seconds in front.
-    #[cfg(feature = "lab")]
+    #[cfg(lab)]
     pub(crate) fn show(&mut self, text: &str) {
         self.draw(&format!("{:>3} s  {text} ", self.elapsed().as_secs()));
     }

@@ -1,21 +1,26 @@
 //! Writes to standard output, and detects when the other end of standard input or output is closed.
 
-use std::io::{self, IsTerminal, Write};
-use std::os::fd::AsFd;
+use std::io::{self, Write};
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
+use nix::sys::signal::{self, SigSet};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
 use rustix::process::Signal;
 use tokio::sync::oneshot;
 use tokio::time;
 
 use crate::exit::{Exit, Failure};
+use crate::platform;
 use crate::signals::Signals;
 
 /// How often a background job checks whether it has moved to the foreground.
 const FOREGROUND_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How often to check whether the reader has made room for a line.
-const WRITABLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How often to check whether the reader has made room for a line, or whether a non-blocking input has data.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The size of one read from standard input.
+const INPUT_BYTES: usize = 16 * 1024;
 
 /// Writes a line and flushes it.
 pub(crate) fn print(line: &str) -> Result<(), Failure> {
@@ -42,7 +47,7 @@ fn is_writable() -> bool {
 /// Waits until a line can be written without waiting for the reader.
 pub(crate) async fn writable() {
     while !is_writable() {
-        time::sleep(WRITABLE_POLL_INTERVAL).await;
+        time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -73,13 +78,19 @@ pub(crate) enum Watched {
 /// Returns a future that completes when a watched stream is closed. It yields status 141 for the output, and 0 for the
 /// input.
 pub(crate) fn closed(watched: Watched) -> Result<impl Future<Output = Exit>, Failure> {
-    let ended = on_a_thread("tenure-streams", move || block_until_closed(watched))?;
+    let output = on_a_thread("tenure-output", platform::block_until_output_is_closed)?;
+    let input = match watched {
+        Watched::Output => None,
+        Watched::InputAndOutput => Some(on_a_thread("tenure-input", || copy_input(&mut io::sink()))?),
+    };
     Ok(async {
-        match ended.await {
-            Ok(Some(exit)) => exit,
-            // A stream that cannot be polled is treated as open.
-            Ok(None) => std::future::pending().await,
-            Err(_) => Exit::Internal,
+        let broken_pipe = Exit::of_signal(Signal::PIPE.as_raw());
+        tokio::select! {
+            // An output that cannot be polled is treated as open.
+            Ok(true) = output => broken_pipe,
+            // A program that exits closes both streams, and the status must not depend on which thread notices first.
+            Some(_) = OptionFuture::from(input) => if platform::is_output_closed() { broken_pipe } else { Exit::OK },
+            else => std::future::pending().await,
         }
     })
 }
@@ -96,39 +107,22 @@ pub(crate) async fn while_output_is_open(
     }
 }
 
-/// Returns `None` if the streams cannot be polled.
-fn block_until_closed(watched: Watched) -> Option<Exit> {
-    let watches_input = watched == Watched::InputAndOutput;
+/// Copies standard input until it ends or `sink` fails. It blocks, and changes the signal mask of its thread.
+pub(crate) fn copy_input(sink: &mut impl Write) {
+    // A background job that reads from its terminal then gets an error. SIGTTIN would stop it, and with it the renewals.
+    let _ = SigSet::from(signal::Signal::SIGTTIN).thread_block();
     let stdin = io::stdin();
-    let stdout = io::stdout();
-    let mut buffer = [0; 4096];
+    let mut buffer = vec![0; INPUT_BYTES];
     loop {
-        let input_events = if watches_input { PollFlags::IN } else { PollFlags::empty() };
-        let mut streams = [PollFd::new(&stdout, PollFlags::empty()), PollFd::new(&stdin, input_events)];
-        let count = if watches_input { 2 } else { 1 };
-        match poll(&mut streams[..count], None) {
-            Err(rustix::io::Errno::INTR) => continue,
-            Err(_) => return None,
-            Ok(_) => {}
-        }
-        let [output, incoming] = streams.map(|stream| stream.revents());
-        if output.intersects(PollFlags::ERR | PollFlags::HUP | PollFlags::NVAL) {
-            return Some(Exit::of_signal(Signal::PIPE.as_raw()));
-        }
-        if watches_input && !incoming.is_empty() && is_in_background(&stdin) {
-            std::thread::sleep(FOREGROUND_POLL_INTERVAL);
-        } else if watches_input && !incoming.is_empty() {
-            match rustix::io::read(stdin.as_fd(), &mut buffer) {
-                Ok(1..) | Err(rustix::io::Errno::INTR | rustix::io::Errno::AGAIN) => {}
-                // Reading from a terminal that has hung up fails.
-                Ok(0) | Err(_) => return Some(Exit::OK),
+        match rustix::io::read(&stdin, &mut buffer[..]) {
+            Ok(length @ 1..) if sink.write_all(&buffer[..length]).is_ok() => {}
+            Err(Errno::INTR) => {}
+            Err(Errno::AGAIN) => std::thread::sleep(POLL_INTERVAL),
+            // A terminal that has hung up has no foreground group.
+            Err(Errno::IO) if nix::unistd::tcgetpgrp(&stdin).is_ok_and(|group| group.as_raw() > 0) => {
+                std::thread::sleep(FOREGROUND_POLL_INTERVAL)
             }
+            Ok(_) | Err(_) => return,
         }
     }
-}
-
-/// Whether this process is in the background of the terminal. Reading would then stop it with SIGTTIN.
-fn is_in_background(stdin: &io::Stdin) -> bool {
-    stdin.is_terminal()
-        && rustix::termios::tcgetpgrp(stdin).is_ok_and(|group| group != rustix::process::getpgrp())
 }

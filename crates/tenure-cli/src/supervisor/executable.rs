@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::Access;
 
 use crate::output::names::quoted;
+use crate::platform;
 
 /// How many bytes of a file the kernel reads to find its shebang.
 const MAX_SHEBANG_BYTES: u64 = 256;
@@ -104,6 +105,7 @@ fn started_by_env(shebang: &str) -> Option<&str> {
     let argument = argument.trim_matches(BLANKS);
     let name = match argument.strip_prefix("-S").or_else(|| argument.strip_prefix("--split-string=")) {
         Some(words) => first_command(words)?,
+        None if platform::SPLITS_SHEBANG => first_command(argument)?,
         None => argument,
     };
     let is_name = !name.is_empty() && !name.starts_with('-') && !name.contains('=');

@@ -14,9 +14,9 @@ use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 
 use super::process::send_start;
-use super::process_tree::{ProcessTree, try_reap};
 use super::protocol::{Order, Report, Start, decode, encode};
 use super::standby::IdleSupervisor;
+use crate::platform::Descendants;
 
 /// How long to wait for killed processes to exit before that is reported.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -28,7 +28,7 @@ pub(crate) struct SupervisorHandle {
     supervisor: Child,
     reports: Lines<BufReader<OwnedReadHalf>>,
     orders: OwnedWriteHalf,
-    tree: ProcessTree,
+    tree: Descendants,
 }
 
 impl SupervisorHandle {
@@ -41,13 +41,13 @@ impl SupervisorHandle {
         liveness: Option<BorrowedFd<'_>>,
     ) -> io::Result<SupervisorHandle> {
         let IdleSupervisor { process, channel } = supervisor;
-        let tree = ProcessTree::below(Pid::from_child(&process));
+        let tree = Descendants::new(Some(Pid::from_child(&process)));
         let files: Vec<_> = std::iter::once(input).chain(liveness).collect();
         send_start(&channel, start, &files)?;
         SupervisorHandle::from_parts(channel, process, tree)
     }
 
-    fn from_parts(ours: Socket, supervisor: Child, tree: ProcessTree) -> io::Result<SupervisorHandle> {
+    fn from_parts(ours: Socket, supervisor: Child, tree: Descendants) -> io::Result<SupervisorHandle> {
         ours.set_nonblocking(true)?;
         let (reports, orders) = UnixStream::from_std(ours)?.into_split();
         Ok(SupervisorHandle { supervisor, reports: BufReader::new(reports).lines(), orders, tree })
@@ -56,13 +56,12 @@ impl SupervisorHandle {
     /// The supervisor's next report, or `None` if the supervisor has died. Cancel safe.
     pub(crate) async fn next(&mut self) -> Option<Report> {
         loop {
-            let argv = self.reports.next_line().await.ok()??;
-            let Some(report) = decode(argv.as_bytes()) else { continue };
+            let line = self.reports.next_line().await.ok()??;
+            let Some(report) = decode(line.as_bytes()) else { continue };
             match &report {
-                Report::Started(group) => self.tree.leader = Pid::from_raw(*group),
-                Report::Detached(pids) => {
-                    self.tree.detached.extend(pids.iter().copied().filter_map(Pid::from_raw))
-                }
+                Report::Started(pid) => self.tree.set_leader(Pid::from_raw(*pid)?),
+                Report::Discovered(pids) => from_raw(pids).for_each(|pid| self.tree.include(pid)),
+                Report::Detached { pids, .. } => from_raw(pids).for_each(|pid| self.tree.exempt(pid)),
                 _ => {}
             }
             return Some(report);
@@ -71,14 +70,14 @@ impl SupervisorHandle {
 
     /// The command's process group, once the command has started.
     pub(crate) fn group(&self) -> Option<Pid> {
-        self.tree.leader
+        self.tree.leader()
     }
 
     /// Sends an order without blocking. Orders are short, and the supervisor reads them immediately. The socket can
     /// fill up only if the supervisor has stalled, and the caller then [takes over](SupervisorHandle::take_over).
     pub(crate) fn order(&self, order: Order) {
         // This bypasses tokio, which does not write until its next poll has found the new socket writable.
-        let _ = send(self.orders.as_ref(), &encode(&order), SendFlags::NOSIGNAL);
+        let _ = send(self.orders.as_ref(), &encode(&order), SendFlags::empty());
     }
 
     /// Resumes a suspended supervisor, which would notice neither the command's exit nor a deadline. Also reaps any
@@ -99,11 +98,13 @@ impl SupervisorHandle {
 
     /// Kills a failed or stalled supervisor and all of the command's processes. Returns false if a process is still
     /// running after [`KILL_TIMEOUT`].
-    pub(crate) fn take_over(&mut self) -> bool {
+    pub(crate) fn take_over(&mut self, valid_until: Moment) -> bool {
+        // Without a subreaper, the command of a stalled supervisor may be found only while that supervisor lives.
+        self.tree.kill(valid_until);
         let _ = self.supervisor.kill();
         let _ = self.supervisor.wait();
         let deadline = Moment::now() + KILL_TIMEOUT;
-        while !self.kill_remaining() {
+        while !self.kill_remaining(valid_until) {
             if Moment::now() >= deadline {
                 return false;
             }
@@ -114,12 +115,15 @@ impl SupervisorHandle {
 
     /// Sends SIGKILL to the processes that are left after a takeover. Returns true once there are none, after which it
     /// must not be called again.
-    pub(crate) fn kill_remaining(&mut self) -> bool {
-        self.tree.kill();
+    pub(crate) fn kill_remaining(&mut self, valid_until: Moment) -> bool {
+        self.tree.kill(valid_until);
         self.tree.reap_orphans(None);
-        // The leader was reparented to this process, like the others.
-        self.tree.remaining().is_empty() && self.tree.leader.is_none_or(try_reap)
+        self.tree.remaining().is_empty() && self.tree.reap_leader()
     }
+}
+
+fn from_raw(pids: &[i32]) -> impl Iterator<Item = Pid> {
+    pids.iter().copied().filter_map(Pid::from_raw)
 }
 
 #[cfg(test)]
@@ -132,7 +136,7 @@ mod tests {
         let supervisor = SupervisorHandle::from_parts(
             ours,
             std::process::Command::new("true").spawn().unwrap(),
-            ProcessTree::new(),
+            Descendants::new(None),
         )
         .unwrap();
         supervisor.order(Order::Terminate);

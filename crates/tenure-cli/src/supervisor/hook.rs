@@ -104,7 +104,7 @@ impl Hook<'_> {
         match execution.monitor(&mut supervisor, &mut session.signals, interval).await {
             Supervision::Finished => supervisor.finish(),
             Supervision::Failed => {
-                supervisor.take_over();
+                supervisor.take_over(held.valid_until());
             }
             Supervision::NotStarted(error) => {
                 supervisor.finish();

@@ -8,7 +8,7 @@
 //! │ ▲
 //! │ │ socket pair      orders go down and reports come up (`protocol`)
 //! ▼ │
-//! └─ supervisor        the same executable, in its own process group; a subreaper
+//! └─ supervisor        the same executable, in its own process group; on Linux a subreaper
 //!    └─ command        the leader of another process group
 //!       └─ descendants
 //! ```
@@ -22,12 +22,12 @@
 //! | [`handle`] | `tenure` | Talks to the supervisor, and takes over if it fails |
 //! | [`terminal`] | `tenure` | Lends the controlling terminal to the command |
 //! | [`process`] | supervisor | The supervisor's event loop and states |
-//! | [`process_tree`] | both | Finds, signals and reaps the command's processes |
+//! | [`process_tree`] | supervisor | Signals the command's processes, which [`crate::platform`] finds |
 //!
 //! # Threads
 //!
 //! In `tenure`, all of this code runs in one task on the main thread. The library renews the lease on its own threads.
-//! The supervisor has one thread and no async runtime. The two processes share no memory, so there are no mutexes.
+//! The supervisor has no async runtime. The two processes share no memory, so there are no mutexes.
 //!
 //! # Invariants
 //!
@@ -36,7 +36,7 @@
 //!    cannot keep the command alive. Deadlines only move forward.
 //! 3. `tenure` releases the lock only after all of the command's processes have exited.
 //! 4. Each of the two processes covers the failure of the other. If `tenure` dies, the supervisor reads end of file and
-//!    stops the command. If the supervisor dies or stalls, `tenure` kills it, inherits its children and kills them.
+//!    stops the command. If the supervisor dies or stalls, `tenure` kills it and the command's processes.
 //!
 //! The user can weaken these invariants: `--on-lost ignore` disables the deadline, and `--release-at-exit` releases the
 //! lock while descendants still run. Descendants that have detached are exempt if the command exits on its own.
@@ -50,8 +50,8 @@
 //! | 2% of the TTL before the lease expires | The supervisor sends SIGKILL. |
 //! | 1% of the TTL before the lease expires | `tenure` takes over, if it knows of the loss and the supervisor is not done. |
 //!
-//! All times are on `CLOCK_BOOTTIME`, which both processes share and which keeps running while the machine is
-//! suspended.
+//! All times are on the clock of [`Moment`](tenure::Moment), which both processes share and which keeps running while
+//! the machine is suspended.
 
 mod executable;
 mod handle;

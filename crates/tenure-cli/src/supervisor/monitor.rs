@@ -18,12 +18,12 @@ use tokio::time;
 
 use super::handle::{STALL_TIMEOUT, SupervisorHandle};
 use super::job::{Job, describe_loss};
-use super::process_tree::{describe, shares_its_group};
 use super::protocol::{OnLost, Order, Report, Setup};
 use super::terminal::{Modes, Terminal};
 use crate::client::held::Held;
 use crate::output::log;
 use crate::output::names::quoted;
+use crate::platform::shares_its_group;
 use crate::signals::Signals;
 
 /// The delay of the first check, which then doubles. An engine may renew immediately after the grant, and the
@@ -121,7 +121,12 @@ impl<'a> Monitor<'a> {
                         self.supervisor.finish();
                         return Outcome::NotStarted(io::Error::from_raw_os_error(errno));
                     }
-                    Some(report) => self.on_report(report),
+                    Some(report) => {
+                        self.on_report(report);
+                        self.check_deadlines();
+                        // After a pause, the next report may say that the command's pids are no longer its own.
+                        continue;
+                    }
                     None => return self.take_over().await,
                 },
                 (key, cause) = self.held.lost(), if self.stop_reason.is_none() => self.on_loss(key, cause),
@@ -205,9 +210,9 @@ impl<'a> Monitor<'a> {
                     terminal.take_back(if was_killed { Modes::Restore } else { Modes::Keep });
                 }
             }
-            Report::Detached(pids) => self.detached.extend(pids.into_iter().map(describe)),
-            Report::Lingering(pids) => {
-                let names = pids.into_iter().map(describe).collect::<Vec<_>>().join(", ");
+            Report::Detached { names, .. } => self.detached.extend(names),
+            Report::Lingering(names) => {
+                let names = names.join(", ");
                 log::notice(&format!(
                     "the command has exited, but its descendants still hold the lock {}: {names}; start \
                      a service with `setsid -f`, or pass --release-at-exit",
@@ -220,7 +225,7 @@ impl<'a> Monitor<'a> {
                     names.join(", ")
                 ));
             }
-            Report::Started(_) | Report::Failed(_) | Report::Finished => {}
+            Report::Started(_) | Report::Discovered(_) | Report::Failed(_) | Report::Finished => {}
         }
     }
 
@@ -315,7 +320,7 @@ impl<'a> Monitor<'a> {
     }
 
     async fn take_over(mut self) -> Outcome {
-        let mut all_exited = self.supervisor.take_over();
+        let mut all_exited = self.supervisor.take_over(self.held.valid_until());
         // A process of another user, or one that is stuck in the kernel, may still be working. A release would let the
         // next holder in beside it.
         if !all_exited && !self.held.remaining().is_zero() {
@@ -328,7 +333,7 @@ impl<'a> Monitor<'a> {
                 return Outcome::KillTimedOut;
             }
             time::sleep(SURVIVOR_POLL_INTERVAL).await;
-            all_exited = self.supervisor.kill_remaining();
+            all_exited = self.supervisor.kill_remaining(self.held.valid_until());
         }
         match self.stop_reason {
             Some(reason) => Outcome::Stopped { reason, stop_signal: self.stop_signal },

@@ -4,7 +4,7 @@
 //! sends [`Start`] and two file descriptors: the command's standard input and, with SQLite, the open file that keeps
 //! the lock alive. Until then the supervisor is [idle](super::standby).
 //!
-//! The supervisor has one thread. It polls the socket, a timer and a `signalfd` for SIGCHLD, and blocks other signals.
+//! The supervisor blocks all signals. One thread waits for the socket, the next deadline and changes of its children.
 //!
 //! # States
 //!
@@ -32,23 +32,20 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use nix::sys::signal::{self, SigSet};
-use nix::sys::signalfd::{SfdFlags, SignalFd};
-use rustix::event::{PollFd, PollFlags, poll};
+use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
     SendFlags, recvmsg, sendmsg,
 };
-use rustix::process::{self, Pid, Signal};
-use rustix::time::{
-    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
-};
+use rustix::process::{Pid, Signal};
 use tenure::Moment;
 
 use super::executable;
-use super::process_tree::{self, Process, ProcessTree, Scope};
+use super::process_tree::{ProcessTree, Scope};
 use super::protocol::{OnLost, Order, Report, Setup, Start, decode, encode};
 use crate::exit::Exit;
 use crate::output::log;
+use crate::platform::{self, Process, Waiter};
 
 /// The first argument of the supervisor's command line. It is internal, so `--help` does not list it.
 pub(crate) const SUBCOMMAND: &str = "guard--";
@@ -64,13 +61,10 @@ const KILL_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long after the command's exit the remaining processes are reported.
 const REPORT_LINGERING_AFTER: Duration = Duration::from_secs(10);
-/// Reading the names of killed processes delays the kill, so only this many are named.
-const MAX_REPORTED_KILLS: usize = 10;
 
-/// Returns a command that re-executes the running program, even if its file has been replaced. The new process is
-/// called `exe` until it renames itself.
+/// Returns a command that re-executes the running program.
 pub(crate) fn current_executable() -> Command {
-    let mut command = Command::new("/proc/self/exe");
+    let mut command = Command::new(platform::own_executable());
     command.arg0(std::env::args_os().next().unwrap_or_else(|| "tenure".into()));
     command
 }
@@ -89,7 +83,7 @@ pub(crate) fn send_start(
     }
     let text = encode(start);
     let message = [text.len().to_ne_bytes().as_slice(), &text].concat();
-    let sent = sendmsg(channel, &[IoSlice::new(&message)], &mut control, SendFlags::NOSIGNAL)?;
+    let sent = sendmsg(channel, &[IoSlice::new(&message)], &mut control, SendFlags::empty())?;
     channel.write_all(&message[sent..])
 }
 
@@ -98,8 +92,7 @@ fn receive_start(mut channel: &UnixStream) -> io::Result<Option<(Start, Vec<Owne
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let mut length = [0; size_of::<usize>()];
-    let received =
-        recvmsg(channel, &mut [IoSliceMut::new(&mut length)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
+    let received = recvmsg(channel, &mut [IoSliceMut::new(&mut length)], &mut control, RecvFlags::empty())?;
     if received.bytes == 0 {
         return Ok(None);
     }
@@ -109,6 +102,7 @@ fn receive_start(mut channel: &UnixStream) -> io::Result<Option<(Start, Vec<Owne
             files.extend(sent);
         }
     }
+    files.iter().try_for_each(|file| fcntl_setfd(file, FdFlags::CLOEXEC))?;
     channel.read_exact(&mut length[received.bytes..])?;
     let mut text = vec![0; usize::from_ne_bytes(length)];
     channel.read_exact(&mut text)?;
@@ -124,9 +118,9 @@ pub(crate) fn main(command: &[OsString]) -> Exit {
 }
 
 fn serve(command: &[OsString]) -> io::Result<()> {
-    let _ = rustix::thread::set_name(c"tenure-guard");
+    platform::set_process_name(c"tenure-guard");
     let channel = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-    process::set_child_subreaper(Some(process::getpid()))?;
+    platform::adopt_orphans()?;
     let mut tree = ProcessTree::new();
 
     let Some((Start { setup, variables }, files)) = receive_start(&channel)? else { return Ok(()) };
@@ -135,7 +129,11 @@ fn serve(command: &[OsString]) -> io::Result<()> {
     // The other descriptors stay open until this function returns, which is when no process of the command is left.
     let _liveness: Vec<OwnedFd> = files.collect();
     match start(command, &variables, input) {
-        Ok(leader) => tree.leader = Some(leader),
+        Ok(leader) => {
+            // A write error is ignored, because the first read detects that `tenure` is gone.
+            let _ = (&channel).write_all(&encode(&Report::Started(leader.as_raw_pid())));
+            tree.descendants.set_leader(leader);
+        }
         Err(error) => {
             let errno = error.raw_os_error().unwrap_or_else(|| rustix::io::Errno::INVAL.raw_os_error());
             return (&channel).write_all(&encode(&Report::Failed(errno)));
@@ -189,8 +187,7 @@ struct CommandExit {
 impl CommandExit {
     /// Whether a descendant is meant to outlive the command, as with `setsid` or `nohup`.
     fn is_detached(&self, descendant: &Process) -> bool {
-        descendant.has_own_session()
-            || (!self.ignored_hup && process_tree::ignores(descendant.pid, Signal::HUP))
+        descendant.has_own_session() || (!self.ignored_hup && platform::ignores(descendant.pid, Signal::HUP))
     }
 }
 
@@ -198,6 +195,8 @@ struct Supervisor {
     channel: UnixStream,
     /// The bytes of the next order that were read so far.
     buffer: Vec<u8>,
+    /// The bytes of the reports for which the socket had no room.
+    unsent: Vec<u8>,
     /// Whether `tenure` has closed the socket, which means that it has died or dropped its handle.
     is_orphan: bool,
     setup: Setup,
@@ -206,8 +205,9 @@ struct Supervisor {
     /// Whether the command has received a signal that asks it to exit.
     stop_requested: bool,
     command_exit: Option<CommandExit>,
-    children: SignalFd,
-    timer: OwnedFd,
+    /// Whether the stop request was SIGINT.
+    was_interrupted: bool,
+    waiter: Waiter,
 }
 
 impl Supervisor {
@@ -217,68 +217,85 @@ impl Supervisor {
         let mut mask = SigSet::all();
         mask.remove(signal::Signal::SIGABRT);
         mask.thread_block()?;
-        let mask = SigSet::from(signal::Signal::SIGCHLD);
         channel.set_nonblocking(true)?;
         Ok(Supervisor {
             channel,
             buffer: Vec::new(),
+            unsent: Vec::new(),
             is_orphan: false,
             setup,
             tree,
             phase: Phase::Running,
             stop_requested: false,
             command_exit: None,
-            children: SignalFd::with_flags(&mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?,
-            timer: timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?,
+            was_interrupted: false,
+            waiter: Waiter::new()?,
         })
     }
 
-    /// Sends a report. A write error is ignored, because the next read detects that `tenure` is gone.
-    fn report(&self, report: Report) {
-        let _ = (&self.channel).write_all(&encode(&report));
+    fn report(&mut self, report: Report) {
+        self.unsent.extend(encode(&report));
+        self.flush();
+    }
+
+    /// Sends what the socket accepts. An error is ignored, because the next read detects that `tenure` is gone.
+    fn flush(&mut self) {
+        while !self.unsent.is_empty()
+            && let Ok(length @ 1..) = (&self.channel).write(&self.unsent)
+        {
+            self.unsent.drain(..length);
+        }
     }
 
     /// Runs until no process of the command is left.
     fn run(&mut self) -> io::Result<()> {
-        if let Some(leader) = self.tree.leader {
-            self.report(Report::Started(leader.as_raw_pid()));
-        }
         loop {
             self.check_command();
             self.terminate_after_cleanup();
             self.enforce_deadlines();
+            self.report_discoveries();
+            self.flush();
             if self.is_done() {
                 // Processes that were just killed would still be visible as zombies.
-                self.tree.reap_orphans(None);
+                self.tree.reap_orphans();
                 break;
             }
-            self.set_timer()?;
-            self.wait()?;
-            self.tree.reap_orphans(None);
+            let channel = (!self.is_orphan).then(|| self.channel.as_fd());
+            self.waiter.wait(channel, self.next_deadline())?;
+            self.tree.reap_orphans();
             // The meaning of a signal depends on whether the command has exited, and both may have happened during the
             // wait.
             self.check_command();
             self.read_orders();
         }
-        self.tree.reap();
+        self.tree.descendants.reap_leader();
+        // No deadline is left, so the last reports can wait for room.
+        self.channel.set_nonblocking(false)?;
         self.report(Report::Finished);
         Ok(())
     }
 
+    fn report_discoveries(&mut self) {
+        let pids = self.tree.descendants.discover();
+        if !pids.is_empty() {
+            self.report(Report::Discovered(raw(&pids)));
+        }
+    }
+
     fn check_command(&mut self) {
-        if let Some(signal) = self.tree.suspending_signal() {
+        if let Some(signal) = self.tree.descendants.suspending_signal() {
             self.report(Report::Suspended(signal));
         }
         if self.command_exit.is_some() {
             return;
         }
-        if let Some(status) = self.tree.exit_status() {
+        if let Some(status) = self.tree.descendants.exit_status() {
             // The low bits of a `wait` status are the signal that terminated the process.
             let signal = status & 0x7f;
             self.stop_requested |= signal == Signal::HUP.as_raw();
             let was_voluntary = signal == 0 && !self.stop_requested && self.phase == Phase::Running;
             let ignored_hup =
-                self.tree.leader.is_some_and(|leader| process_tree::ignores(leader, Signal::HUP));
+                self.tree.descendants.leader().is_some_and(|leader| platform::ignores(leader, Signal::HUP));
             self.command_exit = Some(CommandExit {
                 at: Moment::now(),
                 was_voluntary,
@@ -296,11 +313,16 @@ impl Supervisor {
     /// get a second signal, which many programs treat as a request to abort. It needs no deadline either, because the
     /// lock is still being renewed.
     fn terminate_after_cleanup(&mut self) {
-        if !self.stop_requested || self.command_exit.is_none() || self.phase != Phase::Running {
+        let Some(command_exit) = &self.command_exit else { return };
+        if !self.stop_requested || self.phase != Phase::Running {
             return;
         }
+        // A script's background jobs ignore SIGINT. Where that cannot be seen, they would seem to clean up forever.
+        let is_overdue = !platform::SEES_IGNORED_SIGNALS
+            && self.was_interrupted
+            && Moment::now() >= command_exit.at + self.setup.grace;
         self.tree.request_stop_of_orphans();
-        if !self.tree.is_cleaning_up() {
+        if is_overdue || !self.tree.is_cleaning_up() {
             self.terminate(self.setup.grace);
         }
     }
@@ -311,15 +333,15 @@ impl Supervisor {
         let Some(command_exit) = &mut self.command_exit else { return false };
         let ignores_descendants =
             self.setup.release_at_exit && !self.stop_requested && self.phase == Phase::Running;
-        if ignores_descendants || !self.tree.has_descendants() {
+        if ignores_descendants || !self.tree.descendants.any_remain() {
             return true;
         }
-        let mut remaining = self.tree.remaining();
+        let mut remaining = self.tree.descendants.remaining();
         if command_exit.was_voluntary && self.phase == Phase::Running {
             remaining.retain(|member| command_exit.is_detached(member));
             self.exempt(&remaining);
             // Scan again, because the descendants of detached processes are exempt too.
-            remaining = self.tree.remaining();
+            remaining = self.tree.descendants.remaining();
         }
         let Some(command_exit) = &mut self.command_exit else { return false };
         if !remaining.is_empty()
@@ -327,15 +349,19 @@ impl Supervisor {
             && Moment::now() >= command_exit.at + REPORT_LINGERING_AFTER
         {
             command_exit.lingering_reported = true;
-            self.report(Report::Lingering(raw_pids(&remaining)));
+            self.report(Report::Lingering(self.tree.describe(&pids_of(&remaining))));
         }
         remaining.is_empty()
     }
 
     fn exempt(&mut self, detached: &[Process]) {
-        if !detached.is_empty() {
-            self.tree.detached.extend(detached.iter().map(|member| member.pid));
-            self.report(Report::Detached(raw_pids(detached)));
+        if detached.is_empty() {
+            return;
+        }
+        let pids = pids_of(detached);
+        self.report(Report::Detached { pids: raw(&pids), names: self.tree.describe(&pids) });
+        for pid in pids {
+            self.tree.descendants.exempt(pid);
         }
     }
 
@@ -375,18 +401,17 @@ impl Supervisor {
                 let scope = if self.command_exit.is_some() { Scope::All } else { Scope::Orphans };
                 self.tree.terminate_outside_group(scope);
             }
-            Phase::Killing => self.tree.kill(),
+            Phase::Killing => self.tree.descendants.kill(self.setup.valid_until),
         }
     }
 
-    fn report_kill(&self) {
-        let mut pids = raw_pids(&self.tree.remaining());
+    fn report_kill(&mut self) {
+        let mut pids = pids_of(&self.tree.descendants.remaining());
         if self.command_exit.is_none() {
-            pids.extend(self.tree.leader.map(Pid::as_raw_pid));
+            pids.extend(self.tree.descendants.leader());
         }
         if !pids.is_empty() {
-            let names = pids.into_iter().take(MAX_REPORTED_KILLS).map(process_tree::describe).collect();
-            self.report(Report::Killed(names));
+            self.report(Report::Killed(self.tree.describe(&pids)));
         }
     }
 
@@ -398,6 +423,7 @@ impl Supervisor {
         }
         self.phase = match self.phase {
             Phase::Running => {
+                self.tree.descendants.survey(kill_at.since(Moment::now()) / 2);
                 self.tree.signal_and_resume(Signal::TERM);
                 Phase::Terminating { kill_at }
             }
@@ -406,9 +432,14 @@ impl Supervisor {
         };
     }
 
-    /// Sets the timer to the next deadline. Its clock keeps running while the machine is suspended.
-    fn set_timer(&self) -> io::Result<()> {
-        let next = match self.phase {
+    /// Finds the descendants before a forwarded signal ends their parents, without missing a deadline.
+    fn survey(&mut self) {
+        let timeout = self.next_deadline().map_or(Duration::MAX, |deadline| deadline.since(Moment::now()));
+        self.tree.descendants.survey(timeout / 2);
+    }
+
+    fn next_deadline(&self) -> Option<Moment> {
+        match self.phase {
             Phase::Running => {
                 // No event announces that a process has detached, so the supervisor polls.
                 let next_poll = self.command_exit.as_ref().map(|command_exit| {
@@ -419,30 +450,7 @@ impl Supervisor {
             }
             Phase::Terminating { kill_at } => Some(kill_at.min(Moment::now() + POLL_INTERVAL)),
             Phase::Killing => Some(Moment::now() + KILL_POLL_INTERVAL),
-        };
-        // Zero disarms the timer, so it is used only when there is no deadline. A time in the past fires immediately.
-        let nanos = next.map_or(0, |next| next.as_nanos().max(1));
-        let value = Duration::from_nanos(nanos).try_into().map_err(io::Error::other)?;
-        let times = Itimerspec { it_interval: Timespec::default(), it_value: value };
-        timerfd_settime(&self.timer, TimerfdTimerFlags::ABSTIME, &times)?;
-        Ok(())
-    }
-
-    fn wait(&self) -> io::Result<()> {
-        let mut watched = vec![
-            PollFd::new(&self.children, PollFlags::IN),
-            PollFd::new(&self.timer, PollFlags::IN),
-            PollFd::new(&self.channel, PollFlags::IN),
-        ];
-        if self.is_orphan {
-            watched.pop();
         }
-        match poll(&mut watched, None) {
-            Ok(_) | Err(rustix::io::Errno::INTR) => {}
-            Err(error) => return Err(error.into()),
-        }
-        while let Ok(Some(_)) = self.children.read_signal() {}
-        Ok(())
     }
 
     fn read_orders(&mut self) {
@@ -477,15 +485,18 @@ impl Supervisor {
                 }
                 Signal::INT | Signal::TERM => {
                     self.stop_requested = true;
+                    self.was_interrupted = signal == Signal::INT;
+                    self.survey();
                     self.tree.request_stop(signal);
                 }
                 // Many programs survive these two on purpose: SIGHUP reloads a configuration, and SIGQUIT dumps a JVM's
                 // threads.
                 Signal::HUP | Signal::QUIT => {
                     self.stop_requested |= signal == Signal::QUIT;
+                    self.survey();
                     self.tree.signal_and_resume(signal);
                 }
-                other => self.tree.signal(other),
+                other => self.tree.descendants.signal_group(other),
             },
             Order::Terminate => self.terminate(self.setup.grace),
             Order::Kill => self.phase = Phase::Killing,
@@ -493,6 +504,10 @@ impl Supervisor {
     }
 }
 
-fn raw_pids(processes: &[Process]) -> Vec<i32> {
-    processes.iter().map(|member| member.pid.as_raw_pid()).collect()
+fn pids_of(processes: &[Process]) -> Vec<Pid> {
+    processes.iter().map(|member| member.pid).collect()
+}
+
+fn raw(pids: &[Pid]) -> Vec<i32> {
+    pids.iter().map(|pid| pid.as_raw_pid()).collect()
 }

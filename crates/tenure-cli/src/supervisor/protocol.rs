@@ -70,10 +70,12 @@ pub(crate) enum Report {
     Expiring,
     /// The command has exited with this `wait` status. Its descendants may still be running.
     Exited(i32),
-    /// These descendants are still running, long after the command has exited.
-    Lingering(Vec<i32>),
+    /// The descendants with these names are still running, long after the command has exited.
+    Lingering(Vec<String>),
+    /// These descendants have left the command's group. Without a subreaper, `tenure` might not find them by itself.
+    Discovered(Vec<i32>),
     /// These descendants have detached, and continue without the lock.
-    Detached(Vec<i32>),
+    Detached { pids: Vec<i32>, names: Vec<String> },
     /// The grace period is over, and the processes with these names are killed.
     Killed(Vec<String>),
     /// No supervised process is left. This is the last report.
@@ -145,8 +147,9 @@ mod tests {
             Report::Suspended(20),
             Report::Expiring,
             Report::Exited(256),
-            Report::Lingering(vec![7]),
-            Report::Detached(vec![7, 8]),
+            Report::Lingering(vec!["tee (8)".to_owned()]),
+            Report::Discovered(vec![7, 8]),
+            Report::Detached { pids: vec![9], names: vec!["nginx (9)".to_owned()] },
             Report::Killed(vec!["sleep (7)".to_owned()]),
             Report::Finished,
         ] {

@@ -14,6 +14,7 @@ use std::process::{Child, Stdio};
 use rustix::process::{self, Pid, WaitId, WaitIdOptions};
 
 use super::process::{SUBCOMMAND, current_executable};
+use crate::platform;
 
 /// A supervisor that has not been told to start its command.
 pub(super) struct IdleSupervisor {
@@ -25,7 +26,7 @@ impl IdleSupervisor {
     /// Starts a supervisor for the command `argv`.
     pub(super) fn spawn(argv: &[OsString]) -> io::Result<IdleSupervisor> {
         // If the supervisor dies, this process inherits its children.
-        process::set_child_subreaper(Some(process::getpid()))?;
+        platform::adopt_orphans()?;
         let (channel, theirs) = UnixStream::pair()?;
         let mut command = current_executable();
         command.arg(SUBCOMMAND).arg("--").args(argv);

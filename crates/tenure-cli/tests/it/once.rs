@@ -178,7 +178,11 @@ fn expected_outcomes_print_nothing() {
 fn quiet_suppresses_notices() {
     let bench = Bench::new();
     for (how, message) in [("-v", "detached from the command"), ("-q", "")] {
-        let end = bench.run(&[how, "k", "--", "setsid", "sh", "-c", "echo $$ > far; exec sleep 600"]).end();
+        // The POSIX backend reports only a process that `ps` has shown while its parent lived.
+        let pause = if cfg!(tenure_posix) { 5 } else { 0 };
+        let end = bench
+            .sh(&[how, "k"], &format!("setsid sh -c 'echo $$ > far; exec sleep 600' & sleep {pause}"))
+            .end();
         kill(&bench.until_written("far"), Signal::KILL);
         bench.remove(&["far"]);
         assert!(

@@ -149,7 +149,9 @@ fn one_stop_request_is_one_signal_for_a_program_below_a_script() {
     ] {
         let bench = Bench::new();
         bench.write("program.py", CLEANS_UP);
-        let run = bench.sh(&["--grace=200ms", "k"], script);
+        // The POSIX backend limits a cleanup after SIGINT to the grace period.
+        let grace = if cfg!(tenure_posix) && signal == Signal::INT { "--grace=10s" } else { "--grace=200ms" };
+        let run = bench.sh(&[grace, "k"], script);
         bench.until_written("started");
         run.signal(signal);
         bench.until_written("log");
@@ -160,6 +162,16 @@ fn one_stop_request_is_one_signal_for_a_program_below_a_script() {
         run.exits(128 + signal.as_raw()).omits("killed");
         assert_eq!(bench.read("log"), expected, "{script}");
     }
+}
+
+/// A script's background jobs ignore SIGINT.
+#[test]
+fn an_interrupt_ends_the_background_jobs_of_a_script() {
+    let bench = Bench::new();
+    let run = bench.sh(&["--grace=200ms", "k"], "sh -c 'echo $$ > started; exec sleep 600' & wait");
+    let job = bench.until_written("started");
+    run.end_by(Signal::INT).exits(130);
+    assert!(!runs(&job));
 }
 
 #[test]
@@ -182,5 +194,10 @@ fn a_process_that_ignores_the_stop_request_is_killed_and_reported() {
     let run = bench.sh(&["--grace=200ms", "k"], script);
     let name = format!("/proc/{}/comm", bench.until_written("started"));
     until("the shell has become sleep", || std::fs::read_to_string(&name).unwrap() == "sleep\n");
+    // The POSIX backend takes that process to be cleaning up, until the second request.
+    if cfg!(tenure_posix) {
+        run.signal(Signal::TERM);
+        run.until_stderr_has("its descendants still hold the lock");
+    }
     run.end_by(Signal::TERM).exits(143).says("killed sleep");
 }

@@ -217,13 +217,86 @@ fn detached_descendants_continue_without_the_lock() {
         // This process detaches only after a delay.
         "(sleep 0.2; exec setsid bash -c 'echo $$ > far; exec sleep 600') &",
     ] {
-        let end = script(&bench, &[], start).exits(0);
+        // The POSIX backend sees no ignored signals, and names only the processes that `ps` has shown.
+        let options: &[&str] =
+            if cfg!(tenure_posix) && start.starts_with("nohup") { &["--release-at-exit"] } else { &[] };
+        let end = script(&bench, options, start).exits(0);
         let far = bench.until_written("far");
         assert!(runs(&far), "{start}");
-        assert!(end.err.contains(&format!("({far})")) && end.err.lines().count() == 1, "{}", end.err);
+        let is_named = end.err.contains(&format!("({far})")) && end.err.lines().count() == 1;
+        assert!(is_named || (cfg!(tenure_posix) && end.err.is_empty()), "{}", end.err);
         assert_eq!(bench.stored_keys(), [""; 0]);
         kill(&far, Signal::KILL);
         bench.remove(&["far"]);
+    }
+}
+
+/// Their report does not fit into the socket of a suspended `tenure` if each has its own message.
+#[cfg(not(tenure_posix))]
+#[test]
+fn many_detached_descendants_survive_a_late_reader() {
+    let bench = Bench::new();
+    let script = "for i in $(seq 400); do setsid sleep 600 & echo $! >> far; done; \
+                  echo > started; until [ -e go ]; do sleep 0.1; done";
+    let run = bench.sh(&["--ttl", "1h", "k"], script);
+    bench.until_written("started");
+    run.signal(Signal::STOP);
+    bench.write("go", "");
+    until("the supervisor has finished", || !runs(&supervisor_of(&run)));
+    let end = run.end_by(Signal::CONT);
+    let survivors =
+        bench.read("far").lines().filter(|pid| runs(pid)).map(|pid| kill(pid, Signal::KILL)).count();
+    assert_eq!((end.code(), survivors), (0, 400), "{end:?}");
+}
+
+#[test]
+fn a_suspended_command_keeps_its_lock() {
+    let bench = Bench::new();
+    let run = bench.sh(&["--ttl", "3s", "k"], "echo $$ > leader; kill -STOP $$; exit 3");
+    let leader = bench.until_written("leader");
+    let stat = format!("/proc/{leader}/stat");
+    until("it is suspended", || std::fs::read_to_string(&stat).unwrap().contains(") T "));
+    bench.run(&["--wait", "1s", "k", "--", "true"]).exits(75);
+    kill(&leader, Signal::CONT);
+    run.exits(3);
+}
+
+/// The POSIX backend must have seen the orphan while its parent lived, and must have told `tenure` of it.
+#[test]
+fn an_orphan_in_another_group_is_killed_with_the_supervisor() {
+    let bench = Bench::new();
+    let script = "bash -c 'set -m; sleep 600 & echo $! > far; sleep 5'; echo > orphaned; exec sleep 600";
+    let run = bench.sh(&["k"], script);
+    bench.until_written("orphaned");
+    kill(&supervisor_of(&run), Signal::KILL);
+    run.exits(70);
+    assert!(!runs(&bench.until_written("far")));
+}
+
+#[test]
+fn a_ps_that_hangs_or_fails_delays_no_kill() {
+    for ps in ["exec sleep 20", "exit 0", "exit 1"] {
+        let bench = Bench::new();
+        bench.install("ps", &format!("#!/bin/sh\n{ps}\n"));
+        let mut command = Command::new("unshare");
+        command.args([
+            "-rm",
+            "sh",
+            "-c",
+            r#"mount --bind ps /bin/ps && exec "$@""#,
+            "sh",
+            env!("CARGO_BIN_EXE_tenure"),
+        ]);
+        command.args(["run", "--engine", &bench.url(), "--ttl", "5s", "k", "--", "sh", "-c"]);
+        let run = command
+            .arg("trap '' TERM; echo $$ > leader; exec sleep 600")
+            .current_dir(bench.file(""))
+            .launch();
+        let leader = bench.until_written("leader");
+        run.signal(Signal::STOP);
+        bench.until_held("k", false);
+        assert!(!runs(&leader), "{ps}");
+        run.end_by(Signal::CONT).exits(76);
     }
 }
 

@@ -32,4 +32,5 @@ mod load {
 mod release {
     mod earlier_scripts;
     mod maintenance;
+    mod windows;
 }

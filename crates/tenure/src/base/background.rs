@@ -58,7 +58,7 @@ pub trait Clock: fmt::Debug + Send + Sync + 'static {
     }
 }
 
-/// The machine's `CLOCK_BOOTTIME`.
+/// The machine's own clocks.
 #[derive(Clone, Copy, Debug)]
 struct BootClock;
 

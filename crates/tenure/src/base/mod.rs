@@ -9,6 +9,7 @@ pub(crate) mod error;
 pub(crate) mod guarantees;
 pub(crate) mod key;
 pub(crate) mod observe;
+pub(crate) mod platform;
 pub(crate) mod process;
 pub(crate) mod request_slots;
 pub(crate) mod shutdown;

@@ -2,8 +2,7 @@
 
 /// Returns `<pid>@<host>`. Each character of the host that `is_allowed` rejects becomes `_`.
 pub(crate) fn escaped_label(is_allowed: impl Fn(char) -> bool) -> String {
-    let system = rustix::system::uname();
-    let host = system.nodename().to_string_lossy().replace(|character| !is_allowed(character), "_");
+    let host = super::platform::host_name().replace(|character| !is_allowed(character), "_");
     format!("{}@{host}", std::process::id())
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::error::{Error, ErrorKind, Result};
 use super::guarantees::Guarantees;
+use super::platform;
 
 /// The default TTL of a lock. [`Lock::ttl`](crate::Lock::ttl) and the `ttl` parameter of the URL override it.
 pub const DEFAULT_TTL: Duration = Duration::from_secs(30);
@@ -17,18 +18,13 @@ pub(crate) const MAX_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 /// The default request timeout.
 pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The monotonic clock that keeps running while the machine is suspended.
-#[cfg(not(target_vendor = "apple"))]
-const SUSPEND_AWARE_CLOCK: rustix::time::ClockId = rustix::time::ClockId::Boottime;
-#[cfg(target_vendor = "apple")]
-const SUSPEND_AWARE_CLOCK: rustix::time::ClockId = rustix::time::ClockId::Monotonic;
-
 /// A point in time on the client's monotonic clock.
 ///
-/// The clock is `CLOCK_BOOTTIME` on Linux and `CLOCK_MONOTONIC` on macOS. It keeps running while the machine is
-/// suspended, so a lease does not outlive its TTL because a laptop slept.
+/// The clock is `CLOCK_BOOTTIME` on Linux, `CLOCK_MONOTONIC` on macOS, and the performance counter on Windows. It keeps
+/// running while the machine is suspended, so a lease does not outlive its TTL because a laptop slept.
 ///
-/// Moments can be compared only within one machine. They are not wall-clock times.
+/// Moments can be compared only within one machine, and on Windows only within one process. They are not wall-clock
+/// times.
 #[doc(alias = "Instant")]
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Moment(u64);
@@ -37,9 +33,7 @@ impl Moment {
     /// Returns the current time by the machine's clock.
     #[must_use]
     pub fn now() -> Moment {
-        let time = rustix::time::clock_gettime(SUSPEND_AWARE_CLOCK);
-        let nanos = i128::from(time.tv_sec) * 1_000_000_000 + i128::from(time.tv_nsec);
-        Moment(u64::try_from(nanos).unwrap_or(0))
+        Moment(0) + platform::suspend_aware_clock()
     }
 
     /// Returns the moment `nanos` nanoseconds after the clock's origin. This is meant for implementations of
@@ -85,10 +79,9 @@ impl Sub<Duration> for Moment {
 }
 
 /// Returns the time since the Unix epoch by the machine's wall clock.
+#[allow(clippy::disallowed_methods, reason = "this is the wall clock of `Background`")]
 pub(crate) fn since_1970() -> Duration {
-    let time = rustix::time::clock_gettime(rustix::time::ClockId::Realtime);
-    let nanos = i128::from(time.tv_sec) * 1_000_000_000 + i128::from(time.tv_nsec);
-    Duration::from_nanos(u64::try_from(nanos).unwrap_or(0))
+    std::time::UNIX_EPOCH.elapsed().unwrap_or_default()
 }
 
 /// Returns the clock drift allowance for a TTL, which is 2% of it plus 2 ms. A lease's validity is shortened by this

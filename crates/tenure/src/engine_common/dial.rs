@@ -46,8 +46,9 @@ pub(crate) async fn connect(
     // Nagle's algorithm would delay a small request until the previous one is acknowledged.
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(&stream, true)?;
-    sockopt::set_tcp_keepidle(&stream, idle)?;
-    sockopt::set_tcp_keepintvl(&stream, interval)?;
+    // Older versions of Windows reject these times, and their defaults are no reason to fail.
+    let _ = sockopt::set_tcp_keepidle(&stream, idle);
+    let _ = sockopt::set_tcp_keepintvl(&stream, interval);
     Ok(stream)
 }
 

@@ -89,7 +89,7 @@ fn printed(url: &str) -> String {
     append_result(&mut printed, crate::engine::etcd::Etcd::options(url));
     #[cfg(feature = "zookeeper")]
     append_result(&mut printed, crate::engine::zookeeper::Zookeeper::options(url));
-    #[cfg(feature = "sqlite")]
+    #[cfg(all(feature = "sqlite", unix))]
     append_result(&mut printed, Url::read_sqlite(url));
     printed
 }

@@ -12,6 +12,7 @@ pub use self::external::{Connect, register};
 use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::Guarantees;
+use crate::base::platform;
 use crate::base::url::password::warn_about_fragment;
 use crate::base::url::redact::{self, Redactor};
 use crate::base::url::schemes::{KUBERNETES, feature_of, rewriting_advice, scheme};
@@ -73,7 +74,7 @@ const ROWS: &[Row] = &[
     row!(redis::cluster),
     #[cfg(feature = "redis-plain")]
     row!(redis::redlock),
-    #[cfg(feature = "sqlite")]
+    #[cfg(all(feature = "sqlite", unix))]
     local_row!(sqlite),
     #[cfg(feature = "postgres")]
     row!(postgres),
@@ -158,6 +159,10 @@ pub(crate) fn find(url: &str) -> Result<&'static Row> {
 
 fn no_engine(url: &str) -> Error {
     let scheme = scheme(url);
+    if scheme == "sqlite" && !platform::IS_UNIX {
+        return Error::new(ErrorKind::Unsupported, "the SQLite engine does not run on Windows")
+            .advice("use an engine with a server, or memory: for tests");
+    }
     if let Some(feature) = feature_of(scheme) {
         return Error::new(ErrorKind::Invalid, format!("this build has no engine for {scheme}:"))
             .advice(format!("enable the feature {feature} of the crate tenure"));

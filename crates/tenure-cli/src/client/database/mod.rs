@@ -35,7 +35,7 @@ pub(crate) enum Database {
 /// An open connection, with the fence that accesses its high-water marks.
 pub(crate) enum DatabaseConnection {
     /// The string is the name of the schema.
-    #[cfg_attr(not(feature = "lab"), allow(dead_code, reason = "only `delete_keys` reads the schema"))]
+    #[cfg_attr(not(lab), allow(dead_code, reason = "only `delete_keys` reads the schema"))]
     Postgres(PgConnection, String, Fence<sqlx::Postgres>),
     Mysql(MySqlConnection, Fence<MySql>),
     Sqlite(SqliteConnection, Fence<Sqlite>),
@@ -106,7 +106,7 @@ fn mysql(url: &str) -> Result<Database> {
 }
 
 /// Deletes the database rows of all keys with this prefix. Does nothing for engines that have no schema.
-#[cfg(feature = "lab")]
+#[cfg(lab)]
 pub(crate) async fn delete_keys_with_prefix(url: &str, starts_with: &str) -> Result<()> {
     if tenure::init_script(url)?.is_none() {
         return Ok(());
@@ -194,7 +194,7 @@ impl DatabaseConnection {
 
     /// Deletes all rows of the keys with this prefix. The keys must never be used again, because their tokens would
     /// restart.
-    #[cfg(feature = "lab")]
+    #[cfg(lab)]
     pub(crate) async fn delete_keys(&mut self, starts_with: &str) -> Result<()> {
         self.check_writable().await?;
         self.on_postgres("begin").await?;
@@ -284,7 +284,7 @@ fn is_rejected_login(rejection: &dyn sqlx::error::DatabaseError) -> bool {
     })
 }
 
-#[cfg(feature = "lab")]
+#[cfg(lab)]
 fn deletion_error(error: sqlx::Error) -> Error {
     let code = error.as_database_error().and_then(|error| error.code().map(|code| code.into_owned()));
     match code.as_deref() {

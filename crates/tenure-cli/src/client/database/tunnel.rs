@@ -4,7 +4,6 @@
 //! certificate. It accepts neither an existing stream nor a rustls configuration, but it does accept a Unix socket.
 //! This module therefore opens the TLS connection itself and relays it through a local socket.
 
-use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 use std::io;
 
 use sqlx::postgres::PgSslMode;
@@ -15,6 +14,7 @@ use tokio::net::UnixListener;
 use tokio_rustls::TlsConnector;
 
 use super::postgres::Server;
+use crate::platform::SocketDirectory;
 
 /// PostgreSQL's `SSLRequest` message: the length, followed by the code 1234 5679.
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
@@ -45,9 +45,8 @@ pub(super) async fn connect(
         .into());
     }
     let mut remote = tls.connect(host.to_owned().try_into().map_err(io::Error::other)?, stream).await?;
-    // An abstract socket leaves no file behind, and needs no writable directory.
-    let socket_directory = format!("\0tenure-{:x}", RandomState::new().build_hasher().finish());
-    let listener = UnixListener::bind(format!("{socket_directory}/.s.PGSQL.{port}"))?;
+    let directory = SocketDirectory::create()?;
+    let listener = UnixListener::bind(directory.path().join(format!(".s.PGSQL.{port}")))?;
     let mut relay = tokio::spawn(async move {
         loop {
             let (mut local, _) = listener.accept().await?;
@@ -58,7 +57,7 @@ pub(super) async fn connect(
             }
         }
     });
-    let connected = server.clone().socket(socket_directory).ssl_mode(PgSslMode::Disable).connect().await;
+    let connected = server.clone().socket(directory.path()).ssl_mode(PgSslMode::Disable).connect().await;
     if let Err(sqlx::Error::Io(_)) = &connected
         && let Ok(Err(cause)) = (&mut relay).await
     {

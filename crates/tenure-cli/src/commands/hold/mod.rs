@@ -112,7 +112,7 @@ async fn keyboard_signal(signals: &mut Signals) -> Signal {
     }
 }
 
-/// Milliseconds on `CLOCK_BOOTTIME`, which all processes of a machine share.
+/// Milliseconds on the boot clock, which is that of [`Moment`] and which all processes of a machine share.
 fn boot_millis(moment: Moment) -> u64 {
     moment.as_nanos() / 1_000_000
 }

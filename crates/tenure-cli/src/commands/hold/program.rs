@@ -1,17 +1,16 @@
 //! `--program`: stops the process that works under a lock before that lock can pass to another client.
 
-use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use clap::Args;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::process::{self, Pid, PidfdFlags, Signal};
+use rustix::process::{Pid, Signal};
 use tenure::Moment;
 use tokio::time;
 
 use crate::args::grace::grace_period;
 use crate::args::{duration, heading};
 use crate::exit::{Exit, Failure};
+use crate::platform::ProcessHandle;
 
 /// The options that select the program and how it is stopped.
 #[derive(Args)]
@@ -54,7 +53,7 @@ pub(super) fn kill_margin(ttl: Duration) -> Duration {
 
 /// A process that must not continue without its lock.
 pub(super) struct Program {
-    process: OwnedFd,
+    process: ProcessHandle,
     signal: Signal,
     ttl: Duration,
     grace: Duration,
@@ -79,8 +78,7 @@ impl Program {
         ttl: Duration,
     ) -> rustix::io::Result<Program> {
         let pid = Pid::from_raw(pid).ok_or(rustix::io::Errno::SRCH)?;
-        // A pidfd keeps referring to this process, even if its pid is reused later.
-        let process = process::pidfd_open(pid, PidfdFlags::empty())?;
+        let process = ProcessHandle::open(pid)?;
         Ok(Program { process, signal, ttl, grace, was_signalled: false })
     }
 
@@ -110,7 +108,7 @@ impl Program {
     /// Sends the `--on-lost` signal, unless it has been sent before. Returns the grace period.
     pub(super) fn signal_once(&mut self) -> Duration {
         if !std::mem::replace(&mut self.was_signalled, true) {
-            let _ = process::pidfd_send_signal(&self.process, self.signal);
+            self.process.signal(self.signal);
         }
         self.grace
     }
@@ -125,15 +123,13 @@ impl Program {
         }
     }
 
-    /// Waits for the process to exit. Registering its descriptor with the runtime would need unsafe code.
     async fn exit(&self) {
-        // An error says nothing about the process, so it must not count as its exit.
-        while poll(&mut [PollFd::new(&self.process, PollFlags::IN)], Some(&Timespec::default())) != Ok(1) {
+        while !self.process.has_exited() {
             time::sleep(Duration::from_millis(20)).await;
         }
     }
 
     pub(super) fn kill(&self) {
-        let _ = process::pidfd_send_signal(&self.process, Signal::KILL);
+        self.process.signal(Signal::KILL);
     }
 }

@@ -14,7 +14,7 @@ pub(super) struct Capabilities {
     version: &'static str,
     features: &'static [&'static str],
     limits: Limits,
-    /// The current time on `CLOCK_BOOTTIME`, for a client that cannot read that clock.
+    /// The current time on the boot clock, for a client that cannot read that clock.
     boot_ms: u64,
 }
 

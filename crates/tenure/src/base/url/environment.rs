@@ -1,14 +1,13 @@
 //! Reads the URL that the environment names.
 
 use std::env::VarError;
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use super::file::url_in;
 use super::redact;
 use super::schemes::trim_value;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::text_file;
+use crate::base::{platform, text_file};
 
 /// Users filter logs by target, so it does not follow the module path.
 const LOG_TARGET: &str = "tenure::from_env";
@@ -54,7 +53,7 @@ pub fn url_in_file(path: &str) -> Result<String> {
     // A comment may be in any encoding.
     let text = text_file::text(&bytes).unwrap_or_else(|| String::from_utf8_lossy(&bytes).into_owned());
     let url = url_in(&text).map_err(|problem| file_error(&problem.what).advice(problem.advice))?;
-    let mode = path.metadata().map_or(0, |metadata| metadata.permissions().mode());
+    let mode = path.metadata().map_or(0, |metadata| platform::permissions_of_others(&metadata));
     // A Kubernetes URL has no login, but the name of its context may have an @.
     if mode & 0o004 != 0 && url.contains('@') && !url.starts_with("kubernetes:") {
         tracing::warn!(target: LOG_TARGET, path = %path.display(), "the file in TENURE_URL_FILE contains a login and is readable by every user of this machine");

@@ -9,12 +9,12 @@ use base64::Engine as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use sqlx::mysql::{MySqlConnectOptions, MySqlConnection, MySqlSslMode};
 use sqlx::{ConnectOptions as _, Connection as _};
-use tokio::net::UnixStream;
 
 use super::failure::{ACCESS_DENIED, failure, number};
 use super::tunnel::{self, Tls};
 use crate::base::background::Background;
 use crate::base::error::{Error, Result};
+use crate::base::platform::{self, connect_unix};
 use crate::base::url::parse::{self, Url, invalid};
 use crate::base::url::redact::Redactor;
 use crate::contract::Engine;
@@ -306,15 +306,19 @@ impl Options {
         password: &str,
     ) -> sqlx::Result<MySqlConnection> {
         let Some(path) = login.get_socket() else { return MySqlConnection::connect_with(login).await };
+        if !platform::IS_UNIX {
+            // The driver's own error would look like an outage.
+            connect_unix(path).await?;
+        }
         if let Some(tls) = &self.tunnel {
-            return tunnel::log_in_with_tls(UnixStream::connect(path).await?, tls, login, password).await;
+            return tunnel::log_in_with_tls(connect_unix(path).await?, tls, login, password).await;
         }
         let is_plain = matches!(login.get_ssl_mode(), MySqlSslMode::Disabled);
         match MySqlConnection::connect_with(login).await {
             // MySQL needs the plaintext password until it has cached it. The driver then asks for a public key, and on
             // a socket the server mistakes that request for a wrong password.
             Err(error) if number(&error) == Some(ACCESS_DENIED) && is_plain && !password.is_empty() => {
-                tunnel::log_in_over_socket(UnixStream::connect(path).await?, login, password).await
+                tunnel::log_in_over_socket(connect_unix(path).await?, login, password).await
             }
             connected => connected,
         }

@@ -7,19 +7,17 @@
 //! During the login, the relay can upgrade the server's side to TLS, and it sends the password when the server asks for
 //! it. After the login, a task copies bytes until either side closes.
 
-use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use rustls::pki_types::ServerName;
 use sqlx::Connection as _;
 use sqlx::mysql::{MySqlConnectOptions, MySqlConnection, MySqlSslMode};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, copy, split};
-use tokio::net::{UnixListener, UnixStream};
 use tokio_rustls::TlsConnector;
 
 use crate::base::callback::catch_tls_panic;
+use crate::base::platform::{PrivateListener, UnixStream};
 use crate::engine_common::sql::errors::{tls_not_supported, unavailable};
 
 /// The capability `CLIENT_SSL`, as a bit of the second byte of the capability flags.
@@ -99,7 +97,8 @@ async fn log_in<F: Future<Output = io::Result<()>>>(
     login: &MySqlConnectOptions,
     relay: impl FnOnce(UnixStream) -> F,
 ) -> sqlx::Result<MySqlConnection> {
-    let socket = LocalSocket::bind()?;
+    // Any other process that could connect would be logged in with this client's password or certificate.
+    let socket = PrivateListener::bind()?;
     let login = login.clone().socket(&socket.path).ssl_mode(MySqlSslMode::Disabled);
     let relaying = async { relay(socket.accept().await?).await.map_err(sqlx::Error::Io) };
     let ((), connection) = tokio::try_join!(relaying, MySqlConnection::connect_with(&login))?;
@@ -211,43 +210,5 @@ impl Packet {
     /// Builds the packet that follows this one in the sequence.
     fn reply(&self, payload: Vec<u8>) -> Packet {
         Packet { sequence: self.sequence.wrapping_add(1), payload }
-    }
-}
-
-/// The socket to which the driver connects.
-struct LocalSocket {
-    listener: UnixListener,
-    path: PathBuf,
-}
-
-impl LocalSocket {
-    fn bind() -> io::Result<LocalSocket> {
-        let name = format!("tenure-{:x}", RandomState::new().build_hasher().finish());
-        // An abstract socket name needs no writable directory, but only Linux supports it.
-        let path = if cfg!(target_os = "linux") {
-            format!("\0{name}").into()
-        } else {
-            std::env::temp_dir().join(name)
-        };
-        Ok(LocalSocket { listener: UnixListener::bind(&path)?, path })
-    }
-
-    /// Accepts a connection only from this process. Any other process could find the socket's name, and would be logged
-    /// in with this client's password or certificate.
-    async fn accept(&self) -> io::Result<UnixStream> {
-        loop {
-            let (stream, _) = self.listener.accept().await?;
-            if stream.peer_cred().is_ok_and(|peer| peer.pid() == i32::try_from(std::process::id()).ok()) {
-                return Ok(stream);
-            }
-        }
-    }
-}
-
-impl Drop for LocalSocket {
-    fn drop(&mut self) {
-        if cfg!(not(target_os = "linux")) {
-            let _ = std::fs::remove_file(&self.path);
-        }
     }
 }

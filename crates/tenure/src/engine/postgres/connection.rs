@@ -14,16 +14,16 @@ use rand::rngs::SmallRng;
 use rand::seq::SliceRandom as _;
 use rustix::net::sockopt;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::UnixStream;
-use tokio_postgres::config::{Host, LoadBalanceHosts, TargetSessionAttrs};
+use tokio_postgres::config::{LoadBalanceHosts, TargetSessionAttrs};
 use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::{AsyncMessage, Client, Config, NoTls, Row};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::failure::{failure, login_failure};
-use super::options::{Hold, KEEPALIVE, Options};
+use super::options::{Hold, KEEPALIVE, Options, TCP_USER_TIMEOUT};
 use crate::base::callback::catch_tls_panic;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::platform::{self, Host};
 use crate::engine_common::dial::{any_address, connect};
 use crate::engine_common::simulated_network;
 use crate::engine_common::sql::errors::{connect_timed_out, connection_failed, unavailable};
@@ -150,7 +150,7 @@ async fn connect_to_host(
         Host::Tcp(name) => name.as_str(),
         Host::Unix(_) if hostaddr.is_some() => "",
         Host::Unix(folder) => {
-            let stream = UnixStream::connect(folder.join(format!(".s.PGSQL.{port}"))).await?;
+            let stream = platform::connect_unix(&folder.join(format!(".s.PGSQL.{port}"))).await?;
             return log_in(options, config, stream, "").await.map_err(io::Error::other);
         }
     };
@@ -168,9 +168,8 @@ async fn connect_to_host(
         }
         // Session locks must not have this timeout. If the kernel closed the connection, the server would release locks
         // that are still in use.
-        #[cfg(target_os = "linux")]
         if options.hold == Hold::Rows {
-            sockopt::set_tcp_user_timeout(&stream, super::options::TCP_USER_TIMEOUT_MS)?;
+            platform::limit_retransmission(&stream, TCP_USER_TIMEOUT)?;
         }
         log_in(options, config, stream, name).await.map_err(io::Error::other)
     };

@@ -3,10 +3,10 @@
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use sqlx::postgres::{PgConnectOptions, PgSslMode};
 use tokio_postgres::Config;
-use tokio_postgres::config::Host;
 
 use super::options::Options;
 use super::passfile::Target;
+use crate::base::platform::Host;
 use crate::engine_common::tls::Certificates;
 
 impl Options {

@@ -7,13 +7,14 @@ use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use tokio_postgres::Config;
-use tokio_postgres::config::{ChannelBinding, Host, SslMode};
+use tokio_postgres::config::{ChannelBinding, SslMode};
 
 use super::passfile::{StoredPasswords, Target, process_user};
 use super::schema::quoted;
 use crate::base::background::Background;
 use crate::base::error::Result;
 use crate::base::key::Key;
+use crate::base::platform::{Host, postgres_host};
 use crate::base::url::parse::{self, Url, invalid};
 use crate::base::url::redact::Redactor;
 use crate::contract::Engine;
@@ -31,7 +32,7 @@ const DEFAULT_SESSION_CONNECTIONS: usize = 4;
 /// How long a connection may be idle before the kernel sends keepalive probes.
 pub(super) const KEEPALIVE: Duration = Duration::from_secs(15);
 /// How long sent data may remain unacknowledged before the kernel closes the connection.
-pub(super) const TCP_USER_TIMEOUT_MS: u32 = 20_000;
+pub(super) const TCP_USER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How locks are stored. The two kinds are independent, so a lock of one kind does not exclude a lock of the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -153,7 +154,7 @@ impl Options {
     /// If the configuration requires TLS, connecting fails without that call.
     pub fn from_config(mut config: Config) -> Options {
         config.keepalives(true).keepalives_idle(KEEPALIVE).keepalives_interval(KEEPALIVE / 3);
-        config.tcp_user_timeout(Duration::from_millis(TCP_USER_TIMEOUT_MS.into()));
+        config.tcp_user_timeout(TCP_USER_TIMEOUT);
         if config.get_application_name().is_none() {
             config.application_name("tenure");
         }
@@ -280,7 +281,7 @@ impl Options {
             }
             config.password(login.password);
         }
-        let has_tcp = config.get_hosts().iter().any(|host| matches!(host, Host::Tcp(_)));
+        let has_tcp = config.get_hosts().iter().any(|host| matches!(postgres_host(host), Host::Tcp(_)));
         if has_tcp && config.get_connect_timeout().is_none() {
             // An unresponsive address must leave time for the next one.
             config.connect_timeout(self.timeout / 3);
@@ -295,9 +296,9 @@ impl Options {
 
     /// Returns the hosts and their ports in the configured order.
     pub(super) fn servers(&self) -> Vec<(Host, u16)> {
-        let hosts = match self.config.get_hosts() {
+        let hosts: Vec<Host> = match self.config.get_hosts() {
             [] => self.config.get_hostaddrs().iter().map(|address| Host::Tcp(address.to_string())).collect(),
-            hosts => hosts.to_vec(),
+            hosts => hosts.iter().map(postgres_host).collect(),
         };
         let ports = self.config.get_ports();
         let port = |index: usize| ports.get(index).or(ports.first()).copied().unwrap_or(DEFAULT_PORT);

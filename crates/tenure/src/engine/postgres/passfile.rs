@@ -5,12 +5,9 @@
 
 use std::env;
 use std::io;
-use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use tokio_postgres::config::Host;
-
+use crate::base::platform::{self, Host};
 use crate::base::text_file;
 use crate::base::url::redact;
 
@@ -44,12 +41,12 @@ impl StoredPasswords {
         let variable = |name| env::var_os(name).filter(|value| !value.is_empty());
         if let Some(password) = variable("PGPASSWORD") {
             let explanation = "the password came from PGPASSWORD".to_owned();
-            return Lookup { password: Some(password.into_vec()), explanation };
+            return Lookup { password: Some(password.into_encoded_bytes()), explanation };
         }
         let named = self.file.clone().or_else(|| variable("PGPASSFILE").map(PathBuf::from));
-        let path = named.or_else(|| Some(env::home_dir()?.join(".pgpass")));
+        let path = named.or_else(|| Some(platform::libpq_directory()?.join(platform::LIBPQ_PASSWORDS)));
         path.map_or_else(
-            || missing("there is no home directory for .pgpass"),
+            || missing(&format!("there is no home directory for {}", platform::LIBPQ_PASSWORDS)),
             |path| find_in_file(&path, target),
         )
     }
@@ -84,7 +81,7 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
     if !metadata.is_file() {
         return Err(io::Error::other("it must be a regular file of at most 16 MiB"));
     }
-    if metadata.permissions().mode() & 0o077 != 0 {
+    if platform::permissions_of_others(&metadata) != 0 {
         return Err(io::Error::other("its group or other users have access to it (run chmod 600)"));
     }
     let bytes = text_file::read(path)?;
@@ -96,9 +93,9 @@ fn password_in(file: &[u8], target: &Target<'_>) -> Option<Vec<u8>> {
     let hosts: Vec<&[u8]> = match target.host {
         Host::Tcp(name) => vec![name.as_bytes()],
         Host::Unix(path) if DEFAULT_SOCKET_DIRECTORIES.iter().any(|default| path == Path::new(default)) => {
-            vec![path.as_os_str().as_bytes(), b"localhost"]
+            vec![path.as_os_str().as_encoded_bytes(), b"localhost"]
         }
-        Host::Unix(path) => vec![path.as_os_str().as_bytes()],
+        Host::Unix(path) => vec![path.as_os_str().as_encoded_bytes()],
     };
     let port = target.port.to_string();
     let lines = file.split(|byte| *byte == b'\n').filter(|line| !line.starts_with(b"#"));

@@ -14,7 +14,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustix::fs::{CWD, FileType, FlockOperation, Mode, OFlags, flock, mknodat, open};
+use rustix::fs::{FlockOperation, Mode, OFlags, flock, open};
 use rustix::io::{Errno, retry_on_intr};
 
 use crate::base::background::Background;
@@ -132,10 +132,10 @@ impl ClientDirectory {
     /// file.
     pub(super) fn create_pipe(&self, id: ClientId) -> io::Result<OwnedFd> {
         let path = self.pipe(id);
-        match mknodat(CWD, &path, FileType::Fifo, Mode::from_raw_mode(0o666), 0) {
+        match nix::unistd::mkfifo(&path, nix::sys::stat::Mode::from_bits_truncate(0o666)) {
             Ok(()) => self.share(&path, self.mode),
             // No other client has this ID, so the pipe is left over from an earlier call that failed at a later step.
-            Err(Errno::EXIST) => {}
+            Err(nix::Error::EEXIST) => {}
             Err(error) => return Err(error.into()),
         }
         Ok(open(&path, OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?)

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags, TransactionBehavior};
-use rustix::fs::{CWD, FileType, Mode, mknodat};
 
 use super::clients::{ClientId, LocalClient};
 use super::clock::{Boot, wall_micros};
@@ -15,6 +14,7 @@ use super::failure::{Step, explain, explain_io, is_busy};
 use super::filesystem::{check_write_access, reject_network_file_system};
 use super::options::IfMissing;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::platform;
 use crate::base::time::Moment;
 
 /// The version of the tables. A file with any other version is rejected.
@@ -91,9 +91,8 @@ impl Database {
         let mut flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         if if_missing == IfMissing::Create {
             // Create the file first, because SQLite would make it writable only by its owner, whatever the umask.
-            // `mknodat` opens no descriptor. Closing one would release every POSIX lock that this process has on the
-            // file.
-            let _ = mknodat(CWD, &given, FileType::RegularFile, Mode::from_raw_mode(0o666), 0);
+            // Closing a descriptor would release every POSIX lock that this process has on the file.
+            platform::create_unopened(&given);
             flags |= OpenFlags::SQLITE_OPEN_CREATE;
         } else if !given.exists() {
             let what =
@@ -173,6 +172,8 @@ impl Database {
                 .advice("put the file on a local disk")
                 .into());
         }
+        // On macOS, a plain `fsync` leaves the data in the drive's cache. Other systems ignore this setting.
+        self.connection.pragma_update(None, "checkpoint_fullfsync", true)?;
         Ok(self.connection.pragma_update(None, "synchronous", "NORMAL")?)
     }
 
@@ -260,7 +261,7 @@ impl Database {
     /// Returns whether the path still leads to the open file. SQLite would keep writing to a deleted file, which no new
     /// client can see.
     pub(super) fn is_in_place(&self) -> bool {
-        rustix::fs::stat(&self.path).is_ok_and(|at_path| (at_path.st_dev, at_path.st_ino) == self.identity)
+        std::fs::metadata(&self.path).is_ok_and(|at_path| (at_path.dev(), at_path.ino()) == self.identity)
     }
 
     pub(super) fn may_have_rows_of(&self, client: ClientId) -> bool {

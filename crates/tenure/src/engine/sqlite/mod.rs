@@ -1,5 +1,5 @@
 //! The SQLite engine, which coordinates the processes of one machine through a file. It needs the feature `sqlite`, and
-//! Linux.
+//! does not exist on Windows.
 //!
 //! Locks and queues are rows in a SQLite database, and concurrent requests share one transaction. A release hands the
 //! lock to the first waiter and notifies it through a pipe. In addition to its TTL, a lock is tied to its client's

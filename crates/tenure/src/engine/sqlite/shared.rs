@@ -20,13 +20,14 @@ use tokio::sync::oneshot;
 use super::clients::{ClientId, LocalClient};
 use super::queue::{Priority, Queue};
 use crate::base::key::{Key, Owner};
+use crate::base::platform::ATOMIC_PIPE_BYTES;
 use crate::base::unpoisoned::Mutex;
 use crate::contract::{Grant, Wake};
 use crate::engine_common::local_wakeup;
 
 /// How often the clients that block a waiter are checked.
 const LIVENESS_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The maximum length of a line in a pipe. The kernel writes this much atomically.
+/// The maximum length of a line in a pipe.
 const MAX_LINE_BYTES: usize = 4096;
 
 /// A client's identity, request queue and waiters.
@@ -205,10 +206,13 @@ impl Shared {
     }
 }
 
-/// Notifies a waiter of another client. If the pipe is full, the waiter learns of the grant at its next queue refresh.
+/// Notifies a waiter of another client. If the pipe is full, or the line is so long that another could interleave with
+/// it, the waiter learns of the grant at its next queue refresh.
 pub(super) fn notify(pipe: impl AsFd, key: &Key, owner: Owner, grant: Grant) {
     let line = format!("g1 {owner} {} {} {key}\n", grant.raw, grant.term.as_nanos());
-    if let Err(error) = rustix::io::write(pipe, line.as_bytes()) {
+    if line.len() <= ATOMIC_PIPE_BYTES
+        && let Err(error) = rustix::io::write(pipe, line.as_bytes())
+    {
         // Log filters select this target, so it does not follow the module path.
         tracing::debug!(target: "tenure::engine::sqlite::clients", %key, %error, "a waiter could not be notified");
     }

@@ -18,6 +18,7 @@ pub use self::refusal::refused;
 pub(crate) use self::refusal::{Refusal, refusal, rustls_cause};
 use self::verifier::Verifier;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::platform;
 use crate::base::text_file;
 use crate::base::url::parse::{Url, invalid};
 
@@ -71,8 +72,8 @@ impl File {
             Some(path) if path == "system" => return None,
             Some(path) => (path.into(), "the file that PGSSLROOTCERT names"),
             None => {
-                let path = std::env::home_dir()?.join(".postgresql/root.crt");
-                (path.exists().then_some(path)?, "~/.postgresql/root.crt")
+                let path = platform::libpq_directory()?.join(platform::LIBPQ_AUTHORITY);
+                (path.exists().then_some(path)?, platform::LIBPQ_AUTHORITY_LABEL)
             }
         };
         Some(File { path, label: label.to_owned(), inline: None })

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use rustix::fs::{FileType, Stat, fstat, stat};
+
 use super::Options;
 use super::lock::LockRequest;
 use crate::args::engine_url::EngineArgs;
@@ -42,5 +44,6 @@ async fn hold_one(options: &Options, session: &mut Session) -> Result<Exit, Fail
 }
 
 fn is_input_null() -> bool {
-    std::fs::read_link("/proc/self/fd/0").is_ok_and(|input| input == *"/dev/null")
+    let device = |file: Stat| (FileType::from_raw_mode(file.st_mode), file.st_rdev);
+    stat("/dev/null").is_ok_and(|null| fstat(std::io::stdin()).map(device) == Ok(device(null)))
 }

@@ -11,6 +11,7 @@ use tokio::net::unix::pipe;
 use super::fields::{Line, Lines, Malformed};
 use crate::exit::{Exit, Failure};
 use crate::output::streams;
+use crate::platform;
 
 /// The size of a pipe's buffer, so that one read can empty it.
 const READ_BYTES: usize = 64 * 1024;
@@ -23,18 +24,26 @@ pub(super) struct Input {
 
 /// Whether a stream was made for this process. Non-blocking mode would also affect the other users of a terminal.
 pub(super) fn is_pipe_or_socket(stream: BorrowedFd<'_>) -> bool {
-    let kind = fs::fstat(stream).map(|status| FileType::from_raw_mode(status.st_mode));
-    matches!(kind, Ok(FileType::Fifo | FileType::Socket))
+    matches!(kind_of(stream), Some(FileType::Fifo | FileType::Socket))
+}
+
+fn kind_of(stream: BorrowedFd<'_>) -> Option<FileType> {
+    Some(FileType::from_raw_mode(fs::fstat(stream).ok()?.st_mode))
 }
 
 impl Input {
     pub(super) fn open() -> Result<Input, Failure> {
         let failed = |error| Exit::Internal.because(format!("cannot read standard input: {error}"));
-        let source = if is_pipe_or_socket(io::stdin().as_fd()) {
+        let can_be_polled = match kind_of(io::stdin().as_fd()) {
+            Some(FileType::Socket) => true,
+            Some(FileType::Fifo) => platform::POLLS_PIPES,
+            _ => false,
+        };
+        let source = if can_be_polled {
             io::stdin().as_fd().try_clone_to_owned().map_err(failed)?
         } else {
             let (source, mut sink) = UnixStream::pair().map_err(failed)?;
-            streams::on_a_thread("tenure-input", move || io::copy(&mut io::stdin().lock(), &mut sink))?;
+            streams::on_a_thread("tenure-input", move || streams::copy_input(&mut sink))?;
             source.into()
         };
         rustix::io::ioctl_fionbio(&source, true).map_err(|error| failed(error.into()))?;

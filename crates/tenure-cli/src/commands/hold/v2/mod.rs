@@ -26,12 +26,9 @@ mod reply;
 mod request;
 mod store;
 
-use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
 
-use rustix::process::{self, PidfdFlags};
-use tokio::net::unix::pipe;
 use tokio::sync::mpsc;
 
 use self::event::{Event, Problem};
@@ -47,6 +44,7 @@ use super::ready::Capabilities;
 use crate::args::engine_url::EngineArgs;
 use crate::exit::{Exit, Failure};
 use crate::output::streams::{self, Watched};
+use crate::platform::parent_exited;
 use crate::signals::Signals;
 
 /// How many requests may be open at the same time.
@@ -124,16 +122,6 @@ pub(super) async fn serve(engine: &EngineArgs, settings: Settings) -> Result<Exi
     server.store.close().await;
     server.output.finish().await;
     Ok(exit)
-}
-
-/// Completes when the parent process has exited. Without pidfds, which Linux has had since 5.3, it never completes.
-async fn parent_exited() {
-    let parent = process::getppid().and_then(|pid| process::pidfd_open(pid, PidfdFlags::empty()).ok());
-    // A pidfd is polled like a pipe, and becomes readable when its process exits.
-    match parent.and_then(|parent| pipe::Receiver::from_owned_fd_unchecked(parent).ok()) {
-        Some(parent) => drop(parent.readable().await),
-        None => pending().await,
-    }
 }
 
 impl Server {

@@ -79,7 +79,7 @@ impl Store {
         }
     }
 
-    /// The end of a lease's validity on `CLOCK_BOOTTIME`. The test store's clock has another origin.
+    /// The end of a lease's validity on the boot clock. The test store's clock has another origin.
     pub(super) fn on_boot_clock(&self, valid_until: Moment, remaining: impl FnOnce() -> Duration) -> Moment {
         match self {
             Store::Configured(_) => valid_until,

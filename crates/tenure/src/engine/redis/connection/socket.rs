@@ -5,11 +5,11 @@
 
 use std::io::{self, Write};
 use std::net::{Shutdown, TcpStream};
-use std::os::fd::OwnedFd;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use rustix::fd::OwnedFd;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::engine::redis::resp::Incoming;

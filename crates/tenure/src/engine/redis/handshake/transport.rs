@@ -1,17 +1,17 @@
 //! Opens a TCP, TLS or Unix socket to a server.
 
 use std::io;
-use std::os::fd::AsFd;
-use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use tokio::net::{TcpStream, UnixStream};
+use rustix::fd::AsFd;
+use tokio::net::TcpStream;
 
 #[cfg(feature = "redis")]
 use crate::base::callback::catch_tls_panic;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::platform::{connect_unix, is_socket};
 use crate::engine::redis::connection::{Reader, WriteAccess, Writer, halves};
 use crate::engine::redis::options::Options;
 use crate::engine_common::dial::dial;
@@ -103,7 +103,9 @@ async fn open_unix(options: &Options, path: &Path) -> Result<(Reader, Writer)> {
     if options.tls.is_some() {
         return Err(Error::new(ErrorKind::Invalid, "a Unix socket cannot use TLS"));
     }
-    let stream = UnixStream::connect(path).await.map_err(|error| unix_socket_error(options, path, error))?;
+    let stream = connect_unix(path).await;
+    let stream = stream
+        .map_err(|error| error.downcast().unwrap_or_else(|error| unix_socket_error(options, path, error)))?;
     let socket = stream.as_fd().try_clone_to_owned().map_err(unreachable_server(options))?;
     let (read, write) = stream.into_split();
     Ok(halves(read, write, WriteAccess::Callers(socket)))
@@ -131,10 +133,6 @@ fn unix_socket_error(options: &Options, path: &Path, error: io::Error) -> Error 
         _ => return unreachable_server(options)(error),
     };
     Error::new(kind, what).advice(advice).source_error(error)
-}
-
-fn is_socket(path: &Path) -> bool {
-    std::fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket())
 }
 
 #[cfg(test)]

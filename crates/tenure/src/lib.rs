@@ -162,9 +162,13 @@ pub use compat::{
 };
 
 // Shared with the project's other crates. These are not part of the public API.
+#[cfg(feature = "daily")]
+#[doc(hidden)]
+pub use primitives::once::cron_schedule::CronSchedule;
 #[doc(hidden)]
 pub use {
     base::key::quoted,
+    base::text_file::text as decode_text,
     base::url::{environment::url_in_file, password::check_login, redact, schemes::spelled},
     base::{duration, unpoisoned},
 };

@@ -19,7 +19,7 @@ pub(crate) struct LockArgs {
     /// tenure renews the lock for as long as it holds it. The TTL bounds how long a crashed holder blocks others.
     #[arg(long, value_name = "DURATION", value_parser = duration::positive, allow_hyphen_values = true,
           help_heading = heading::LOCK)]
-    ttl: Option<Duration>,
+    pub(crate) ttl: Option<Duration>,
 
     /// Wait up to DURATION for the lock. With 0, try once [default: no limit]
     #[arg(long, value_name = "DURATION", conflicts_with = "no_wait", value_parser = duration::non_negative,

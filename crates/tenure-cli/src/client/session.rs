@@ -111,14 +111,17 @@ fn validate_and_resolve(
     args: &EngineArgs,
     keys: impl IntoIterator<Item: AsRef<str>>,
 ) -> Result<EngineUrl, Failure> {
-    for key in keys {
-        // The URL, including its password, would otherwise become the name of a local lock.
-        if is_engine_url(Key::new(key)?.as_str()) {
-            let reason = "the key must not be an engine URL; pass the URL with --engine, followed by a key";
-            return Err(Exit::Usage.because(reason));
-        }
-    }
+    keys.into_iter().try_for_each(|key| validate_key(key.as_ref()))?;
     args.resolve_for_library()
+}
+
+pub(crate) fn validate_key(key: &str) -> Result<(), Failure> {
+    // The URL, including its password, would otherwise become the name of a local lock.
+    if is_engine_url(Key::new(key)?.as_str()) {
+        let reason = "the key must not be an engine URL; pass the URL with --engine, followed by a key";
+        return Err(Exit::Usage.because(reason));
+    }
+    Ok(())
 }
 
 fn is_engine_url(key: &str) -> bool {

@@ -7,7 +7,7 @@ use clap::{Args as _, CommandFactory as _, FromArgMatches as _, Parser, Subcomma
 #[cfg(lab)]
 use super::{bench, torture};
 use super::{
-    doctor, elect, engines, fence, hold, init, jobs, manual, observe, prune, release, run, tips, who,
+    cron, doctor, elect, engines, fence, hold, init, jobs, manual, observe, prune, release, run, tips, who,
 };
 use crate::{args, exit};
 
@@ -18,6 +18,7 @@ Examples:
   tenure run deploy -- ./deploy.sh                 # one at a time
   tenure run --daily-at 02:00 --tz Europe/Berlin \\
       --catch-up 6h nightly -- ./job.sh            # once a day, on one of many machines
+  tenure cron /app/crontab                         # a whole crontab, in every replica
   tenure who                                       # the locks that are held
   tenure jobs                                      # the last and next run of each job";
 
@@ -41,6 +42,17 @@ pub(crate) enum Command {
     /// TENURE_TOKENS has one line per key, with the token, a space and the key.
     #[command(after_help = run::HELP)]
     Run(Box<run::Run>),
+
+    /// Run a crontab on any number of replicas, and each of its jobs on only one.
+    ///
+    /// Each job is run as by `tenure run --schedule --catch-up`. A scheduled time is retried until a run for it has ended,
+    /// or its catch-up has passed by the store's clock.
+    #[command(after_help = cron::HELP)]
+    Cron(cron::Cron),
+
+    /// Make one attempt to run a job for `tenure cron`.
+    #[command(hide = true, name = cron::attempt::SUBCOMMAND)]
+    CronAttempt,
 
     /// Run a command only while this process is the elected leader.
     ///

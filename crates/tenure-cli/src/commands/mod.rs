@@ -3,6 +3,7 @@
 #[cfg(lab)]
 pub(crate) mod bench;
 pub(crate) mod cli;
+pub(crate) mod cron;
 pub(crate) mod doctor;
 pub(crate) mod elect;
 pub(crate) mod engines;
@@ -34,6 +35,8 @@ pub(crate) fn execute(command: Command) -> Result<Exit, Failure> {
         .map_err(|error| Exit::Internal.because(format!("cannot start the async runtime: {error}")))?;
     match command {
         Command::Run(run) => Ok(runtime.block_on(run::run(*run))),
+        Command::Cron(cron) => runtime.block_on(cron::cron(cron)),
+        Command::CronAttempt => runtime.block_on(cron::attempt::attempt()),
         Command::Elect(elect) => runtime.block_on(elect::elect(elect)),
         Command::Observe(observe) => runtime.block_on(observe::observe(observe)),
         Command::Hold(hold) => runtime.block_on(hold::hold(hold)),

@@ -13,7 +13,10 @@ const SUBCOMMANDS: [(&[&str], &str); 6] = [
     ),
     (&["lock", "acquire", "exec"], "'tenure run KEY -- COMMAND' holds a lock while a command runs"),
     (&["unlock"], "'tenure release --force KEY' takes a lock from its holder"),
-    (&["cron", "schedule", "once"], "'tenure run --schedule' runs a job once for each scheduled time"),
+    (
+        &["crontab", "schedule", "once"],
+        "'tenure cron FILE' runs a crontab, and 'tenure run --schedule' runs one job",
+    ),
     (&["ru", "rnu", "urn"], "a similar subcommand exists: 'run'"),
 ];
 

@@ -55,7 +55,8 @@ pub(crate) fn message(text: &str) {
     if let Some(redactor) = ENGINE_URL.get() {
         text = redactor.text(&text);
     }
-    let _ = writeln!(std::io::stderr(), "tenure: {}", escape_for_terminal(&text));
+    // One write keeps the line whole if several processes share the log.
+    let _ = std::io::stderr().write_all(format!("tenure: {}\n", escape_for_terminal(&text)).as_bytes());
 }
 
 /// Prints an informational message, unless `--quiet` was passed.

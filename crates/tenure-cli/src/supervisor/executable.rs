@@ -50,7 +50,7 @@ pub(super) fn as_script(program: &OsStr) -> Option<PathBuf> {
 ///
 /// This includes the mistakes in a shebang with which a process still starts, such as a missing interpreter behind
 /// `env`. Their failure would look like that of the script itself.
-pub(super) fn check(program: &OsStr) -> io::Result<()> {
+pub(crate) fn check(program: &OsStr) -> io::Result<()> {
     check_access(program)?;
     locate(program).and_then(|file| first_line(&file)).map_or(Ok(()), |line| check_first_line(&line))
 }

@@ -88,6 +88,8 @@ pub(crate) struct Job<'a> {
     pub(crate) max_hold: Option<Duration>,
     /// How long the lock is held, even if the command exits sooner.
     pub(crate) at_least: Duration,
+    /// Variables for the command alone, which must not affect this process.
+    pub(crate) variables: Vec<(String, String)>,
     /// The hook that runs before the command.
     pub(crate) before: Option<Hook<'a>>,
     /// The hook that runs after the command, regardless of how it exited.
@@ -123,6 +125,7 @@ impl<'a> Job<'a> {
             on_lost: OnLost::Terminate,
             max_hold: None,
             at_least: Duration::ZERO,
+            variables: Vec::new(),
             before: None,
             after: None,
         })
@@ -237,8 +240,8 @@ impl<'a> Job<'a> {
         ];
         variables.extend(held.slot().map(|(number, _)| ("TENURE_SLOT", number.to_string())));
         variables.extend(lease.scheduled_at().map(|time| ("TENURE_SCHEDULED_AT", time.to_string())));
-        let variables = variables.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
-        let start = Start { setup, variables };
+        let variables = variables.into_iter().map(|(name, value)| (name.to_owned(), value));
+        let start = Start { setup, variables: self.variables.iter().cloned().chain(variables).collect() };
         SupervisorHandle::start(supervisor, &start, input, liveness_file(&session.tenure))
     }
 

@@ -53,7 +53,7 @@
 //! All times are on the clock of [`Moment`](tenure::Moment), which both processes share and which keeps running while
 //! the machine is suspended.
 
-mod executable;
+pub(crate) mod executable;
 mod handle;
 pub(crate) mod hook;
 pub(crate) mod job;

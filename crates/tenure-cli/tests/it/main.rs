@@ -1,6 +1,7 @@
 //! Tests that run the `tenure` command as a process, against real servers.
 
 mod codes;
+mod cron;
 mod databases;
 mod doctor;
 mod driver_urls;

@@ -33,8 +33,7 @@ fn engines_are_listed_with_their_guarantees() {
 #[test]
 fn every_command_has_examples() {
     let help = tenure(&["--help"]).finish();
-    let names =
-        "run elect observe hold who jobs release init prune fence engines completions torture judge doctor";
+    let names = "run cron elect observe hold who jobs release init prune fence engines completions torture judge doctor";
     for name in names.split(' ') {
         help.shows(&format!("\n  {name} "));
         tenure(&[name, "--help"]).exits(0).shows(&format!("Examples:\n  tenure {name}"));

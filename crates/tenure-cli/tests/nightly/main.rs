@@ -24,6 +24,7 @@ mod compatibility {
 
 mod load {
     mod bench;
+    mod cron;
     pub(crate) mod maintenance;
     mod many;
     mod python;

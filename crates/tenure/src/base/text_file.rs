@@ -18,7 +18,8 @@ pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 /// Decodes UTF-8, or UTF-16 as PowerShell writes it, and strips the byte order mark.
-pub(crate) fn text(bytes: &[u8]) -> Option<String> {
+#[must_use]
+pub fn text(bytes: &[u8]) -> Option<String> {
     let decode_unit = match bytes {
         [0xff, 0xfe, ..] => u16::from_le_bytes,
         [0xfe, 0xff, ..] => u16::from_be_bytes,

@@ -32,24 +32,24 @@ const METRICS: [(&str, &str); 6] = [
 ];
 
 /// Records the timing of one invocation.
-pub(super) struct RunMetrics {
+pub(crate) struct RunMetrics {
     begun: Moment,
     /// When the lock was acquired, on the monotonic clock and on the wall clock.
     granted: Cell<Option<(Moment, SystemTime)>>,
 }
 
 impl RunMetrics {
-    pub(super) fn new() -> RunMetrics {
+    pub(crate) fn new() -> RunMetrics {
         RunMetrics { begun: Moment::now(), granted: Cell::new(None) }
     }
 
     /// Records that the lock has been acquired.
-    pub(super) fn granted(&self) {
+    pub(crate) fn granted(&self) {
         self.granted.set(Some((Moment::now(), SystemTime::now())));
     }
 
     /// Records that the lock was lost before the command had started.
-    pub(super) fn not_started(&self) {
+    pub(crate) fn not_started(&self) {
         self.granted.set(None);
     }
 
@@ -58,7 +58,7 @@ impl RunMetrics {
     }
 
     /// Writes the file. A failure is reported, but does not change the exit status.
-    pub(super) fn write(&self, path: &Path, key: &str, exit: Exit) {
+    pub(crate) fn write(&self, path: &Path, key: &str, exit: Exit) {
         let report = |problem: &str| log::message(&format!("--metrics-file {}: {problem}", path.display()));
         let written = previous_text(path).and_then(|mut previous| {
             let label = format!("{{key=\"{}\"}} ", metric_label(key));

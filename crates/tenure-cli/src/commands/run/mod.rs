@@ -24,7 +24,7 @@ use crate::supervisor::protocol::OnLost;
 use crate::supervisor::standby::Standby;
 
 mod caller;
-mod metrics;
+pub(super) mod metrics;
 mod once;
 
 use caller::Caller;
@@ -128,6 +128,20 @@ pub(crate) struct Run {
     pub(crate) command: CommandArgs,
 }
 
+impl Run {
+    /// Returns the command and its supervision. Fails if the options contradict each other.
+    pub(super) fn job(&self, ttl: Duration) -> Result<Job<'_>, Failure> {
+        let mut job = Job::new(&self.lock.key, &self.command, ttl)?;
+        job.on_lost = self.on_lost;
+        job.max_hold = self.max_hold;
+        job.at_least = self.hold_at_least.unwrap_or_default();
+        if self.max_hold.is_some_and(|max_hold| max_hold < job.at_least) {
+            return Err(Exit::Usage.because("--max-hold must not be shorter than --hold-at-least"));
+        }
+        Ok(job)
+    }
+}
+
 /// Runs `tenure run`.
 pub(crate) async fn run(args: Run) -> Exit {
     if args.quiet {
@@ -175,13 +189,7 @@ async fn run_under_lock(
 ) -> Result<Exit, Failure> {
     let ttl = args.lock.ttl(&session.tenure);
     let key = &args.lock.key;
-    let mut job = Job::new(key, &args.command, ttl)?;
-    job.on_lost = args.on_lost;
-    job.max_hold = args.max_hold;
-    job.at_least = args.hold_at_least.unwrap_or_default();
-    if args.max_hold.is_some_and(|max_hold| max_hold < job.at_least) {
-        return Err(Exit::Usage.because("--max-hold must not be shorter than --hold-at-least"));
-    }
+    let job = args.job(ttl)?;
     let once = args.once.job(&session.tenure, key)?.map(|job| job.ttl(ttl).value(&args.value));
     // A program that cannot start must not use up the period's only run.
     if once.is_some()

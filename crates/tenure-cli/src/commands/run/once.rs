@@ -41,7 +41,7 @@ pub(crate) struct OnceArgs {
     ///
     /// CRON has the five fields of a crontab. Without --catch-up, a run is due if a scheduled time has passed since the
     /// last run started, according to the store's clock. Otherwise tenure skips the command and exits with status 0.
-    /// tenure starts nothing by itself, so invoke it at the scheduled times. The command gets the scheduled time in
+    /// Invoke `tenure run` at the scheduled times, or let `tenure cron` do that. The command gets the scheduled time in
     /// TENURE_SCHEDULED_AT.
     #[arg(long, value_name = "CRON", groups = ["once", "calendar"], conflicts_with = "keep_for",
           conflicts_with_all = INCOMPATIBLE, help_heading = heading::RUN_ONCE)]
@@ -56,7 +56,7 @@ pub(crate) struct OnceArgs {
     #[arg(long, value_name = "DURATION", requires = "calendar", conflicts_with_all = ["once_per", "tick"],
           conflicts_with_all = INCOMPATIBLE, value_parser = duration::positive, allow_hyphen_values = true,
           help_heading = heading::RUN_ONCE)]
-    catch_up: Option<Duration>,
+    pub(crate) catch_up: Option<Duration>,
 
     /// Interpret --daily-at or --schedule in the time zone ZONE, such as Europe/Berlin [default: UTC]
     ///
@@ -112,7 +112,7 @@ pub(crate) struct OnceArgs {
     /// A run succeeds if the command exits with status 0. A lost lock, a signal and a crash all count as failures.
     #[arg(long, requires = "once", conflicts_with_all = INCOMPATIBLE,
           help_heading = heading::RUN_ONCE)]
-    retry_failed: bool,
+    pub(crate) retry_failed: bool,
 
     /// Run the job now even if it is not due, and record the run.
     ///
@@ -151,7 +151,7 @@ fn parse_slack(text: &str) -> Result<Slack, String> {
 
 impl OnceArgs {
     /// Returns the run-once job, or `None` if the command is not one.
-    pub(super) fn job(&self, tenure: &Tenure, key: &str) -> Result<Option<Once>, Failure> {
+    pub(crate) fn job(&self, tenure: &Tenure, key: &str) -> Result<Option<Once>, Failure> {
         let mut job = tenure.once(key).class("run").retry_failed(self.retry_failed).force(self.force);
         job = job.rewind(self.rewind).change_zone(self.change_tz);
         if let Some(duration) = self.keep_for {
@@ -179,7 +179,7 @@ impl OnceArgs {
     }
 
     /// Warns of a schedule that is probably meant in local time, and lets a run report the times that it has missed.
-    pub(super) fn prepare_messages(&self) {
+    pub(crate) fn prepare_messages(&self) {
         if self.lacks_zone() {
             let offset = TimeZone::system().to_offset(jiff::Timestamp::now());
             if !offset.is_zero() {

@@ -16,6 +16,8 @@ mod begin;
 #[cfg(feature = "daily")]
 mod calendar;
 mod complete;
+#[cfg(feature = "daily")]
+pub(crate) mod cron_schedule;
 mod decision;
 mod listing;
 mod overdue;

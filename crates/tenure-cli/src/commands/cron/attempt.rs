@@ -1,0 +1,293 @@
+//! `tenure cron-attempt`: the process that asks once whether a job is due, and runs it if so.
+//!
+//! Its standard input is a socket. The runner sends one [`Request`] and later perhaps an [`Order`], and this process
+//! replies with one [`Report`] before it exits. Each message is a line of JSON. The end of the input means that the
+//! runner has died.
+//!
+//! The job has *started* once the library has begun its run. Until then, an order, a signal and the runner's death all
+//! cancel the attempt, which leaves the job due.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsFd as _;
+use std::time::{Duration, SystemTime};
+
+use rustix::process::{self, Signal};
+use serde::{Deserialize, Serialize};
+use tenure::{Begun, ErrorKind, JobStatus, Key, Moment, RunState};
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
+use tokio::net::UnixStream;
+use tokio::net::unix::OwnedReadHalf;
+
+use super::crontab::parse_run;
+use crate::client::acquire::with_holder;
+use crate::client::held::Held;
+use crate::client::retry::RetryBudget;
+use crate::client::session::Session;
+use crate::commands::run::Run;
+use crate::commands::run::metrics::RunMetrics;
+use crate::exit::{Exit, Failure};
+use crate::output::last_run::RunSummary;
+use crate::output::names::quoted;
+use crate::output::{duration, log};
+use crate::supervisor::job::{End, Job};
+use crate::supervisor::protocol::{decode, encode};
+use crate::supervisor::standby::Standby;
+
+pub(crate) const SUBCOMMAND: &str = "cron-attempt";
+
+/// The URL and the variables may be secret, so they are not arguments. The variables must not be in this process's
+/// environment either, where a job's `PGPASSWORD` would change the login to the store.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Request {
+    pub(super) engine: Option<String>,
+    /// The arguments of `tenure run`.
+    pub(super) arguments: Vec<String>,
+    pub(super) variables: Vec<(String, String)>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Order {
+    /// Do not start the job, but let it finish if it has started.
+    Cancel,
+    /// Do not start the job, and send it SIGTERM if it has started.
+    Terminate,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Report {
+    pub(super) outcome: Outcome,
+    /// The store's clock, from before the library decided.
+    pub(super) clock: Option<ClockReading>,
+    /// What the run record says, unless this attempt ran the job or could not read it.
+    pub(super) record: Option<Record>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(super) enum Outcome {
+    #[default]
+    Cancelled,
+    Succeeded,
+    Failed,
+    /// The job is not due, and is not running.
+    Skipped,
+    /// The job is running, or another client holds its lock.
+    Busy(String),
+    /// An error that may pass by itself.
+    Unavailable(String),
+    /// An error in the crontab, or a shell that cannot be started.
+    Rejected(String),
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) struct ClockReading {
+    /// The store's time since the Unix epoch.
+    pub(super) time: Duration,
+    /// The [`Moment`] at which the reply arrived.
+    pub(super) received_nanos: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Record {
+    /// The first scheduled time that no run has served.
+    pub(super) next_due: Duration,
+    pub(super) is_overdue: bool,
+    /// The process of the last run, if it died without recording a result.
+    pub(super) died: Option<String>,
+}
+
+impl Record {
+    fn of(status: JobStatus) -> Record {
+        let next_due = status.next_due.and_then(|due| due.duration_since(SystemTime::UNIX_EPOCH).ok());
+        let has_died = status.state == RunState::Failed && status.duration.is_none();
+        Record {
+            next_due: next_due.unwrap_or_default(),
+            is_overdue: status.is_overdue,
+            died: has_died.then_some(status.host),
+        }
+    }
+}
+
+type Orders = Lines<BufReader<OwnedReadHalf>>;
+
+/// Runs `tenure cron-attempt`.
+pub(crate) async fn attempt() -> Result<Exit, Failure> {
+    let misused = || Exit::Usage.because(format!("only `tenure cron` can start `tenure {SUBCOMMAND}`"));
+    let (orders, mut reports) = take_channel().map_err(|_| misused())?.into_split();
+    let mut orders = BufReader::new(orders).lines();
+    let Ok(Some(line)) = orders.next_line().await else { return Ok(Exit::OK) };
+    let request: Request = decode(line.as_bytes()).ok_or_else(misused)?;
+    let mut run = parse_run(&request.arguments).map_err(|reason| Exit::Usage.because(reason))?;
+    run.engine.engine = request.engine;
+    if run.quiet {
+        log::set_quiet();
+    }
+
+    let mut attempt = Attempt { run: &run, orders, metrics: RunMetrics::new(), report: Report::default() };
+    let exit =
+        attempt.connect_and_run(request.variables).await.unwrap_or_else(|failure| attempt.fail(failure));
+    if let Some(path) = &run.metrics_file {
+        attempt.metrics.write(path, &run.lock.key, exit);
+    }
+    // A runner that has died needs no report.
+    let _ = reports.write_all(&encode(&attempt.report)).await;
+    Ok(Exit::OK)
+}
+
+/// Returns the socket, and leaves an empty standard input for the job.
+fn take_channel() -> io::Result<UnixStream> {
+    let channel = std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    channel.peer_addr()?;
+    rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
+    channel.set_nonblocking(true)?;
+    UnixStream::from_std(channel)
+}
+
+struct Attempt<'a> {
+    run: &'a Run,
+    orders: Orders,
+    metrics: RunMetrics,
+    report: Report,
+}
+
+impl Attempt<'_> {
+    /// Returns the status with which `tenure run` would exit. Fails only if the job has not started.
+    async fn connect_and_run(&mut self, variables: Vec<(String, String)>) -> Result<Exit, Failure> {
+        let run = self.run;
+        let opening = Session::open_for_command(
+            &run.engine,
+            run.lock.keys(),
+            run.command.verbosity(),
+            RetryBudget::NONE,
+        );
+        let mut session = unless_cancelled(&mut self.orders, opening).await?;
+        let exit = self.begin_and_run(&mut session, variables).await;
+        session.close(Ok(Exit::OK)).await;
+        exit
+    }
+
+    async fn begin_and_run(
+        &mut self,
+        session: &mut Session,
+        variables: Vec<(String, String)>,
+    ) -> Result<Exit, Failure> {
+        let run = self.run;
+        let ttl = run.lock.ttl(&session.tenure);
+        let mut job = run.job(ttl)?;
+        job.variables = variables;
+        let beginning = begin(run, &session.tenure, ttl, &mut self.report);
+        match session.signals.interrupt(unless_cancelled(&mut self.orders, beginning)).await?? {
+            Some(begun) => self.supervise(&job, begun, session).await,
+            None => Ok(Exit::OK),
+        }
+    }
+
+    async fn supervise(
+        &mut self,
+        job: &Job<'_>,
+        begun: tenure::Run,
+        session: &mut Session,
+    ) -> Result<Exit, Failure> {
+        let key = quoted(job.key);
+        let time = begun.scheduled_at().map(ToString::to_string).unwrap_or_default();
+        log::notice(&format!("{key} started for {time}"));
+        self.metrics.granted();
+        let started_at = Moment::now();
+        let end = tokio::select! {
+            end = job.run(Held::Run(begun), Standby::default(), session) => end,
+            never = obey(&mut self.orders) => never,
+        };
+        let exit = match end {
+            End::LostBeforeStart => {
+                self.metrics.not_started();
+                return Err(Exit::Lost.because("the lock was lost before the command had started"));
+            }
+            End::Exit(exit @ (Exit::NotFound | Exit::NotExecutable)) => {
+                return Err(exit.because("the shell could not be started"));
+            }
+            End::Exit(exit) => exit,
+            End::Lost | End::LostAndInterrupted(_) => Exit::Lost,
+        };
+        let took = duration::brief(Moment::now().since(started_at));
+        if exit == Exit::OK {
+            log::notice(&format!("{key} succeeded for {time} after {took}"));
+            self.report.outcome = Outcome::Succeeded;
+        } else {
+            log::message(&format!("{key} failed for {time} after {took}, with exit status {}", exit.code()));
+            self.report.outcome = Outcome::Failed;
+        }
+        Ok(exit)
+    }
+
+    fn fail(&mut self, Failure { exit, reason }: Failure) -> Exit {
+        self.report.outcome = match (exit, reason) {
+            (_, None) => Outcome::Cancelled,
+            (Exit::NotAcquired, Some(reason)) => Outcome::Busy(reason),
+            (Exit::Usage | Exit::NotFound | Exit::NotExecutable, Some(reason)) => Outcome::Rejected(reason),
+            (_, Some(reason)) => Outcome::Unavailable(reason),
+        };
+        exit
+    }
+}
+
+/// Returns `None` if the job is skipped. Fills in what the report says about the store.
+async fn begin(
+    run: &Run,
+    tenure: &tenure::Tenure,
+    ttl: Duration,
+    report: &mut Report,
+) -> Result<Option<tenure::Run>, Failure> {
+    let key = Key::new(&run.lock.key)?;
+    let once =
+        run.once.job(tenure, key.as_str())?.ok_or_else(|| Exit::Usage.because("the job has no schedule"))?;
+    run.once.prepare_messages();
+    // A waiting process would keep a connection, so by default the runner tries again instead. An engine that takes over
+    // a lock only after watching it for a TTL needs that long.
+    let shortest_wait = if tenure.engine().takeover_delay().is_none() { ttl * 2 } else { Duration::ZERO };
+    let wait = run.lock.wait.unwrap_or_default().max(shortest_wait);
+
+    let time = tenure.engine().time(&key).await?;
+    report.clock = Some(ClockReading { time, received_nanos: Moment::now().as_nanos() });
+    let skipped = match once.ttl(ttl).value(&run.value).begin_within(wait).await {
+        Ok(Begun::Now(begun)) => return Ok(Some(begun)),
+        Ok(Begun::Already(last)) => Ok(last),
+        Err(error) if error.kind() == ErrorKind::TimedOut => Err(with_holder(tenure, error).await),
+        Err(error) => return Err(error.into()),
+    };
+    report.record = tenure.job_status(&key).await?.map(Record::of);
+    let last = skipped?;
+    let summary = if last.exists() {
+        format!("the last run {}", RunSummary::of(&last))
+    } else {
+        "it has never run".to_owned()
+    };
+    if run.command.verbose {
+        log::message(&format!("{} is not due: {summary}", quoted(key.as_str())));
+    }
+    report.outcome = if last.state == RunState::Running { Outcome::Busy(summary) } else { Outcome::Skipped };
+    Ok(None)
+}
+
+/// Drops `work` on any order, and when the runner dies.
+async fn unless_cancelled<T>(
+    orders: &mut Orders,
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    tokio::select! {
+        biased;
+        _ = orders.next_line() => Err(Signal::TERM.into()),
+        done = work => done,
+    }
+}
+
+/// Carries out the orders for a job that has started.
+async fn obey(orders: &mut Orders) -> End {
+    while let Ok(Some(line)) = orders.next_line().await {
+        if decode(line.as_bytes()) == Some(Order::Terminate) {
+            // The job's monitor forwards the signal.
+            let _ = process::kill_process(process::getpid(), Signal::TERM);
+        }
+    }
+    // The supervisor now stops the job, exactly as when `tenure run` is killed. Unwinding would release the lock first.
+    std::process::exit(Exit::Internal.code().into())
+}

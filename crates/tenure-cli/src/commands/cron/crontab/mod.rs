@@ -1,0 +1,285 @@
+//! Reads a crontab. A line that another cron might read differently is an error or gets a warning.
+
+mod line;
+mod options;
+mod proposal;
+#[cfg(test)]
+mod tests;
+mod zone;
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::fs::File;
+use std::io::Read as _;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tenure::CronSchedule;
+
+use self::line::{Entry, Line};
+use self::options::Options;
+pub(super) use self::options::parse_run;
+use crate::exit::{Exit, Failure};
+use crate::output::log;
+use crate::output::names::quoted;
+
+const MAX_FILE_BYTES: usize = 1 << 20;
+const MAX_JOBS: usize = 1000;
+const MAX_VARIABLES: usize = 1000;
+/// Reading ends after this many errors. Every job may lack its comment, so there is room for one each.
+const MAX_ERRORS: usize = MAX_JOBS + 100;
+const DEFAULT_SHELL: &str = "/bin/sh";
+
+/// The variables that a crontab has set above a job. Jobs share the values, so that memory stays within the file's size.
+pub(super) type Variables = BTreeMap<Arc<str>, Arc<str>>;
+
+pub(super) struct Job {
+    pub(super) line: usize,
+    pub(super) key: String,
+    pub(super) schedule: CronSchedule,
+    pub(super) catch_up: Duration,
+    pub(super) retry_failed: bool,
+    /// The arguments of `tenure run`, including the shell and the command.
+    pub(super) arguments: Vec<String>,
+    pub(super) variables: Arc<Variables>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct Problem {
+    line: usize,
+    is_error: bool,
+    text: String,
+}
+
+/// The jobs of a file, which must not be run unless [`report_problems`](Crontab::report_problems) allows it.
+#[derive(Default)]
+pub(super) struct Crontab {
+    pub(super) jobs: Vec<Job>,
+    problems: Vec<Problem>,
+}
+
+impl Crontab {
+    /// Fails if the file as a whole cannot be used.
+    pub(super) fn read(file: &Path) -> Result<Crontab, Failure> {
+        let invalid = |reason: &str| Exit::Usage.because(format!("{}: {reason}", file.display()));
+        let mut bytes = Vec::new();
+        let read =
+            File::open(file).and_then(|file| file.take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes));
+        if read.map_err(|error| invalid(&format!("the crontab cannot be read: {error}")))? > MAX_FILE_BYTES {
+            return Err(invalid("a crontab must have at most 1 MiB"));
+        }
+        // A comment may be in any encoding.
+        let text =
+            tenure::decode_text(&bytes).unwrap_or_else(|| String::from_utf8_lossy(&bytes).into_owned());
+        let crontab = Crontab::parse(&text, zone::of_machine());
+        // A reload must not drop all jobs because an editor has just truncated the file.
+        if crontab.jobs.is_empty() && !crontab.has_errors() {
+            return Err(invalid("the crontab has no jobs"));
+        }
+        Ok(crontab)
+    }
+
+    /// `zone` applies until the file sets `CRON_TZ`. It is an error only if a job needs it.
+    fn parse(text: &str, zone: Result<String, String>) -> Crontab {
+        let mut parser = Parser::new(zone);
+        for (number, text) in (1..).zip(text.lines()) {
+            parser.number = number;
+            if let Err(reason) = line::parse(text).and_then(|line| parser.add(line)) {
+                parser.error(number, reason);
+            }
+            if let Some(limit) = parser.exceeded_limit() {
+                parser.error(number, format!("{limit}, so the rest of the file was not read"));
+                break;
+            }
+        }
+        parser.finish()
+    }
+
+    fn has_errors(&self) -> bool {
+        self.problems.iter().any(|problem| problem.is_error)
+    }
+
+    /// Prints the errors and warnings, and returns whether the crontab is valid.
+    pub(super) fn report_problems(&self, file: &Path) -> bool {
+        for Problem { line, is_error, text } in &self.problems {
+            let level = if *is_error { "" } else { "warning: " };
+            log::message(&format!("{}, line {line}: {level}{text}", file.display()));
+        }
+        !self.has_errors()
+    }
+}
+
+struct Parser {
+    crontab: Crontab,
+    /// The number of the current line.
+    number: usize,
+    zone: Result<String, String>,
+    /// The line of the latest `CRON_TZ`, until a job follows it.
+    unused_zone: Option<usize>,
+    variables: Arc<Variables>,
+    /// The line and the text of a `# tenure:` comment, until its job follows.
+    comment: Option<(usize, String)>,
+    /// The line of each key's comment.
+    keys: HashMap<String, usize>,
+    /// The indexes of the jobs that have no comment, and the names from which keys are proposed for them.
+    unnamed: Vec<(usize, String)>,
+    entries: usize,
+    errors: usize,
+}
+
+impl Parser {
+    fn new(zone: Result<String, String>) -> Parser {
+        Parser {
+            crontab: Crontab::default(),
+            number: 0,
+            zone,
+            unused_zone: None,
+            variables: Arc::new(BTreeMap::from([("SHELL".into(), DEFAULT_SHELL.into())])),
+            comment: None,
+            keys: HashMap::new(),
+            unnamed: Vec::new(),
+            entries: 0,
+            errors: 0,
+        }
+    }
+
+    fn error(&mut self, line: usize, text: String) {
+        self.errors += 1;
+        self.crontab.problems.push(Problem { line, is_error: true, text });
+    }
+
+    fn warn(&mut self, line: usize, text: &str) {
+        self.crontab.problems.push(Problem { line, is_error: false, text: text.to_owned() });
+    }
+
+    fn exceeded_limit(&self) -> Option<String> {
+        [("jobs", self.entries, MAX_JOBS), ("variables", self.variables.len(), MAX_VARIABLES)]
+            .into_iter()
+            .find(|(_, count, limit)| count > limit)
+            .map(|(what, _, limit)| format!("a crontab must have at most {limit} {what}"))
+            .or_else(|| (self.errors > MAX_ERRORS).then(|| "there are too many errors".to_owned()))
+    }
+
+    fn add(&mut self, line: Line<'_>) -> Result<(), String> {
+        match line {
+            Line::Ignored => {}
+            // Otherwise the key of a disabled job would pass to the next one.
+            Line::Comment(text) => {
+                if self.comment.is_some() && line::is_job(text) {
+                    self.comment = None;
+                }
+            }
+            Line::Key(text) => {
+                self.reject_unused_comment();
+                self.comment = Some((self.number, text.to_owned()));
+            }
+            Line::Variable { name, value } => self.set(name, value)?,
+            Line::Job(text) => {
+                self.entries += 1;
+                self.unused_zone = None;
+                let comment = self.comment.take();
+                self.add_job(&Entry::parse(text)?, comment)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn reject_unused_comment(&mut self) {
+        if let Some((line, _)) = self.comment.take() {
+            self.error(line, "no job follows this comment; move it above its job, or remove it".to_owned());
+        }
+    }
+
+    fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
+        let warning = match name {
+            "CRON_TZ" => {
+                self.zone = Ok(zone::validated(value)?);
+                self.unused_zone = Some(self.number);
+                None
+            }
+            "SHELL" if value.is_empty() || value.contains(' ') => {
+                return Err("SHELL must be a program without arguments, such as /bin/bash".to_owned());
+            }
+            "TZ" if self.zone.as_deref() != Ok(value) => Some(
+                "TZ applies only inside the jobs; to set the zone of the schedules, put CRON_TZ above it",
+            ),
+            "MAILTO" if !value.is_empty() => Some(
+                "no mail is sent; the jobs' output goes to this command's, and `tenure jobs --check` alerts",
+            ),
+            "RANDOM_DELAY" => Some("RANDOM_DELAY is ignored, so the jobs start at their times"),
+            "TENURE_URL" | "TENURE_URL_FILE" => Some(
+                "this variable applies only inside the jobs, and does not select the store of `tenure cron`",
+            ),
+            _ if value.contains(&format!("${name}")) || value.contains(&format!("${{{name}}}")) => {
+                Some("as in cron, variables in a value are not expanded; write the whole value")
+            }
+            _ => None,
+        };
+        if let Some(warning) = warning {
+            self.warn(self.number, warning);
+        }
+        Arc::make_mut(&mut self.variables).insert(name.into(), value.into());
+        Ok(())
+    }
+
+    fn add_job(&mut self, entry: &Entry, comment: Option<(usize, String)>) -> Result<(), String> {
+        let zone = self.zone.clone()?;
+        let schedule =
+            CronSchedule::parse(&format!("{} {zone}", entry.schedule)).map_err(|error| error.to_string())?;
+        if let Some(user) = entry.user() {
+            let text = format!("{} is a user, but a user crontab has no such field; remove it", quoted(user));
+            self.warn(self.number, &text);
+        }
+        let (line, text) = comment.unwrap_or_else(|| {
+            self.unnamed.push((self.crontab.jobs.len(), proposal::name_for(&entry.command)));
+            (self.number, "unnamed".to_owned())
+        });
+        let command = [&*self.variables["SHELL"], "-c", &entry.command];
+        let Options { key, catch_up, retry_failed, arguments } =
+            match Options::parse(&text, &entry.schedule, &zone, &command) {
+                Ok(options) => options,
+                Err(reason) => {
+                    self.error(line, reason);
+                    return Ok(());
+                }
+            };
+        if line != self.number {
+            let first = *self.keys.entry(key.clone()).or_insert(line);
+            if first != line {
+                let key = quoted(&key);
+                self.error(
+                    line,
+                    format!("the key {key} is already used on line {first}; give each job its own"),
+                );
+            }
+        }
+        let variables = self.variables.clone();
+        self.crontab.jobs.push(Job {
+            line: self.number,
+            key,
+            schedule,
+            catch_up,
+            retry_failed,
+            arguments,
+            variables,
+        });
+        Ok(())
+    }
+
+    fn finish(mut self) -> Crontab {
+        self.reject_unused_comment();
+        if let Some(line) = self.unused_zone {
+            self.warn(line, "CRON_TZ applies only to the jobs below it, and there are none");
+        }
+        // Keys are proposed last, so that they differ from those further down too.
+        let mut taken: HashSet<String> = std::mem::take(&mut self.keys).into_keys().collect();
+        for (index, name) in std::mem::take(&mut self.unnamed) {
+            let key = proposal::unique(&name, &mut taken);
+            let line = self.crontab.jobs[index].line;
+            self.error(line, format!("the job has no key; add this comment above it: # tenure: {key}"));
+            self.crontab.jobs[index].key = key;
+        }
+        self.crontab.problems.sort_by_key(|problem| problem.line);
+        self.crontab
+    }
+}

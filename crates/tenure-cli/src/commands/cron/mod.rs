@@ -1,0 +1,70 @@
+//! `tenure cron`: runs a crontab on any number of replicas, so that each job runs once for each scheduled time.
+//!
+//! ```text
+//! tenure cron            `runner`: sleeps until a job's time, and has no connection to the store
+//! └─ tenure cron-attempt `attempt`: one process for each attempt, which does what `tenure run` does
+//!    └─ supervisor
+//!       └─ job
+//! ```
+//!
+//! Only the library decides whether a job runs, by the rule of `--catch-up`. The [`planner`] decides when to ask it. An
+//! attempt that is too early, too late or repeated is therefore harmless.
+
+pub(crate) mod attempt;
+mod check;
+mod crontab;
+mod planner;
+mod runner;
+mod worker;
+
+use std::path::PathBuf;
+
+use clap::Args;
+
+use crate::args::engine_url::EngineArgs;
+use crate::exit::{Exit, Failure};
+
+/// The end of `--help`.
+pub(crate) const HELP: &str = "\
+Examples:
+  tenure cron --check /app/crontab             # validate, and print the next times
+  TENURE_URL=redis://locks tenure cron crontab # run it; start this in every replica
+
+FILE is a user crontab. A comment above each job gives its key, and options of `tenure run`:
+  CRON_TZ=Europe/Berlin
+  # tenure: backup --max-hold 2h --catch-up 6h
+  0 2 * * * /app/backup
+
+The store must be named with --engine, TENURE_URL or TENURE_URL_FILE. The default --catch-up is 5m.
+
+SIGHUP reloads FILE. SIGTERM and SIGINT let the running jobs finish, and start no others. SIGQUIT, or a SIGINT \
+after either, also sends SIGTERM to those jobs.
+
+Exit statuses:
+  0      stopped by a signal, or with --check, FILE is valid
+  64     invalid usage or input
+  69     the store rejected the connection";
+
+/// `tenure cron`.
+#[derive(Args)]
+pub(crate) struct Cron {
+    #[command(flatten)]
+    engine: EngineArgs,
+
+    /// Validate FILE without a store, print each job's next times, and propose the missing comments.
+    #[arg(long)]
+    check: bool,
+
+    /// Start or run at most N jobs concurrently. Each needs its own connection to the store.
+    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u16).range(1..))]
+    max_jobs: u16,
+
+    /// The crontab.
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+}
+
+/// Runs `tenure cron`.
+pub(crate) async fn cron(args: Cron) -> Result<Exit, Failure> {
+    if args.check { check::check(&args.file) } else { runner::run(&args).await }
+}

@@ -1,0 +1,193 @@
+//! Decides when a job is attempted next, and what is logged about a time that has not been served. It does no I/O.
+//!
+//! All times are the store's, as durations since the Unix epoch. A scheduled time is *open* until its catch-up has
+//! passed, or the next time has come.
+
+use std::time::{Duration, SystemTime};
+
+use tenure::Moment;
+
+use super::attempt::{ClockReading, Outcome, Report};
+use super::crontab::Job;
+use crate::output::names::{escape_controls, quoted};
+
+const FIRST_DELAY: Duration = Duration::from_secs(1);
+/// The longest delay during an outage. The other delays grow further, up to a tenth of the catch-up.
+const MAX_OUTAGE_DELAY: Duration = Duration::from_secs(10);
+const CATCH_UP_DIVISOR: u32 = 10;
+
+/// A reading of this machine's two clocks.
+#[derive(Clone, Copy)]
+pub(super) struct Now {
+    pub(super) moment: Moment,
+    wall: Duration,
+}
+
+impl Now {
+    pub(super) fn read() -> Now {
+        Now { moment: Moment::now(), wall: SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default() }
+    }
+}
+
+/// Estimates the store's time from its last reading.
+#[derive(Clone, Copy)]
+struct StoreClock {
+    time: Duration,
+    at: Now,
+}
+
+impl StoreClock {
+    fn of(reading: ClockReading, now: Now) -> StoreClock {
+        StoreClock {
+            time: reading.time + now.moment.since(Moment::from_nanos(reading.received_nanos)),
+            at: now,
+        }
+    }
+
+    /// The monotonic clock misses the pause of a virtual machine, and the wall clock can be set back. An early attempt
+    /// only reads the store's clock again, so the faster of the two counts.
+    fn at(&self, now: Now) -> Duration {
+        self.time + now.moment.since(self.at.moment).max(now.wall.saturating_sub(self.at.wall))
+    }
+}
+
+/// A scheduled time for which no run is known yet.
+struct Unserved {
+    time: Duration,
+    reason: String,
+}
+
+pub(super) struct Planner {
+    clock: StoreClock,
+    next_attempt: Duration,
+    /// The scheduled time of the last attempt.
+    time: Duration,
+    /// How many attempts have been repeated for that time.
+    retries: u32,
+    /// Whether the log has said why that time is delayed.
+    has_explained: bool,
+    unserved: Option<Unserved>,
+}
+
+impl Planner {
+    /// The first attempt is immediate. It registers the job, reads the store's clock, and catches up.
+    pub(super) fn new(now: Now) -> Planner {
+        Planner {
+            clock: StoreClock { time: now.wall, at: now },
+            next_attempt: now.wall,
+            time: Duration::ZERO,
+            retries: 0,
+            has_explained: false,
+            unserved: None,
+        }
+    }
+
+    /// Plans an immediate attempt, because the job may have been edited.
+    pub(super) fn restart(&mut self, now: Now) {
+        self.next_attempt = self.next_attempt.min(self.clock.at(now));
+        self.has_explained = false;
+    }
+
+    /// Returns the time until the next attempt.
+    pub(super) fn delay(&self, now: Now) -> Duration {
+        self.next_attempt.saturating_sub(self.clock.at(now))
+    }
+
+    /// Returns for how long the next attempt has been due, if it is.
+    pub(super) fn lateness(&self, now: Now) -> Option<Duration> {
+        self.clock.at(now).checked_sub(self.next_attempt)
+    }
+
+    /// Returns the line for a time that is still unserved when the runner stops trying.
+    pub(super) fn give_up(&mut self, job: &Job) -> Option<String> {
+        let Unserved { time, reason } = self.unserved.take()?;
+        Some(format!("{} has no known run for {}: {reason}", quoted(&job.key), job.schedule.display(time)))
+    }
+
+    /// Plans the next attempt after one that has ended, and returns the lines for the log.
+    pub(super) fn record(&mut self, job: &Job, report: &Report, now: Now) -> Vec<String> {
+        if let Some(reading) = report.clock {
+            self.clock = StoreClock::of(reading, now);
+        }
+        let now = self.clock.at(now);
+        // The library has decided after this reading, so it has considered this time or a later one.
+        let began = report.clock.map_or(now, |reading| reading.time);
+        let time = job.schedule.latest(began);
+        let deadline = time.saturating_add(job.catch_up);
+        if time != self.time {
+            self.time = time;
+            self.retries = 0;
+            self.has_explained = false;
+        }
+        let mut lines = self.track(job, report, began <= deadline);
+        lines.extend(self.explain(job, report, began <= deadline));
+
+        let next_time = job.schedule.time_after(began).unwrap_or(Duration::MAX);
+        let remaining = deadline.min(next_time).saturating_sub(now);
+        let backoff = FIRST_DELAY.saturating_mul(2_u32.saturating_pow(self.retries));
+        let backoff = backoff.min(MAX_OUTAGE_DELAY.max(job.catch_up / CATCH_UP_DIVISOR));
+        // The delay must not use up the time that is left.
+        let in_time = |delay: Duration| {
+            if remaining.is_zero() { delay } else { delay.min(FIRST_DELAY.max(remaining / 2)) }
+        };
+        let delay = match report.outcome {
+            Outcome::Failed if job.retry_failed && backoff < remaining => Some(backoff),
+            Outcome::Busy(_) if began <= deadline => Some(in_time(backoff)),
+            // Even without an open time, the job must be registered and the store's clock read.
+            Outcome::Unavailable(_) | Outcome::Cancelled => Some(in_time(backoff.min(MAX_OUTAGE_DELAY))),
+            _ => None,
+        };
+        self.retries = self.retries.saturating_add(delay.is_some().into());
+        self.next_attempt = delay.map_or(next_time, |delay| next_time.min(now + delay));
+        lines
+    }
+
+    /// Updates the unserved time, and returns the lines for times that have closed without a run.
+    fn track(&mut self, job: &Job, report: &Report, is_open: bool) -> Vec<String> {
+        let time = self.time;
+        let has_run = matches!(report.outcome, Outcome::Succeeded | Outcome::Failed);
+        let is_served = has_run || report.record.as_ref().is_some_and(|record| record.next_due > time);
+        self.unserved.take_if(|unserved| unserved.time == time && is_served);
+        let has_closed = self.unserved.as_ref().is_some_and(|unserved| unserved.time != time || !is_open);
+        let mut lines = Vec::from_iter(has_closed.then(|| self.give_up(job)).flatten());
+        match (&report.outcome, &report.record) {
+            (Outcome::Busy(reason) | Outcome::Unavailable(reason), _) if is_open && !is_served => {
+                // A time that an earlier attempt saw served stays served during an outage.
+                if self.retries == 0 || self.unserved.is_some() || report.record.is_some() {
+                    self.unserved = Some(Unserved { time, reason: reason.clone() });
+                }
+            }
+            (_, Some(record)) if record.is_overdue && lines.is_empty() && !is_open => {
+                let since = job.schedule.display(record.next_due);
+                lines.push(format!("{} is overdue: it has missed its times since {since}", quoted(&job.key)));
+            }
+            _ => {}
+        }
+        lines
+    }
+
+    /// Returns the line that says why the job has not run, once for each scheduled time.
+    fn explain(&mut self, job: &Job, report: &Report, is_open: bool) -> Option<String> {
+        let key = quoted(&job.key);
+        let died = report.record.as_ref().and_then(|record| record.died.as_ref());
+        let line = match (&report.outcome, died) {
+            (Outcome::Rejected(reason), _) => return Some(format!("{key} cannot run: {reason}")),
+            (Outcome::Skipped, Some(host)) if is_open => {
+                return Some(format!(
+                    "{key} has failed: its run by {} ended without a result",
+                    escape_controls(host)
+                ));
+            }
+            (Outcome::Unavailable(reason), _) => format!("{key} will be tried again: {reason}"),
+            // At the first attempt, another replica is usually just starting the job.
+            (Outcome::Busy(reason), _) if self.unserved.is_some() && self.retries > 0 => {
+                format!("{key} has to wait: {reason}")
+            }
+            _ => return None,
+        };
+        (!std::mem::replace(&mut self.has_explained, true)).then_some(line)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,250 @@
+//! The event loop of `tenure cron`. It runs in one task, and shares nothing with other threads.
+//!
+//! | [`Phase`] | Attempts start | Ends when |
+//! | --- | --- | --- |
+//! | `Connecting` | No | The first connection has been tried, or a stop signal arrives |
+//! | `Running` | Yes | A stop signal arrives |
+//! | `Stopping` | No | The last attempt has ended |
+//!
+//! Each key has at most one attempt at a time, also across reloads.
+
+use std::collections::HashMap;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::future::LocalBoxFuture;
+use futures_util::stream::FuturesUnordered;
+use rustix::process::{self, Signal, WaitOptions};
+use tenure::ErrorKind;
+use tokio::sync::mpsc;
+use tokio::time;
+
+use super::attempt::{Order, Report, Request};
+use super::crontab::{Crontab, Job};
+use super::planner::{Now, Planner};
+use super::{Cron, worker};
+use crate::args::engine_url::{EngineArgs, EngineUrl};
+use crate::errors;
+use crate::exit::{Exit, Failure};
+use crate::output::log;
+use crate::output::names::quoted;
+use crate::signals::Signals;
+
+/// Timers miss a suspend and a step of the wall clock, so the clocks are read at least this often.
+const MAX_SLEEP: Duration = Duration::from_secs(1);
+/// A shorter wait for `--max-jobs` is not logged.
+const REPORT_WAIT_AFTER: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Connecting,
+    Running,
+    Stopping,
+}
+
+struct Scheduled {
+    job: Job,
+    planner: Planner,
+    /// Whether the log has said that the next attempt waits for `--max-jobs`.
+    is_waiting: bool,
+    /// Whether the crontab was reloaded during the current attempt.
+    was_reloaded: bool,
+}
+
+struct Runner<'a> {
+    args: &'a Cron,
+    phase: Phase,
+    jobs: HashMap<String, Scheduled>,
+    /// The orders for the attempts in progress, by key. A reload may have removed their jobs.
+    orders: HashMap<String, mpsc::UnboundedSender<Order>>,
+    attempts: FuturesUnordered<LocalBoxFuture<'static, (String, Report)>>,
+}
+
+pub(super) async fn run(args: &Cron) -> Result<Exit, Failure> {
+    let mut signals = Signals::catch()?;
+    let url = resolve_named_store(&args.engine)?;
+    let mut runner = Runner {
+        args,
+        phase: Phase::Connecting,
+        jobs: HashMap::new(),
+        orders: HashMap::new(),
+        attempts: FuturesUnordered::new(),
+    };
+    if !runner.load() {
+        return Ok(Exit::Usage);
+    }
+    let mut connecting = pin!(check_store(&url));
+    while runner.phase != Phase::Stopping || !runner.attempts.is_empty() {
+        let delay = if runner.phase == Phase::Running { runner.start_due_attempts() } else { MAX_SLEEP };
+        tokio::select! {
+            biased;
+            signal = signals.next() => runner.handle(signal),
+            connected = &mut connecting, if runner.phase == Phase::Connecting => {
+                connected?;
+                runner.phase = Phase::Running;
+            }
+            Some((key, report)) = runner.attempts.next() => runner.finish(&key, &report),
+            () = time::sleep(delay) => {}
+        }
+        // As process 1, the runner also inherits orphans. While it connects, a credential plugin's status is needed.
+        while runner.phase != Phase::Connecting && matches!(process::wait(WaitOptions::NOHANG), Ok(Some(_))) {
+        }
+    }
+    for Scheduled { job, planner, .. } in runner.jobs.values_mut() {
+        planner.give_up(job).inspect(|line| log::message(line));
+    }
+    Ok(Exit::OK)
+}
+
+fn resolve_named_store(engine: &EngineArgs) -> Result<EngineUrl, Failure> {
+    if engine.engine.is_none() && EngineArgs::in_environment().is_none() {
+        return Err(Exit::Usage.because(
+            "no store is named, and with a local file every replica would run every job; pass --engine URL, or set \
+             TENURE_URL or TENURE_URL_FILE (for a single machine, use sqlite:PATH)",
+        ));
+    }
+    engine.resolve_for_library()
+}
+
+/// Fails for a store that can never work. One that is unavailable may be starting together with this replica.
+async fn check_store(url: &EngineUrl) -> Result<(), Failure> {
+    let tenure = match tenure::connect(url.for_one_lock()).await {
+        Ok(tenure) => tenure,
+        Err(error) if error.kind() == ErrorKind::Unavailable || error.is_at_connection_limit() => {
+            log::message(&format!("{}; each job is retried", errors::describe(&error)));
+            return Ok(());
+        }
+        Err(error) => return Err(url.failure(error)),
+    };
+    let engine = tenure.guarantees().engine;
+    // Every attempt is a new process, which would get a new memory store.
+    let keeps_records = tenure.guarantees().notes && engine != "memory";
+    let _ = tenure.close().await;
+    if !keeps_records {
+        let reason = format!(
+            "the engine {engine} keeps no run records for other processes; use another store, such as sqlite:PATH"
+        );
+        return Err(Exit::Usage.because(reason));
+    }
+    log::message(&format!("connected to {url}"));
+    Ok(())
+}
+
+impl Runner<'_> {
+    /// Replaces the jobs with those of the file. If that is invalid, reports why and returns false.
+    fn load(&mut self) -> bool {
+        let file = &self.args.file;
+        let read = Crontab::read(file).map_err(log::report).ok();
+        let Some(crontab) = read.filter(|crontab| crontab.report_problems(file)) else { return false };
+        // An attempt that has not started its job must not start the old command.
+        self.order_all(Order::Cancel);
+        let now = Now::read();
+        let mut former = std::mem::take(&mut self.jobs);
+        for job in crontab.jobs {
+            let mut planner =
+                former.remove(&job.key).map_or_else(|| Planner::new(now), |former| former.planner);
+            planner.restart(now);
+            let was_reloaded = self.orders.contains_key(&job.key);
+            self.jobs.insert(job.key.clone(), Scheduled { job, planner, is_waiting: false, was_reloaded });
+        }
+        log::message(&format!("loaded {} from {}", count_jobs(self.jobs.len()), file.display()));
+        for key in former.keys() {
+            let key = quoted(key);
+            log::message(&format!(
+                "{key} was removed; once no replica has it, run: tenure jobs --forget {key}"
+            ));
+        }
+        true
+    }
+
+    fn order_all(&self, order: Order) {
+        for orders in self.orders.values() {
+            // The attempt may just have ended.
+            let _ = orders.send(order);
+        }
+    }
+
+    fn handle(&mut self, signal: Signal) {
+        let is_stopping = self.phase == Phase::Stopping;
+        let count = count_jobs(self.orders.len());
+        match signal {
+            Signal::HUP if !is_stopping => {
+                if !self.load() {
+                    log::message("the crontab was not reloaded, so the previous one still applies");
+                }
+            }
+            Signal::TERM | Signal::INT if !is_stopping => {
+                self.phase = Phase::Stopping;
+                self.order_all(Order::Cancel);
+                log::message(&format!("stopping; waiting for {count}"));
+            }
+            Signal::INT | Signal::QUIT => {
+                self.phase = Phase::Stopping;
+                self.order_all(Order::Terminate);
+                log::message(&format!("stopping; sending SIGTERM to {count}"));
+            }
+            Signal::USR1 | Signal::USR2 => {
+                log::message("the signal is ignored; to reload the crontab, send SIGHUP")
+            }
+            _ => {}
+        }
+    }
+
+    /// Starts the attempts that are due, the latest last. Returns how long the runner may sleep.
+    fn start_due_attempts(&mut self) -> Duration {
+        let now = Now::read();
+        let mut sleep = MAX_SLEEP;
+        let mut due = Vec::new();
+        for scheduled in
+            self.jobs.values_mut().filter(|scheduled| !self.orders.contains_key(&scheduled.job.key))
+        {
+            match scheduled.planner.lateness(now) {
+                Some(lateness) => due.push((lateness, scheduled)),
+                None => sleep = sleep.min(scheduled.planner.delay(now)),
+            }
+        }
+        due.sort_by_key(|(lateness, scheduled)| (std::cmp::Reverse(*lateness), scheduled.job.line));
+        for (lateness, Scheduled { job, is_waiting, .. }) in due {
+            let max_jobs = self.args.max_jobs;
+            if self.orders.len() < max_jobs.into() {
+                *is_waiting = false;
+                let (orders, receiver) = mpsc::unbounded_channel();
+                let attempt = worker::run(request_for(job, &self.args.engine), receiver);
+                let key = job.key.clone();
+                self.orders.insert(key.clone(), orders);
+                self.attempts.push(Box::pin(async { (key, attempt.await) }));
+            } else if lateness >= REPORT_WAIT_AFTER && !std::mem::replace(is_waiting, true) {
+                log::message(&format!(
+                    "{} has to wait, because --max-jobs {max_jobs} is reached",
+                    quoted(&job.key)
+                ));
+            }
+        }
+        sleep
+    }
+
+    fn finish(&mut self, key: &str, report: &Report) {
+        self.orders.remove(key);
+        let Some(Scheduled { job, planner, was_reloaded, .. }) = self.jobs.get_mut(key) else { return };
+        let now = Now::read();
+        for line in planner.record(job, report, now) {
+            log::message(&line);
+        }
+        if std::mem::take(was_reloaded) {
+            planner.restart(now);
+        }
+    }
+}
+
+fn request_for(job: &Job, engine: &EngineArgs) -> Request {
+    Request {
+        engine: engine.engine.clone(),
+        arguments: job.arguments.clone(),
+        variables: job.variables.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect(),
+    }
+}
+
+fn count_jobs(count: usize) -> String {
+    if count == 1 { "1 job".to_owned() } else { format!("{count} jobs") }
+}

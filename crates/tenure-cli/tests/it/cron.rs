@@ -1,0 +1,242 @@
+//! `tenure cron`. A job that is due every minute is due as soon as its runner starts, so no test waits for a minute.
+
+use std::process::Command;
+
+use rustix::process::{Signal, geteuid};
+
+use crate::support::{Bench, Launch, Running, runs, tenure, until};
+
+/// Returns a schedule whose only time of the day has just passed.
+fn just_passed() -> String {
+    let minutes = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() / 60;
+    format!("{} {} * * *", minutes % 60, minutes / 60 % 24)
+}
+
+/// Returns a job that is due now, and not again today.
+fn due(comment: &str, command: &str) -> String {
+    format!("# tenure: {comment}\n{} {command}\n", just_passed())
+}
+
+fn cron(bench: &Bench, words: &[&str]) -> Command {
+    let mut command = tenure(&["cron", "crontab"]);
+    command.args(words).current_dir(bench.file(".")).env("TZ", "UTC");
+    command
+}
+
+fn start(bench: &Bench, url: &str) -> Running {
+    cron(bench, &["--engine", url]).launch()
+}
+
+fn jobs(url: &str) -> Vec<serde_json::Value> {
+    tenure(&["jobs", "--json", "--engine", url]).exits(0).rows()
+}
+
+const WAITS: &str = "echo $$ > pid; until [ -e go ]; do sleep 0.1; done";
+
+#[test]
+fn replicas_run_a_job_once_and_register_the_others_on_every_engine() {
+    let bench = Bench::new();
+    let stores = bench.stores();
+    let shared = [stores.postgres.url(), stores.mariadb.url(), format!("etcd://{}", stores.etcd.address())];
+    let zookeeper =
+        format!("zk://{}/cron-{}?timeout=60s", stores.zookeeper.address(), bench.server.address().port());
+    for url in
+        shared.iter().map(|url| bench.with_test_prefix(url)).chain([zookeeper, bench.url(), bench.sqlite()])
+    {
+        let job = due("now", "echo $TENURE_KEY >> ran; echo out; echo err >&2");
+        bench.write("crontab", format!("{job}# tenure: leap --catch-up 1s\n0 0 29 2 * echo leap >> ran\n"));
+        let replicas = [(); 3].map(|()| start(&bench, &url));
+        until("a replica has run the job", || {
+            replicas.iter().any(|replica| replica.stderr_has("\"now\" succeeded for"))
+        });
+        until("both jobs are listed", || jobs(&url).len() == 2);
+        let ends = replicas.map(|replica| replica.end_by(Signal::TERM).exits(0));
+        assert_eq!(bench.read("ran"), "now\n", "{url}");
+        let end = ends.iter().find(|end| end.out == "out\n").unwrap();
+        end.says("\"now\" started for 20").says("\nerr\n");
+        bench.remove(&["ran"]);
+    }
+}
+
+#[test]
+fn the_variables_and_the_shell_apply_only_to_the_job() {
+    let bench = Bench::new();
+    let job = due("k", r#"echo "${BASH_VERSION:+bash} $A $B $TENURE_URL 100\% [$(cat)]" > ran"#);
+    bench.write(
+        "crontab",
+        format!("\u{feff}SHELL=/bin/bash\nA='x y'\nTENURE_URL=redis://other\n{job}").replace('\n', "\r\n"),
+    );
+    let _runner = cron(&bench, &[]).env("TENURE_URL", bench.url()).env("B", "inherited").launch();
+    assert_eq!(bench.until_written("ran"), "bash x y inherited redis://other 100% []");
+}
+
+#[test]
+fn check_prints_the_next_times_and_proposes_comments_without_a_store() {
+    let bench = Bench::new();
+    let check = || {
+        cron(&bench, &["--check"]).env("TZ", "Asia/Tokyo").env("TENURE_URL", "redis://127.0.0.1:1").finish()
+    };
+    let text = "# tenure: a\r\n0 2 * * * /a\r\nCRON_TZ=Asia/Kolkata\r\n# tenure: b\r\n@daily /b\r\n";
+    bench.write(
+        "crontab",
+        format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>(),
+    );
+    let end = check().exits(0);
+    end.is_silent();
+    assert_eq!(
+        (end.out.matches("T02:00:00+09:00").count(), end.out.matches("T00:00:00+05:30").count()),
+        (3, 3)
+    );
+
+    bench.write("crontab", b"# caf\xe9\n@daily /app/backup.sh\n@hourly /app/sync\n");
+    check().exits(64).says("line 2: the job has no key").says("# tenure: backup\n").says("# tenure: sync\n");
+    bench.write("crontab", "# nothing\n");
+    check().exits(64).says("has no jobs");
+    tenure(&["cron", "--check", "/dev/zero"]).exits(64).says("at most 1 MiB");
+    bench.write("crontab", "# tenure: a\n@daily /a\n");
+    cron(&bench, &["--check"]).env("TZ", "CET-1CEST,M3.5.0,M10.5.0/3").exits(64).says("set CRON_TZ");
+}
+
+#[test]
+fn a_store_that_cannot_work_is_rejected() {
+    let bench = Bench::with_password("right");
+    bench.write("crontab", due("k", "touch ran"));
+    cron(&bench, &[]).env("HOME", bench.file(".")).exits(64).says("no store is named");
+    start(&bench, "memory:").exits(64).says("keeps no run records");
+    start(&bench, &format!("redis://:hunter2@{}", bench.server.address())).exits(69).omits("hunter2");
+    assert!(!bench.file("ran").exists() && !bench.file(".local").exists());
+}
+
+#[test]
+fn a_time_is_served_after_an_outage() {
+    let bench = Bench::new();
+    bench.write("crontab", due("k", "echo > ran"));
+    bench.server.pause().unwrap();
+    let runner = start(&bench, &format!("{}?timeout=500ms", bench.bare_url()));
+    runner.until_stderr_has("\"k\" will be tried again");
+    bench.server.resume().unwrap();
+    bench.until_written("ran");
+}
+
+#[test]
+fn only_retry_failed_repeats_a_failure() {
+    let bench = Bench::new();
+    // These statuses are also those of an outage and of a busy lock.
+    let retried = due("retried --retry-failed", "echo >> retried; [ $(wc -l < retried) = 3 ] || exit 69");
+    bench.write("crontab", due("once", "echo >> once; exit 75") + &retried);
+    let runner = start(&bench, &bench.url());
+    runner.until_stderr_has("\"retried\" succeeded");
+    runner.end_by(Signal::TERM).exits(0).says("\"once\" failed for").says("with exit status 75");
+    assert_eq!((bench.read("once").len(), bench.read("retried").len()), (1, 3));
+}
+
+#[test]
+fn sighup_reloads_the_file_unless_it_is_invalid() {
+    let bench = Bench::new();
+    let first = due("first", &format!("{WAITS}; echo > finished"));
+    bench.write("crontab", first + &due("blocked", "echo old >> ran"));
+    let holder = bench.holder(&["blocked"]);
+    let runner = start(&bench, &bench.url());
+    bench.until_written("pid");
+    runner.until_stderr_has("\"blocked\" has to wait");
+
+    bench.write("crontab", due("second", "echo > second") + &due("blocked", "echo new >> ran"));
+    runner.signal(Signal::HUP);
+    bench.until_written("second");
+    bench.write("crontab", "@daily nameless\n");
+    runner.signal(Signal::HUP);
+    runner.until_stderr_has("the previous one still applies");
+    drop(holder);
+    assert_eq!(bench.until_written("ran"), "new");
+    // The removed job was still running.
+    bench.write("go", "");
+    bench.until_written("finished");
+    runner.end_by(Signal::TERM).exits(0).says("tenure jobs --forget \"first\"");
+}
+
+#[test]
+fn sigterm_lets_a_job_finish_and_starts_no_other() {
+    let bench = Bench::new();
+    bench.write("crontab", due("first", WAITS) + &due("second", "touch ran"));
+    let mut runner = cron(&bench, &["--max-jobs", "1", "--engine", &bench.url()]).launch();
+    let pid = bench.until_written("pid");
+    runner.until_stderr_has("\"second\" has to wait, because --max-jobs 1");
+    for _ in 0..2 {
+        runner.signal(Signal::TERM);
+        runner.until_stderr_has("waiting for 1 job");
+    }
+    std::thread::sleep(std::time::Duration::from_millis(300));
+    assert!(runs(&pid) && runner.is_running());
+    bench.write("go", "");
+    runner.exits(0).says("\"first\" succeeded");
+    assert!(!bench.file("ran").exists());
+}
+
+#[test]
+fn a_second_interrupt_stops_the_jobs() {
+    let bench = Bench::new();
+    bench.write("crontab", due("k", WAITS));
+    let runner = start(&bench, &bench.url());
+    bench.until_written("pid");
+    runner.signal(Signal::INT);
+    runner.until_stderr_has("waiting for 1 job");
+    runner.end_by(Signal::INT).exits(0).says("with exit status 143");
+    assert!(!bench.is_held("k"));
+}
+
+#[test]
+fn the_job_of_a_killed_runner_is_stopped_and_another_replica_reports_it() {
+    let bench = Bench::new();
+    bench.write("crontab", due("k --ttl 3s -v", &format!("trap '' TERM; echo >> ran; {WAITS}")));
+    let killed = start(&bench, &bench.url());
+    let pid = bench.until_written("pid");
+    let other = start(&bench, &bench.url());
+    other.until_stderr_has("is still running");
+    killed.signal(Signal::KILL);
+    bench.until_held("k", false);
+    assert!(!runs(&pid));
+    other.until_stderr_has("ended without a result");
+    assert_eq!(bench.read("ran"), "\n");
+}
+
+#[test]
+fn an_idle_runner_has_no_connection() {
+    let bench = Bench::new();
+    bench.write("crontab", due("k", "true"));
+    let runner = start(&bench, &bench.url());
+    runner.until_stderr_has("succeeded");
+    let connections = || bench.redis(&["CLIENT", "LIST"]).text().unwrap().lines().count();
+    until("only this test is connected", || connections() == 1);
+    bench.redis(&["CONFIG", "RESETSTAT"]);
+    std::thread::sleep(std::time::Duration::from_millis(2500));
+    assert!(bench.redis(&["INFO", "stats"]).text().unwrap().contains("total_connections_received:1\r"));
+}
+
+#[test]
+fn as_process_1_it_reaps_orphans_and_stops_on_sigterm() {
+    let bench = Bench::new();
+    bench.write("crontab", due("k --release-at-exit", "sleep 1 & sleep 0.1"));
+    let mut unshare = Command::new("unshare");
+    unshare.args((!geteuid().is_root()).then_some("-r")).args([
+        "--pid",
+        "--fork",
+        "--mount-proc",
+        "--kill-child",
+    ]);
+    unshare.args([env!("CARGO_BIN_EXE_tenure"), "cron", "--engine", &bench.url(), "crontab"]);
+    let outer = unshare.current_dir(bench.file(".")).env("TZ", "UTC").launch();
+    outer.until_stderr_has("succeeded");
+    let children = |pid: &str| std::fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap();
+    let runner = children(&outer.pid()).trim().to_owned();
+    until("no child or zombie is left", || children(&runner).is_empty());
+    crate::support::kill(&runner, Signal::TERM);
+    outer.exits(0);
+}
+
+#[test]
+fn the_crontab_of_the_manual_is_valid() {
+    let bench = Bench::new();
+    let page = include_str!("../../../../docs/guides/cron.md");
+    bench.write("crontab", page.split("```crontab\n").nth(1).unwrap().split("```").next().unwrap());
+    cron(&bench, &["--check"]).exits(0).is_silent();
+}

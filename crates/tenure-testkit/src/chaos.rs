@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tenure::engine::{
-    Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, RecordPage, Released,
-    Renewed, Stake, View,
+    Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, RateReply, RateRequest, Record,
+    RecordPage, Released, Renewed, Stake, View,
 };
 use tenure::{Guarantees, Key, Result};
 
@@ -164,6 +164,10 @@ impl Engine for Chaos {
 
     fn renewal_group(&self, stake: &Stake) -> u64 {
         self.inner.renewal_group(stake)
+    }
+
+    async fn rate_limit(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
+        self.inner.rate_limit(request).await
     }
 
     fn may_lack_clock(&self) -> bool {

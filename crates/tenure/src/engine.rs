@@ -51,7 +51,8 @@ pub use crate::base::time::{Moment, drift, pushed_term, refresh_interval};
 pub use crate::compat::MAX_OFFICE_VALUE_BYTES;
 pub use crate::contract::{
     Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Holder, MAX_LEADER_VALUE_BYTES, MOST_RENEWED, Mode,
-    Page, PrunePage, Record, RecordPage, Released, Renewed, Stake, View, Wake, Woken,
+    Page, PrunePage, RateReply, RateRequest, RateTake, Record, RecordPage, Released, Renewed, Stake, View,
+    Wake, Woken,
 };
 #[cfg(feature = "_servers")]
 pub use crate::engine_common::credentials::Credentials;

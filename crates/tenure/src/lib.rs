@@ -35,6 +35,7 @@
 //! | Keep a lease instead | [`Lock::acquire`], [`acquire_within`](Lock::acquire_within) or [`try_acquire`](Lock::try_acquire), and [`Lease::release`] |
 //! | Work under a lease | [`Lease::token`] for a [`fence`], [`watch`](Lease::watch) for other tasks, and [`spawn_blocking`](Lease::spawn_blocking) with [`should_stop`](Lease::should_stop) for threads |
 //! | Run a job once | [`Tenure::once`] with [`every`](Once::every), `daily_at`, `schedule` or [`tick`](Once::tick), and [`run`](Once::run), which returns a [`JobOutcome`] |
+//! | Share a rate limit | [`Tenure::rate_limit`], and [`take`](RateLimit::take) or [`try_take`](RateLimit::try_take) |
 //! | Handle errors | [`Error::kind`] |
 //!
 //! A service also chooses a [`Policy`] for outages. [`blocking`] is for programs without Tokio, and [`testing`] for
@@ -131,6 +132,7 @@ pub use primitives::lease::Lease;
 pub use primitives::lock::{Lock, MAX_VALUE_BYTES};
 pub use primitives::lock_set::{LeaseSet, LockSet};
 pub use primitives::once::{Begun, JobOutcome, JobStatus, Jobs, LastRun, Once, Run, RunState, ScheduledTime};
+pub use primitives::rate_limit::{RateDecision, RateGrant, RateLimit};
 pub use primitives::rw_lock::RwLock;
 pub use primitives::semaphore::Semaphore;
 pub use primitives::watch::{LeaseEnd, LeaseSetWatch, LeaseWatch};

@@ -26,8 +26,8 @@ use async_trait::async_trait;
 
 use crate::base::unpoisoned::Mutex;
 use crate::contract::{
-    Answer, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, Record, RecordPage, Released,
-    Renewed, Stake, View,
+    Answer, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, RateReply, RateRequest, Record,
+    RecordPage, Released, Renewed, Stake, View,
 };
 use crate::engine::memory::Memory;
 use crate::{Background, Error, ErrorKind, Guarantees, Key, Result, Tenure};
@@ -174,6 +174,10 @@ impl Engine for Connection {
 
     async fn prune(&self, idle: Duration, after: Option<Cursor>) -> Result<PrunePage> {
         self.if_available()?.prune(idle, after).await
+    }
+
+    async fn rate_limit(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
+        self.if_available()?.rate_limit(request).await
     }
 
     async fn time(&self, key: &Key) -> Result<Duration> {

@@ -11,8 +11,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::FutureExt as _;
 use tenure::engine::{
-    Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, Record, RecordPage, Released,
-    Renewed, Stake, View, Wake, Woken,
+    Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, RateReply, RateRequest, Record,
+    RecordPage, Released, Renewed, Stake, View, Wake, Woken,
 };
 use tenure::unpoisoned::Mutex;
 use tenure::{Error, Guarantees, Key, Owner, Result, pushed_term, refresh_interval};
@@ -158,6 +158,10 @@ impl Engine for BrokenEngine {
 
     fn renewal_group(&self, stake: &Stake) -> u64 {
         self.inner.renewal_group(stake)
+    }
+
+    async fn rate_limit(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
+        self.inner.rate_limit(request).await
     }
 
     fn may_lack_clock(&self) -> bool {

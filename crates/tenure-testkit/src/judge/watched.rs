@@ -7,8 +7,8 @@ use async_trait::async_trait;
 use futures_util::FutureExt as _;
 use tenure::engine::simulated_network::observe_server_changes;
 use tenure::engine::{
-    Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, RecordPage, Released,
-    Renewed, Stake, View, Wake, Woken,
+    Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, RateReply, RateRequest, Record,
+    RecordPage, Released, Renewed, Stake, View, Wake, Woken,
 };
 use tenure::{Guarantees, Key, Moment, Owner, Result};
 
@@ -162,6 +162,10 @@ impl Engine for Watched {
 
     fn renewal_group(&self, stake: &Stake) -> u64 {
         self.inner.renewal_group(stake)
+    }
+
+    async fn rate_limit(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
+        self.inner.rate_limit(request).await
     }
 
     fn may_lack_clock(&self) -> bool {

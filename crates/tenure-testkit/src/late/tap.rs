@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tenure::engine::{
-    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, RecordPage, Released, Renewed,
-    Stake, View,
+    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, RateReply, RateRequest, Record, RecordPage,
+    Released, Renewed, Stake, View,
 };
 use tenure::unpoisoned::Mutex;
 use tenure::{Error, ErrorKind, Guarantees, Key, Owner, Result};
@@ -270,6 +270,10 @@ impl Engine for Tap {
 
     fn renewal_group(&self, stake: &Stake) -> u64 {
         self.inner.renewal_group(stake)
+    }
+
+    async fn rate_limit(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
+        self.inner.rate_limit(request).await
     }
 
     fn may_lack_clock(&self) -> bool {

@@ -153,6 +153,7 @@ impl Tenure {
 
     /// Deletes the run records that [have expired](crate::Once::keep_for). On PostgreSQL and MySQL, it also deletes the
     /// rows of keys that have had no holder or waiter for `idle`. The other engines keep nothing about unused keys.
+    /// Idle [rate limits](crate::RateLimit) are deleted too, and count as keys.
     ///
     /// Pruning never affects a held lock, a running job or a record without an expiry, and it never causes a fencing
     /// token to decrease. It scans the store, so call it rarely, for example from a daily job.

@@ -17,8 +17,8 @@ use crate::base::key::Key;
 use crate::base::time::check_ttl;
 use crate::base::unpoisoned::Mutex;
 use crate::contract::{
-    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, RecordPage, Released, Renewed,
-    Stake, View,
+    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, RateReply, RateRequest, Record, RecordPage,
+    Released, Renewed, Stake, View,
 };
 use crate::engine_common::settings::Settings;
 use crate::registry;
@@ -139,6 +139,10 @@ impl Engine for Lazy {
 
     async fn prune(&self, idle: Duration, after: Option<Cursor>) -> Result<PrunePage> {
         self.engine()?.prune(idle, after).await
+    }
+
+    async fn rate_limit(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
+        self.engine()?.rate_limit(request).await
     }
 
     async fn time(&self, key: &Key) -> Result<Duration> {

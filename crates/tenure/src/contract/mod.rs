@@ -4,6 +4,7 @@ pub(crate) mod events;
 mod hints;
 pub(crate) mod interest;
 pub(crate) mod permits;
+mod rate;
 mod requests;
 pub(crate) mod update;
 mod views;
@@ -15,6 +16,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 pub use self::hints::{Doubt, Wake, Woken};
+pub(crate) use self::rate::no_rate_limits;
+pub use self::rate::{RateReply, RateRequest, RateTake};
 pub(crate) use self::requests::check_permits;
 pub use self::requests::{Answer, Busy, Claim, Grant, Mode, Released, Renewed, Stake};
 pub use self::views::{Cursor, Holder, Page, PrunePage, Record, RecordPage, View};
@@ -189,6 +192,17 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
         let _ = (idle, after);
         let error = Error::new(ErrorKind::Unsupported, "this engine does not support pruning");
         Err(error.operation("prune").engine(self.promises().engine))
+    }
+
+    /// Takes units of a rate limit, or resets it. Returns one reply per take, in order.
+    ///
+    /// A take has no owner and cannot be undone, so the engine must not repeat a request that may have taken effect.
+    /// The request must not delay renewals.
+    ///
+    /// # Errors
+    /// The default implementation returns `Unsupported`.
+    async fn rate_limit(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
+        Err(no_rate_limits().operation("rate_limit").key(&request.name).engine(self.promises().engine))
     }
 
     /// Returns how long a dead holder's lock can outlast its TTL for a client that has not been waiting for it.

@@ -10,7 +10,7 @@
 //! retries those that failed. [`release_limit`] keeps a mass of releases from flooding the engine. [`queue_entry`]
 //! connects a waiting acquisition to the renewer. [`work`] keeps a lock until the work under it has ended, and
 //! [`store_events`] remembers failed connections and changes of server. [`runtime_bound`] ends the requests of a client
-//! whose runtime has shut down.
+//! whose runtime has shut down. [`rate`] serves rate limits, which hold no lock.
 //!
 //! # Terms
 //!
@@ -29,6 +29,7 @@ pub(crate) mod jobs;
 pub(crate) mod local_queue;
 mod pause;
 mod queue_entry;
+pub(crate) mod rate;
 mod release_limit;
 mod releases;
 pub(crate) mod renewer;
@@ -45,6 +46,7 @@ use std::time::Duration;
 
 use self::hold::LossCause;
 use self::local_queue::LocalQueues;
+use self::rate::RateLimits;
 use self::release_limit::ReleaseLimit;
 use self::releases::Releases;
 use self::renewer::Renewer;
@@ -88,6 +90,7 @@ pub(crate) struct Core {
     pub(crate) pruning: RequestSlots,
     pub(crate) default_ttl: Duration,
     queues: LocalQueues,
+    rate_limits: RateLimits,
     pub(crate) gates: Gates,
     pub(crate) running_work: RunningWork,
     store_events: Arc<StoreEvents>,
@@ -110,6 +113,7 @@ impl Core {
             release_limit: Arc::new(ReleaseLimit::new(&background)),
             listings: RequestSlots::new(MAX_CONCURRENT_LISTINGS, &background),
             pruning: RequestSlots::new(1, &background),
+            rate_limits: RateLimits::new(&background),
             default_meters: Arc::new(ClassMeters::new(guarantees.engine, DEFAULT_CLASS)),
             engine: runtime_bound::bind(engine.clone(), &background),
             plain_engine: engine,
@@ -150,6 +154,7 @@ impl Core {
     /// [running work](work) uses. Returns whether a lock was held.
     pub(crate) fn close(self: &Arc<Self>) -> bool {
         self.closed.store(true, Ordering::Release);
+        self.rate_limits.close();
         let mut queues: Vec<_> = self.queues.lock().values().filter_map(Weak::upgrade).collect();
         // A fixed order keeps simulations deterministic.
         queues.sort_by(|one, other| one.id.cmp(&other.id));

@@ -15,8 +15,8 @@ use crate::base::guarantees::Guarantees;
 use crate::base::key::Key;
 use crate::base::shutdown::{ShutdownWatch, runtime_shut_down};
 use crate::contract::{
-    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, RecordPage, Released, Renewed,
-    Stake, View,
+    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, RateReply, RateRequest, Record, RecordPage,
+    Released, Renewed, Stake, View,
 };
 
 /// How long a release after the shutdown counts as pending work.
@@ -118,6 +118,10 @@ impl Engine for RuntimeBound {
 
     async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<RecordPage> {
         self.read(self.engine.list_records(starts_with, after)).await
+    }
+
+    async fn rate_limit(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
+        self.write(self.engine.rate_limit(request)).await
     }
 
     async fn time(&self, key: &Key) -> Result<Duration> {

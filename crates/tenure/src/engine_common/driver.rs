@@ -16,8 +16,8 @@ use crate::base::time::check_ttl;
 use crate::contract::check_permits;
 use crate::contract::interest::Interest;
 use crate::contract::{
-    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, RecordPage, Released, Renewed,
-    Stake, View,
+    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, RateReply, RateRequest, RateTake, Record,
+    RecordPage, Released, Renewed, Stake, View,
 };
 
 /// The store-specific part of an [`Engine`], with the same contract. Every `Driver` is an `Engine`, and the blanket
@@ -73,6 +73,10 @@ pub(crate) trait Driver: Debug + Any + Send + Sync {
         _after: Option<Cursor>,
     ) -> impl Future<Output = Result<PrunePage>> + Send {
         std::future::ready(Ok(PrunePage::default()))
+    }
+
+    fn rate_limit(&self, _request: &RateRequest) -> impl Future<Output = Result<Vec<RateReply>>> + Send {
+        std::future::ready(Err(crate::contract::no_rate_limits()))
     }
 
     fn takeover_delay(&self) -> Option<Duration> {
@@ -151,6 +155,12 @@ impl<D: Driver> Engine for D {
     async fn prune(&self, idle: Duration, after: Option<Cursor>) -> Result<PrunePage> {
         let page = Driver::prune(self, idle, after).await;
         page.map_err(|error| error.operation("prune").within(Driver::promises(self).engine))
+    }
+
+    async fn rate_limit(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
+        let with_context = with_context(self, "rate_limit", &request.name);
+        request.takes.iter().try_for_each(RateTake::check).map_err(&with_context)?;
+        Driver::rate_limit(self, request).await.map_err(with_context)
     }
 
     async fn time(&self, key: &Key) -> Result<Duration> {

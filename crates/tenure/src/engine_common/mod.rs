@@ -21,6 +21,7 @@ pub(crate) mod ordered;
     feature = "sqlite"
 ))]
 pub(crate) mod polling;
+pub(crate) mod rate;
 #[cfg(any(feature = "mysql", feature = "postgres", feature = "redis-plain"))]
 pub(crate) mod renewal_check;
 #[cfg(any(feature = "etcd", feature = "redis-plain"))]

@@ -115,6 +115,8 @@ impl Policy {
 
     /// Limits the number of attempts per second. The same number may start in a burst after an idle second. Further
     /// attempts fail immediately with `Full`. Each attempt of `acquire_retrying` counts.
+    ///
+    /// Each client counts by itself. [`Tenure::rate_limit`](crate::Tenure::rate_limit) is a limit for all of them.
     #[doc(alias = "rate_limit")]
     #[cfg(feature = "rate-limit")]
     pub const fn max_per_second(mut self, attempts: u32) -> Policy {

@@ -14,6 +14,8 @@
 //! Three modules add the same methods to each primitive: [`run`] runs a closure under its lock, [`watch`] observes its
 //! lease, and [`spawn_blocking`] keeps its lock for a thread. Both kinds of work go through [`guarded`], which reports
 //! a loss, and [`nesting`], which warns of a deadlock.
+//!
+//! [`rate_limit`] holds no lock, and shares only the client, its policies and its errors.
 
 pub(crate) mod election;
 mod guarded;
@@ -22,6 +24,7 @@ pub(crate) mod lock;
 pub(crate) mod lock_set;
 mod nesting;
 pub(crate) mod once;
+pub(crate) mod rate_limit;
 mod run;
 pub(crate) mod rw_lock;
 pub(crate) mod semaphore;

@@ -12,7 +12,8 @@ use async_trait::async_trait;
 use serde_json::{Value, json};
 use tenure::engine::cas::{CasEngine, CellStore, Options, Profile, Reading, Write, Written};
 use tenure::engine::{
-    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, Record, Released, Renewed, Stake, View,
+    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, RateReply, RateRequest, Record, Released, Renewed,
+    Stake, View,
 };
 use tenure::unpoisoned::Mutex;
 use tenure::{Background, Guarantees, Key, Owner, Result};
@@ -288,6 +289,10 @@ impl Engine for BrokenEngine {
 
     fn renewal_group(&self, stake: &Stake) -> u64 {
         self.inner.renewal_group(stake)
+    }
+
+    async fn rate_limit(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
+        self.inner.rate_limit(request).await
     }
 
     fn may_lack_clock(&self) -> bool {

@@ -8,6 +8,7 @@
 //! - A release hands the lock to the next compatible waiters, through a notification that can be lost.
 
 mod queue;
+mod rates;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -25,8 +26,8 @@ use crate::base::key::{Key, Owner};
 use crate::base::time::{MAX_TTL, MIN_TTL};
 use crate::contract::update::not_held;
 use crate::contract::{
-    Answer, Claim, Cursor, Engine, Grant, Holder, Page, PrunePage, Record, RecordPage, Released, Renewed,
-    Stake, View, Wake, update,
+    Answer, Claim, Cursor, Engine, Grant, Holder, Page, PrunePage, RateReply, RateRequest, Record,
+    RecordPage, Released, Renewed, Stake, View, Wake, update,
 };
 use crate::engine_common::driver::Waiters;
 use crate::engine_common::{admission, driver};
@@ -296,7 +297,8 @@ impl driver::Driver for Memory {
 
     async fn prune(&self, _idle: Duration, _after: Option<Cursor>) -> Result<PrunePage> {
         let now = self.store.clock.now();
-        let mut page = PrunePage::default();
+        let keys = self.store.lock().rates.remove_idle(self.store.now_micros(), usize::MAX);
+        let mut page = PrunePage { keys, ..PrunePage::default() };
         self.store.lock().keys.retain(|_, queue| {
             if queue.has_expired_record(now) {
                 queue.note = None;
@@ -305,6 +307,10 @@ impl driver::Driver for Memory {
             !queue.is_unused(now)
         });
         Ok(page)
+    }
+
+    async fn rate_limit(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
+        Ok(self.store.lock().rates.execute(request, self.store.now_micros()))
     }
 
     async fn time(&self, _key: &Key) -> Result<Duration> {

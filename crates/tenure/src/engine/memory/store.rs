@@ -10,6 +10,7 @@ use std::sync::{Arc, MutexGuard};
 use tokio::sync::oneshot;
 
 use super::queue::{Entry, Queue};
+use super::rates::Rates;
 use crate::base::background::Background;
 use crate::base::key::Key;
 use crate::base::time::Moment;
@@ -28,6 +29,11 @@ impl Store {
         // The counter starts at the clock in microseconds, so a new store continues above the tokens of an earlier one.
         let state = State { counter: clock.now().as_nanos() / 1000, ..State::default() };
         Store { clock: clock.clone(), state: Mutex::new(state) }
+    }
+
+    /// Returns the store's time as rate limits count it.
+    pub(super) fn now_micros(&self) -> i64 {
+        i64::try_from(self.clock.now().as_nanos() / 1000).unwrap_or(i64::MAX)
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
@@ -78,6 +84,7 @@ pub(super) struct State {
     /// The raw fencing token of the latest grant. As on a server, all keys share one counter.
     counter: u64,
     pub(super) clients: u64,
+    pub(super) rates: Rates,
     /// The last key that the sweep for expired keys has checked.
     sweep_cursor: Option<Key>,
 }

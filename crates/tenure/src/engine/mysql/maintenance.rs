@@ -14,6 +14,7 @@ use super::schema::{self, INIT_LOCK, OLD_INIT_LOCK, Replacement};
 use super::writable::check_writable;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::contract::PrunePage;
+use crate::engine_common::batch::optional;
 use crate::engine_common::sql::errors::{request_timed_out, unavailable};
 use crate::engine_common::sql::prune::{BATCH_ROWS, idle_micros, page};
 
@@ -98,13 +99,16 @@ async fn reject_foreign_objects(connection: &mut MySqlConnection) -> Result<()> 
         .advice("nothing was created; use a dedicated database for locks"))
 }
 
-/// Deletes one batch of unused keys and expired run records on a dedicated connection.
+/// Deletes one batch of unused keys, idle rate limits and expired run records on a dedicated connection.
 pub(super) async fn prune_batch(options: Options, idle: Duration) -> Result<PrunePage> {
     let mut connection = open_session(&options).await?;
     let keys = prune(&mut connection, idle_micros(idle), BATCH_ROWS).await?;
     let records = prune_records(&mut connection).await?;
+    // Without the procedure, or the permission for it, there are no rate limits to prune.
+    let rates = sqlx::query_scalar::<_, i64>("call tenure_prune_rates(?)").bind(BATCH_ROWS);
+    let rates = optional(rates.fetch_one(&mut connection).await.map_err(|error| failure(&error)))?;
     let _ = connection.close().await;
-    Ok(page(keys, records))
+    Ok(page(keys + rates.unwrap_or(0), records))
 }
 
 async fn prune_records(connection: &mut MySqlConnection) -> Result<i64> {

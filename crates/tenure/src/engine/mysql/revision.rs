@@ -46,7 +46,8 @@ async fn read(connection: &mut MySqlConnection) -> sqlx::Result<Installation> {
     };
     let relations: i64 = status.try_get_unchecked("relations")?;
     Ok(Installation {
-        is_current: usize::try_from(relations) == Ok(RELATIONS.len()),
+        is_current: usize::try_from(relations) == Ok(RELATIONS.len())
+            && status.try_get_unchecked::<i64, _>("has_rates")? > 0,
         definer_ignores_read_only: status.try_get_unchecked::<i64, _>("ignores_read_only")? > 0,
     })
 }

@@ -10,16 +10,16 @@ pub(super) const VERSION: i64 = 1;
 ///
 /// Each procedure stores the revision in its comment. An older `tenure init` replaces the comment together with the
 /// procedure, whereas it would keep a table row. Procedures of revision 1 have no comment.
-pub(super) const REVISION: u32 = 9;
+pub(super) const REVISION: u32 = 10;
 pub(super) const REVISION_PREFIX: &str = "tenure revision ";
 
-/// The names of the tables and views.
+/// The names of the tables and views. Released clients compare their number, so `tenure_rates` is reported apart.
 pub(super) const RELATIONS: [&str; 6] =
     ["tenure_meta", "tenure_keys", "tenure_holds", "tenure_places", "tenure_notes", "tenure_held"];
 
 /// The parts of the script, in order. A line that contains only `//` ends each statement. Every procedure comes after
 /// those that it calls, so that clients can keep working with a mix of old and new procedures during an upgrade.
-const PARTS: [&str; 11] = [
+const PARTS: [&str; 12] = [
     include_str!("schema/tables.sql"),
     include_str!("schema/queue.sql"),
     include_str!("schema/uncontended.sql"),
@@ -30,6 +30,7 @@ const PARTS: [&str; 11] = [
     include_str!("schema/transactions.sql"),
     include_str!("schema/poll.sql"),
     include_str!("schema/prune.sql"),
+    include_str!("schema/rate.sql"),
     include_str!("schema/status.sql"),
 ];
 
@@ -97,7 +98,7 @@ fn literals(names: impl IntoIterator<Item = &'static str>) -> String {
 
 /// Returns a query that finds another application's object which the script would replace or mistake for Tenure's.
 pub(super) fn foreign_object_query() -> String {
-    let relations = literals(RELATIONS);
+    let relations = literals(RELATIONS.into_iter().chain(["tenure_rates"]));
     let procedures = literals(templates().filter_map(created_procedure));
     format!(
         "select what from (

@@ -12,10 +12,13 @@ use super::writable::guarded_call;
 use crate::base::error::{Error, Result};
 use crate::base::guarantees::Guarantees;
 use crate::base::key::Key;
-use crate::contract::{Claim, Cursor, Doubt, Mode, Page, PrunePage, Record, RecordPage, Stake};
+use crate::contract::{
+    Claim, Cursor, Doubt, Mode, Page, PrunePage, RateReply, RateRequest, Record, RecordPage, Stake,
+};
 use crate::engine_common::batch::{
     Capacity, Database, OptionalRoutine, RenewReply, Reply, Request, Snapshot, cannot_poll, optional,
 };
+use crate::engine_common::rate;
 use crate::engine_common::renewal_check::RenewalCheck;
 use crate::engine_common::sql::codec::{self, Arguments, Columns, Listing, micros, owner_bytes};
 use crate::engine_common::sql::errors::bad_reply;
@@ -42,6 +45,7 @@ pub(super) const RENEW_ALONE: &str = guarded_call!("tenure_renew_alone", "");
 pub(super) const NOTE: &str = guarded_call!("tenure_note", ", ?, ?");
 pub(super) const POLL: &str = guarded_call!("tenure_poll", "");
 pub(super) const INSPECT_HOLDERS: &str = guarded_call!("tenure_inspect", ", false");
+const RATE_LIMIT: &str = guarded_call!("tenure_rate_limit", ", ?, ?");
 const LOOK: &str = guarded_call!("tenure_look", "");
 const LIST: &str = guarded_call!("tenure_list", ", ?, ?");
 const RECORD_PAGE: &str = guarded_call!("tenure_record_page", ", ?, ?");
@@ -214,6 +218,17 @@ impl Database for Tables {
     async fn prune(&self, idle: Duration, _after: Option<&Cursor>) -> Result<PrunePage> {
         let options = self.pools.requests.driver.options.clone();
         run_batch(self.pools.requests.background.requests(), maintenance::prune_batch(options, idle)).await
+    }
+
+    async fn rate_limit(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
+        let takes: String =
+            request.takes.iter().flat_map(rate::numbers).map(|number| format!("{number:016}")).collect();
+        let values = vec![
+            Value::Bytes(self.name(&request.name).into_bytes()),
+            Value::Number(request.reset.into()),
+            Value::Bytes(takes.into_bytes()),
+        ];
+        codec::rate_replies(&lines(&self.call(RATE_LIMIT, values).await?)?)
     }
 
     async fn time(&self) -> Result<Duration> {

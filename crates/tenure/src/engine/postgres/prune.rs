@@ -1,4 +1,4 @@
-//! Deletes the rows of unused keys and expired run records, for both row-based locks and session locks.
+//! Deletes the rows of unused keys, idle rate limits and expired run records, for both row-based locks and session locks.
 
 use std::time::Duration;
 
@@ -9,6 +9,7 @@ use super::failure::failure;
 use super::options::Options;
 use crate::base::error::Result;
 use crate::contract::PrunePage;
+use crate::engine_common::batch::optional;
 use crate::engine_common::sql::errors::bad_reply;
 use crate::engine_common::sql::prune::{BATCH_ROWS, idle_micros, page};
 
@@ -41,6 +42,8 @@ async fn delete_batch(client: &Client, options: &Options, idle: Duration) -> Res
     for function in ["prune", "session_prune"] {
         keys += count(client, &options.sql(&format!("select @.{function}({arguments})"))).await?;
     }
+    // A role whose grants are older than rate limits must still be able to prune the rest.
+    keys += optional(count(client, &options.sql(&delete_idle_rates())).await)?.unwrap_or(0);
     let mut records = 0;
     for (table, is_held) in RECORD_TABLES {
         // A job waits for its record's row, so the aggregates end the search before any row is locked. A record that
@@ -62,6 +65,18 @@ async fn delete_batch(client: &Client, options: &Options, idle: Duration) -> Res
         records += count(client, &options.sql(&sql)).await?;
     }
     Ok(page(keys, records))
+}
+
+/// The lock checks each row again, so a name that has just been used stays.
+fn delete_idle_rates() -> String {
+    format!(
+        "with deleted as (
+            delete from @.tenure_rates where name = any(array(
+                select name from @.tenure_rates where empty_us <= (select @.clock())
+                limit {BATCH_ROWS} for update skip locked))
+            returning 1)
+        select count(*) from deleted"
+    )
 }
 
 /// Runs a query that returns one number, in its own transaction. One message carries all of it, so it also works

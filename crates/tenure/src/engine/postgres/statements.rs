@@ -11,6 +11,9 @@ use crate::engine_common::sql::codec::renewal_verdict::{LOST, WAITS};
 use crate::engine_common::sql::codec::{Arguments, micros, owner_bytes};
 use crate::engine_common::sql::timeouts::lock_timeout;
 
+/// The call for a rate limit, whose parameters are the name, the flag for a reset and the takes.
+pub(super) const RATE_LIMIT: &str = "select * from @.tenure_rate_limit($1,$2,$3)";
+
 /// Builds the statements of one client.
 #[derive(Debug)]
 pub(super) struct Statements {

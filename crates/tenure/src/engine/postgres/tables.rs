@@ -8,13 +8,16 @@ use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use super::driver::PostgresDriver;
-use super::statements::{Call, Statements, value};
+use super::statements::{Call, RATE_LIMIT, Statements, value};
 use super::{permits, prune, revision, schema};
 use crate::base::error::Result;
 use crate::base::guarantees::{Guarantees, Wakes};
 use crate::base::key::Key;
-use crate::contract::{Claim, Cursor, Doubt, Mode, Page, PrunePage, Record, RecordPage, Stake};
+use crate::contract::{
+    Claim, Cursor, Doubt, Mode, Page, PrunePage, RateReply, RateRequest, Record, RecordPage, Stake,
+};
 use crate::engine_common::batch::{Capacity, Database, RenewReply, Reply, Request, Snapshot};
+use crate::engine_common::rate;
 use crate::engine_common::renewal_check::RenewalCheck;
 use crate::engine_common::sql::codec::{self, Listing, owner_bytes};
 use crate::engine_common::sql::errors::bad_reply;
@@ -164,6 +167,15 @@ impl Database for Tables {
             prune::prune(self.statements.options.clone(), idle),
         )
         .await
+    }
+
+    async fn rate_limit(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
+        let values = vec![
+            value(self.statements.options.row(&request.name), Type::TEXT),
+            value(request.reset, Type::BOOL),
+            value(request.takes.iter().flat_map(rate::numbers).collect::<Vec<_>>(), Type::INT8_ARRAY),
+        ];
+        codec::rate_replies(&self.call(self.statements.call(RATE_LIMIT, values)).await?)
     }
 
     async fn time(&self) -> Result<Duration> {

@@ -23,6 +23,7 @@ mod handshake;
 mod identity;
 mod lock;
 mod options;
+mod rate;
 mod records;
 pub mod redlock;
 mod renew;
@@ -62,8 +63,8 @@ use crate::base::time::drift;
 use crate::contract::events::{EventSender, StoreEvent};
 use crate::contract::update::not_held;
 use crate::contract::{
-    Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, Record, RecordPage, Released,
-    Renewed, Stake, View, Wake, update,
+    Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, RateReply, RateRequest, Record,
+    RecordPage, Released, Renewed, Stake, View, Wake, update,
 };
 pub use crate::engine_common::credentials::Credentials;
 use crate::engine_common::driver::Waiters;
@@ -463,6 +464,10 @@ impl driver::Driver for Redis {
         let Page { keys, next } = self.keys_with_records(after).await?;
         let deletions = keys.iter().map(|key| self.delete_expired_record(key)).collect();
         records::collect_deletions(deletions, next).await
+    }
+
+    async fn rate_limit(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
+        self.take_rate(request).await
     }
 
     async fn time(&self, _key: &Key) -> Result<Duration> {

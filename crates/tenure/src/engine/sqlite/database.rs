@@ -61,6 +61,14 @@ CREATE TRIGGER IF NOT EXISTS permits_updated AFTER UPDATE OF key, take ON holds
     BEGIN DELETE FROM permit_sums WHERE key = old.key OR key = new.key; END;
 ";
 
+/// The rate limits. Earlier versions neither create nor read this table.
+const RATES: &str = "
+CREATE TABLE IF NOT EXISTS rates (
+    name TEXT PRIMARY KEY, at INTEGER NOT NULL, used INTEGER NOT NULL, carry INTEGER NOT NULL,
+    empty INTEGER NOT NULL) STRICT, WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS rates_by_expiry ON rates (empty);
+";
+
 /// An open database.
 pub(super) struct Database {
     pub(super) connection: Connection,
@@ -71,8 +79,8 @@ pub(super) struct Database {
     identity: (u64, u64),
     /// The boot to which the times in the file belong, identified by the boot ID of its first client.
     pub(super) boot: Boot,
-    /// Whether the file is known to have the [`HOLDER_INDEXES`].
-    has_holder_indexes: Cell<bool>,
+    /// Whether the file is known to have the [`HOLDER_INDEXES`] and the [`RATES`].
+    is_complete: Cell<bool>,
 }
 
 impl Database {
@@ -120,7 +128,7 @@ impl Database {
             if_missing,
             identity,
             boot: boot.clone(),
-            has_holder_indexes: Cell::new(false),
+            is_complete: Cell::new(false),
         };
         database.prepare().map_err(|failure| failure.explain(&database.path))?;
         Ok(database)
@@ -141,15 +149,16 @@ impl Database {
     /// need not wait for other writers.
     pub(super) fn begin(&self) -> Step<()> {
         self.connection.execute_batch("BEGIN IMMEDIATE")?;
-        if !self.has_holder_indexes.get() {
+        if !self.is_complete.get() {
             self.connection.execute_batch(HOLDER_INDEXES)?;
+            self.connection.execute_batch(RATES)?;
         }
         Ok(())
     }
 
     pub(super) fn commit(&self) -> Step<()> {
         self.connection.execute_batch("COMMIT")?;
-        self.has_holder_indexes.set(true);
+        self.is_complete.set(true);
         Ok(())
     }
 
@@ -227,6 +236,7 @@ impl Database {
         if !is_ours(&transaction)? {
             transaction.execute_batch(TABLES)?;
             transaction.execute_batch(HOLDER_INDEXES)?;
+            transaction.execute_batch(RATES)?;
             let now = i64::try_from(wall_micros()).unwrap_or(0);
             transaction.execute("INSERT INTO state VALUES (1, ?1, ?2)", (now, &*self.boot.0))?;
             transaction.pragma_update(None, "user_version", VERSION)?;

@@ -49,8 +49,8 @@ use crate::base::unpoisoned::Mutex;
 use crate::contract::interest::Interest;
 use crate::contract::update::not_held;
 use crate::contract::{
-    Answer, Busy, Claim, Cursor, Engine, Grant, Page, PrunePage, Record, RecordPage, Released, Renewed,
-    Stake, View, Wake, update,
+    Answer, Busy, Claim, Cursor, Engine, Grant, Page, PrunePage, RateReply, RateRequest, Record, RecordPage,
+    Released, Renewed, Stake, View, Wake, update,
 };
 use crate::engine_common::driver;
 use crate::engine_common::driver::Waiters;
@@ -413,6 +413,11 @@ impl driver::Driver for Sqlite {
 
     async fn prune(&self, _idle: Duration, after: Option<Cursor>) -> Result<PrunePage> {
         self.submit(Priority::Normal, move |transaction| transaction.prune(after.as_ref())).await
+    }
+
+    async fn rate_limit(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
+        let request = request.clone();
+        self.submit(Priority::Normal, move |transaction| transaction.rate_limit(&request)).await
     }
 
     async fn time(&self, _key: &Key) -> Result<Duration> {

@@ -8,6 +8,7 @@
 
 mod holders;
 mod inspect;
+mod rates;
 mod records;
 mod rows;
 mod waiters;

@@ -66,8 +66,8 @@ use crate::base::request_slots::RequestSlots;
 use crate::base::time::refresh_interval;
 use crate::contract::update::not_held;
 use crate::contract::{
-    Answer, Busy, Claim, Cursor, Doubt, Grant, Holder, Page, PrunePage, Record, RecordPage, Released,
-    Renewed, Stake, View, Wake, update,
+    Answer, Busy, Claim, Cursor, Doubt, Grant, Holder, Page, PrunePage, RateReply, RateRequest, Record,
+    RecordPage, Released, Renewed, Stake, View, Wake, update,
 };
 
 /// How long after a lock's expiry the first waiter retries. The margin is needed because timers count whole
@@ -185,6 +185,10 @@ pub(crate) struct Capacity {
     pub(crate) ends_with_a_claim: bool,
 }
 
+/// How many calls of rate limits run concurrently. It is below the number of connections, so that locks keep one. With a
+/// single connection, a renewal waits for no more than these.
+pub(crate) const MAX_RATE_LIMIT_CALLS: usize = 2;
+
 /// A store that executes batches.
 ///
 /// Every call has the database's own timeout, and its error reports whether the call may have taken effect. Dropping
@@ -258,6 +262,11 @@ pub(crate) trait Database: fmt::Debug + Send + Sync + 'static {
         Ok(PrunePage::default())
     }
 
+    /// Executes the request of a rate limit in a transaction of its own.
+    async fn rate_limit(&self, _request: &RateRequest) -> Result<Vec<RateReply>> {
+        Err(crate::contract::no_rate_limits())
+    }
+
     /// Returns the database's clock as the time since the Unix epoch.
     async fn time(&self) -> Result<Duration>;
 
@@ -273,6 +282,7 @@ pub struct Batched {
     batcher: Arc<Batcher>,
     renewals: Arc<Renewals>,
     queries: RequestSlots,
+    rate_limits: RequestSlots,
     /// Used only if the database sends notifications.
     mailboxes: Arc<Mailboxes>,
     /// Exists only if the database sends no notifications.
@@ -301,6 +311,7 @@ impl Batched {
             batcher,
             renewals,
             queries: RequestSlots::new(database.capacity().queries, background),
+            rate_limits: RequestSlots::new(MAX_RATE_LIMIT_CALLS, background),
             mailboxes,
             poller,
             update_routine: OptionalRoutine::new(background),
@@ -458,6 +469,10 @@ impl driver::Driver for Batched {
 
     async fn prune(&self, idle: Duration, after: Option<Cursor>) -> Result<PrunePage> {
         self.batcher.database.prune(idle, after.as_ref()).await
+    }
+
+    async fn rate_limit(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
+        self.rate_limits.run(self.batcher.database.rate_limit(request)).await
     }
 
     async fn time(&self, _key: &Key) -> Result<Duration> {

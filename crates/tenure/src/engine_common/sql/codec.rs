@@ -6,7 +6,7 @@ use super::errors::bad_reply;
 use super::pool::CallError;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::{Key, Owner, Token};
-use crate::contract::{Cursor, Holder, Mode, Page, Record, RecordPage};
+use crate::contract::{Cursor, Holder, Mode, Page, RateReply, Record, RecordPage};
 use crate::engine_common::admission;
 use crate::engine_common::batch::{Blocker, RenewReply, Reply, Request, Snapshot, optional};
 
@@ -299,6 +299,15 @@ pub(crate) fn single_number(rows: &[impl Columns]) -> Result<i64> {
 }
 
 /// Encodes an owner ID as the databases store it.
+/// Reads the decisions of a rate limit, whose columns are the delay and the remaining units.
+pub(crate) fn rate_replies<R: Columns>(rows: &[R]) -> Result<Vec<RateReply>> {
+    let read = |row: &R| match (row.number(0)?, row.number(1)?) {
+        (Some(delay), Some(remaining)) => Ok(crate::engine_common::rate::reply(delay, remaining)),
+        _ => Err(bad_reply("a decision without its numbers")),
+    };
+    rows.iter().map(read).collect()
+}
+
 pub(crate) fn owner_bytes(owner: Owner) -> Vec<u8> {
     owner.id().to_be_bytes().to_vec()
 }

@@ -4,6 +4,8 @@ create procedure tenure_status()
 begin
     select (select count(*) from information_schema.tables
             where table_schema = database() and table_name in (@RELATIONS@)) as relations,
+        (select count(*) from information_schema.tables
+            where table_schema = database() and table_name = 'tenure_rates') as has_rates,
         (select count(*) from information_schema.user_privileges
             where cast(replace(grantee, char(39), space(0)) as binary) = cast(current_user() as binary)
             and privilege_type in ('SUPER', 'READ_ONLY ADMIN', 'CONNECTION_ADMIN')) as ignores_read_only;

@@ -21,7 +21,7 @@ pub(super) const LOCK: &str = "select pg_advisory_xact_lock(7310586371929040741)
 const CREATE_FUNCTION: &str = "create or replace function ";
 
 /// The parts of the script, in order. They run as one transaction.
-const PARTS: [&str; 14] = [
+const PARTS: [&str; 15] = [
     include_str!("tables.sql"),
     include_str!("queue.sql"),
     include_str!("batch.sql"),
@@ -34,6 +34,7 @@ const PARTS: [&str; 14] = [
     include_str!("run_record.sql"),
     include_str!("inspect.sql"),
     include_str!("prune.sql"),
+    include_str!("rate.sql"),
     include_str!("grants.sql"),
     "commit;\n",
 ];

@@ -43,11 +43,12 @@ use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::{Ends, Guarantees, Wakes};
 use crate::base::key::{Key, Owner};
+use crate::base::request_slots::RequestSlots;
 use crate::contract::interest::Interest;
 use crate::contract::update::not_held;
 use crate::contract::{
-    Answer, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, Record, RecordPage, Released,
-    Renewed, Stake, View, Wake, update,
+    Answer, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, RateReply, RateRequest, Record,
+    RecordPage, Released, Renewed, Stake, View, Wake, update,
 };
 use crate::engine_common::batch::{OptionalRoutine, optional};
 use crate::engine_common::driver;
@@ -99,6 +100,8 @@ pub(in crate::engine::postgres) struct Sessions {
     guarantees: Guarantees,
     renewal_check: RenewalCheck,
     inspect_routine: OptionalRoutine,
+    /// Keeps a flood of takes from queueing ahead of the other queries.
+    rate_limits: RequestSlots,
 }
 
 /// Keeps the sessions open. After it is dropped, each worker ends as soon as it holds no lock, and the control session
@@ -145,6 +148,7 @@ pub(super) async fn open(options: super::Options, background: &Background) -> Re
         guarantees,
         renewal_check: RenewalCheck::default(),
         inspect_routine: OptionalRoutine::new(background),
+        rate_limits: RequestSlots::new(crate::engine_common::batch::MAX_RATE_LIMIT_CALLS, background),
     };
     let query = schema::is_current_query(&sessions.shared.options.schema);
     revision::warn_if_outdated(sessions.shared.query_verbatim(&query, &[]).await);
@@ -402,6 +406,16 @@ impl driver::Driver for Sessions {
     async fn prune(&self, idle: Duration, _after: Option<Cursor>) -> Result<PrunePage> {
         run_batch(self.shared.background.requests(), super::prune::prune(self.shared.options.clone(), idle))
             .await
+    }
+
+    async fn rate_limit(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
+        let name = self.shared.options.row(&request.name);
+        let takes: Vec<i64> = request.takes.iter().flat_map(crate::engine_common::rate::numbers).collect();
+        let values: [Value<'_>; 3] =
+            [(&name, Type::TEXT), (&request.reset, Type::BOOL), (&takes, Type::INT8_ARRAY)];
+        codec::rate_replies(
+            &self.rate_limits.run(self.shared.query(super::statements::RATE_LIMIT, &values)).await?,
+        )
     }
 
     async fn time(&self, _key: &Key) -> Result<Duration> {

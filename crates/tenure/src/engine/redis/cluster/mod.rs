@@ -30,7 +30,8 @@ use crate::base::guarantees::Guarantees;
 use crate::base::key::Key;
 use crate::contract::interest::{AttemptKind, Interest};
 use crate::contract::{
-    Answer, Claim, Cursor, Doubt, Grant, Page, PrunePage, Record, RecordPage, Released, Renewed, Stake, View,
+    Answer, Claim, Cursor, Doubt, Grant, Page, PrunePage, RateReply, RateRequest, Record, RecordPage,
+    Released, Renewed, Stake, View,
 };
 use crate::engine_common::credentials::Credentials;
 use crate::engine_common::driver;
@@ -428,6 +429,14 @@ impl driver::Driver for Cluster {
             .await?;
         let deletions = keys.iter().map(|key| self.delete_expired_record(key)).collect();
         super::records::collect_deletions(deletions, next).await
+    }
+
+    async fn rate_limit(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
+        self.nodes
+            .request(self.nodes.slot(&request.name)?, Repeat::OnlyIfNotExecuted, |node| async move {
+                node.redis.take_rate(request).await
+            })
+            .await
     }
 
     async fn time(&self, key: &Key) -> Result<Duration> {

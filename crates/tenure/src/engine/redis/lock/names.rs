@@ -97,6 +97,11 @@ impl<'a> Names<'a> {
         self.auxiliary(b"}:note", b"}:note:")
     }
 
+    /// The state of the rate limit that has this name.
+    pub(crate) fn rate(&self) -> Parts<'a> {
+        self.auxiliary(b"}:rate", b"}:rate:")
+    }
+
     /// The greatest ballot that a Redlock voter has seen for this lock.
     pub(crate) fn ballot(&self) -> Parts<'a> {
         self.auxiliary(b"}:ballot", b"}:ballot:")

@@ -66,6 +66,7 @@ script!(
 script!(NOTE, "note", "lua/common/constants.lua", "lua/record/expiry.lua", "lua/record/write.lua");
 script!(PRUNE, "prune", "lua/record/expiry.lua", "lua/record/prune.lua");
 script!(LOOK, "look", "lua/common/constants.lua", "lua/lock/inspect.lua");
+script!(RATE, "rate", "lua/rate/take.lua");
 script!(RAISE, "raise", "lua/counter/raise.lua");
 script!(PROBE, "probe", "lua/permissions/probe.lua");
 script!(STEP, "step", "lua/counter/touch.lua");

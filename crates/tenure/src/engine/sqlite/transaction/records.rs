@@ -30,10 +30,14 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// Reads one page of run records, and deletes those that have expired.
+    /// Reads one page of run records, and deletes those that have expired. Before that, deletes the idle rate limits.
     pub(in crate::engine::sqlite) fn prune(&mut self, after: Option<&Cursor>) -> Step<PrunePage> {
         let sql = "SELECT key, record, stored FROM notes WHERE key > ?1 ORDER BY key LIMIT ?2";
         let after = after.map(|cursor| cursor.0.as_str()).unwrap_or_default();
+        let idle_rates = self.remove_idle_rates(number(PAGE_SIZE as u64))?;
+        if idle_rates == PAGE_SIZE as u64 {
+            return Ok(PrunePage { keys: idle_rates, records: 0, next: Some(Cursor(after.to_owned())) });
+        }
         let now = wall_micros();
         let rows: Vec<(String, bool)> = self.all(sql, (after, number(PAGE_SIZE as u64)), |row| {
             let age = Duration::from_micros(now.saturating_sub(count(row, 2)?));
@@ -47,7 +51,7 @@ impl Transaction<'_> {
                 records += 1;
             }
         }
-        Ok(PrunePage { keys: 0, records, next })
+        Ok(PrunePage { keys: idle_rates, records, next })
     }
 
     /// Returns one page of run records.

@@ -1,0 +1,254 @@
+//! Sends the requests of rate limits. They share nothing with the lock protocol.
+//!
+//! Each name that is in use has a [`Queue`], and a task that sends its requests one at a time. The takes that gather
+//! meanwhile share the next request. Callers with different policies have different queues.
+//!
+//! # Threads and locks
+//!
+//! Callers run on any thread, and the tasks on the client's request runtime. One mutex protects all queues, and is
+//! never held across an await.
+//!
+//! # Cancellation
+//!
+//! A take that has not been sent is dropped with its caller. One that has been sent is never undone or repeated. If it
+//! has reserved units for the future, the next waiter inherits them.
+
+mod queue;
+
+use std::sync::Arc;
+
+use tokio::sync::{Notify, Semaphore, oneshot};
+
+use self::queue::{Batch, Next, Queue, Reservation, Ticket};
+use super::pause::watch_for_pause;
+use super::{Core, FastMap};
+use crate::base::background::Background;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::Key;
+use crate::base::request_slots::RequestSlots;
+use crate::base::time::Moment;
+use crate::base::unpoisoned::Mutex;
+use crate::contract::{RateReply, RateRequest, RateTake};
+use crate::policy::Gate;
+
+/// How many names have a request in flight. More would only delay the locks that share the connection.
+const MAX_CONCURRENT_REQUESTS: usize = 256;
+
+/// A name, and the number of its policy's gate.
+type QueueId = (Key, Option<u64>);
+
+pub(crate) struct RateLimits {
+    queues: Mutex<FastMap<QueueId, Queue>>,
+    slots: RequestSlots,
+    /// It has no permits, so acquiring one ends only when the client is closed.
+    open: Semaphore,
+}
+
+impl RateLimits {
+    pub(super) fn new(background: &Background) -> RateLimits {
+        RateLimits {
+            queues: Mutex::default(),
+            slots: RequestSlots::new(MAX_CONCURRENT_REQUESTS, background),
+            open: Semaphore::new(0),
+        }
+    }
+
+    /// Fails all callers that wait.
+    pub(super) fn close(&self) {
+        self.open.close();
+    }
+}
+
+/// A caller's access to one name.
+pub(crate) struct Limit<'a> {
+    pub(crate) core: &'a Arc<Core>,
+    pub(crate) name: &'a Key,
+    pub(crate) gate: Option<&'a Arc<Gate>>,
+}
+
+impl Limit<'_> {
+    fn id(&self) -> QueueId {
+        (self.name.clone(), self.gate.map(|gate| gate.number))
+    }
+
+    /// Adds something to the name's queue, and makes sure that a task serves it.
+    fn submit<T>(&self, add: impl FnOnce(&mut Queue) -> Result<T>) -> Result<T> {
+        self.core.check_open()?;
+        let mut task = None;
+        let mut queues = self.core.rate_limits.queues.lock();
+        let queue = queues.entry(self.id()).or_insert_with_key(|id| {
+            let wakeup = Arc::new(Notify::new());
+            task = Some(Task {
+                core: self.core.clone(),
+                id: id.clone(),
+                gate: self.gate.cloned(),
+                wakeup: wakeup.clone(),
+            });
+            Queue::new(wakeup)
+        });
+        let added = add(queue);
+        queue.wakeup.notify_one();
+        drop(queues);
+        if let Some(task) = task {
+            self.core.background.requests().spawn(task.run());
+        }
+        added
+    }
+
+    /// Asks for units that are free now.
+    pub(crate) async fn try_take(&self, take: RateTake) -> Result<RateReply> {
+        let (sender, reply) = oneshot::channel();
+        self.submit(|queue| queue.add_try(take, sender))?;
+        reply.await.map_err(|_| self.core.closed_error().maybe())?
+    }
+
+    pub(crate) async fn reset(&self) -> Result<()> {
+        let (sender, reply) = oneshot::channel();
+        self.submit(|queue| queue.add_reset(sender))?;
+        reply.await.map_err(|_| self.core.closed_error().maybe())?
+    }
+
+    /// Waits for units, and returns false if they cannot be had by `deadline`.
+    pub(crate) async fn take(&self, take: RateTake, deadline: Option<Moment>) -> Result<bool> {
+        let background = &self.core.background;
+        // A try gets the whole request timeout, so a short wait never fails while units are free.
+        let has_waiters = self.core.rate_limits.queues.lock().get(&self.id()).is_some_and(Queue::has_waiters);
+        if !has_waiters {
+            let reply = self.try_take(take).await?;
+            if reply.is_granted || deadline.is_some_and(|deadline| background.now() + reply.delay > deadline)
+            {
+                return Ok(reply.is_granted);
+            }
+        }
+
+        let (sender, receiver) = oneshot::channel();
+        let ticket = self.submit(|queue| queue.add_waiter(take, deadline, sender))?;
+        let mut waiting = Waiting { limit: self, ticket, receiver, reservation: None };
+        let wait = async {
+            let timeout = background.sleep_until(deadline.unwrap_or(Moment::from_nanos(u64::MAX)));
+            waiting.reservation = tokio::select! {
+                biased;
+                reserved = &mut waiting.receiver => reserved.map_err(|_| self.core.closed_error())??,
+                () = timeout, if deadline.is_some() => None,
+            };
+            let Some(reservation) = waiting.reservation else { return Ok(false) };
+            background.sleep_until(reservation.due).await;
+            waiting.reservation = None;
+            Ok(true)
+        };
+        tokio::select! {
+            biased;
+            _ = self.core.rate_limits.open.acquire() => Err(self.core.closed_error()),
+            is_granted = wait => is_granted,
+        }
+    }
+}
+
+/// A caller in the queue of waiters. Dropping it leaves the queue, and returns a reservation that it has not used.
+struct Waiting<'a> {
+    limit: &'a Limit<'a>,
+    ticket: Ticket,
+    receiver: oneshot::Receiver<Result<Option<Reservation>>>,
+    reservation: Option<Reservation>,
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.receiver.close();
+        let unused = self.reservation.or_else(|| self.receiver.try_recv().ok()?.ok()?);
+        if let Some(queue) = self.limit.core.rate_limits.queues.lock().get_mut(&self.limit.id()) {
+            queue.leave(self.ticket, unused);
+        }
+    }
+}
+
+/// The task of one queue. Only it removes that queue.
+struct Task {
+    core: Arc<Core>,
+    id: QueueId,
+    gate: Option<Arc<Gate>>,
+    /// Also identifies the queue, which another may have replaced when this task is dropped.
+    wakeup: Arc<Notify>,
+}
+
+impl Task {
+    async fn run(self) {
+        let background = &self.core.background;
+        loop {
+            match self.next() {
+                Next::Send(batch) => self.send(batch).await,
+                Next::WaitUntil(moment) => tokio::select! {
+                    biased;
+                    _ = self.core.rate_limits.open.acquire() => return,
+                    () = self.wakeup.notified() => {}
+                    () = background.sleep_until(moment) => {}
+                },
+                Next::End => return,
+            }
+        }
+    }
+
+    fn next(&self) -> Next {
+        let mut queues = self.core.rate_limits.queues.lock();
+        let queue = queues.get_mut(&self.id).filter(|_| !self.core.is_closed());
+        let next = queue.map_or(Next::End, |queue| queue.next(self.core.background.now()));
+        if matches!(next, Next::End) {
+            queues.remove(&self.id);
+        }
+        next
+    }
+
+    async fn send(&self, batch: Batch) {
+        let background = &self.core.background;
+        let sent = background.now();
+        let request = batch.request(&self.id.0, sent);
+        let execute = self.core.rate_limits.slots.run(self.execute(&request));
+        let replies = match &self.gate {
+            // The box keeps the tasks of other limits small.
+            Some(gate) => Box::pin(through_gate(gate, background, execute)).await,
+            None => execute.await,
+        };
+        if let Some(queue) = self.core.rate_limits.queues.lock().get_mut(&self.id) {
+            queue.complete(batch, replies, sent, background.now());
+        }
+    }
+
+    async fn execute(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
+        let replies = self.core.engine.rate_limit(request).await?;
+        if replies.len() != request.takes.len() {
+            return Err(Error::new(ErrorKind::Internal, "the engine did not decide every take").maybe());
+        }
+        Ok(replies)
+    }
+}
+
+/// If the runtime has shut down, this fails the callers, who would otherwise wait forever.
+impl Drop for Task {
+    fn drop(&mut self) {
+        let mut queues = self.core.rate_limits.queues.lock();
+        if queues.get(&self.id).is_some_and(|queue| Arc::ptr_eq(&queue.wakeup, &self.wakeup)) {
+            queues.remove(&self.id);
+        }
+    }
+}
+
+/// Applies the circuit breaker to a request. A denial is a reply like any other.
+async fn through_gate<T>(
+    gate: &Gate,
+    background: &Background,
+    request: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    let _probe = gate.admit()?;
+    let sent = background.now();
+    match watch_for_pause(background, request).await {
+        (Err(error), true) if error.is_outage() => Err(error.inconclusive()),
+        (Err(error), false) if error.is_outage() => {
+            gate.unanswered(sent, &error);
+            Err(error)
+        }
+        (reply, _) => {
+            gate.answered();
+            reply
+        }
+    }
+}

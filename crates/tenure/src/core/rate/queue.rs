@@ -1,0 +1,284 @@
+//! The callers of one rate limit in one client. This module decides what is sent, and does no I/O.
+//!
+//! If every waiter reserved its units, cancelled reservations would push all others ever further ahead. Waiters
+//! therefore queue here, and the first ones reserve only when the client's last reservation is about to fall due.
+//! Clients thus take turns without polling.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{Notify, oneshot};
+
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::Key;
+use crate::base::time::Moment;
+use crate::contract::{RateReply, RateRequest, RateTake};
+
+/// The limit on the tries, on the resets and on the waiters of one name.
+const MAX_CALLERS: usize = 100_000;
+const MAX_BATCH_TAKES: usize = 256;
+/// The bounds on how much time one request reserves, and on how long before its last reservation a client sends it.
+/// Within them it is twice the round trip, so that no capacity goes unused meanwhile.
+const MIN_LOOKAHEAD: Duration = Duration::from_millis(10);
+const MAX_LOOKAHEAD: Duration = Duration::from_secs(1);
+/// An outage that takes this long to show also fails the queued callers, who would each wait for it again.
+const MIN_SHARED_FAILURE_TIME: Duration = Duration::from_millis(100);
+
+/// Orders the waiters by arrival.
+pub(super) type Ticket = u64;
+
+/// Units that the store has granted for a certain time.
+#[derive(Clone, Copy)]
+pub(super) struct Reservation {
+    take: RateTake,
+    /// By the store's clock, the grant falls due between these two moments.
+    earliest: Moment,
+    pub(super) due: Moment,
+}
+
+struct Try {
+    take: RateTake,
+    reply: oneshot::Sender<Result<RateReply>>,
+}
+
+struct Waiter {
+    take: RateTake,
+    deadline: Option<Moment>,
+    /// `None` means that the units cannot be had by the deadline.
+    reply: oneshot::Sender<Result<Option<Reservation>>>,
+}
+
+impl Waiter {
+    fn patience(&self, now: Moment) -> Duration {
+        self.deadline.map_or(Duration::MAX, |deadline| deadline.since(now))
+    }
+
+    fn can_use(&self, Reservation { take, due, .. }: &Reservation) -> bool {
+        let has_same_settings = (self.take.interval, self.take.burst) == (take.interval, take.burst);
+        has_same_settings
+            && self.take.cost <= take.cost
+            && self.deadline.is_none_or(|deadline| *due <= deadline)
+    }
+}
+
+/// The callers that share one request, in the order in which the store serves them.
+#[derive(Default)]
+pub(super) struct Batch {
+    resets: Vec<oneshot::Sender<Result<()>>>,
+    tries: Vec<Try>,
+    waiters: Vec<(Ticket, Waiter)>,
+}
+
+impl Batch {
+    pub(super) fn request(&self, name: &Key, now: Moment) -> RateRequest {
+        let reserving = |(_, waiter): &(Ticket, Waiter)| RateTake {
+            max_delay: waiter.patience(now).min(RateTake::MAX_DELAY),
+            ..waiter.take
+        };
+        let takes = self.tries.iter().map(|call| call.take).chain(self.waiters.iter().map(reserving));
+        RateRequest { name: name.clone(), reset: !self.resets.is_empty(), takes: takes.collect() }
+    }
+
+    fn fail(self, error: &Error) {
+        // A caller that has gone away needs no reply, here and below.
+        for reply in self.resets {
+            let _ = reply.send(Err(error.clone()));
+        }
+        for Try { reply, .. } in self.tries {
+            let _ = reply.send(Err(error.clone()));
+        }
+        for (_, Waiter { reply, .. }) in self.waiters {
+            let _ = reply.send(Err(error.clone()));
+        }
+    }
+}
+
+/// What the queue's task does next.
+pub(super) enum Next {
+    Send(Batch),
+    WaitUntil(Moment),
+    End,
+}
+
+pub(super) struct Queue {
+    pub(super) wakeup: Arc<Notify>,
+    resets: Vec<oneshot::Sender<Result<()>>>,
+    tries: VecDeque<Try>,
+    /// The waiters that have no reservation.
+    waiters: BTreeMap<Ticket, Waiter>,
+    arrivals: u64,
+    /// Whether the request in flight has waiters.
+    is_reserving: bool,
+    /// The reservations whose waiters have left.
+    unused: VecDeque<Reservation>,
+    /// Until about this time, the client has reserved its share.
+    reserved_until: Moment,
+    lookahead: Duration,
+}
+
+fn check_room(callers: usize) -> Result<()> {
+    if callers < MAX_CALLERS {
+        return Ok(());
+    }
+    let what = format!("{MAX_CALLERS} callers of this client are already waiting for this rate limit");
+    Err(Error::new(ErrorKind::Full, what).advice("no request was sent; retry later, or reduce the load"))
+}
+
+impl Queue {
+    pub(super) fn new(wakeup: Arc<Notify>) -> Queue {
+        Queue {
+            wakeup,
+            resets: Vec::new(),
+            tries: VecDeque::new(),
+            waiters: BTreeMap::new(),
+            arrivals: 0,
+            is_reserving: false,
+            unused: VecDeque::new(),
+            reserved_until: Moment::default(),
+            lookahead: MIN_LOOKAHEAD,
+        }
+    }
+
+    /// Whether a new waiter must queue behind others, instead of trying first.
+    pub(super) fn has_waiters(&self) -> bool {
+        self.is_reserving || !self.waiters.is_empty()
+    }
+
+    pub(super) fn add_reset(&mut self, reply: oneshot::Sender<Result<()>>) -> Result<()> {
+        check_room(self.resets.len())?;
+        self.resets.push(reply);
+        Ok(())
+    }
+
+    pub(super) fn add_try(
+        &mut self,
+        take: RateTake,
+        reply: oneshot::Sender<Result<RateReply>>,
+    ) -> Result<()> {
+        check_room(self.tries.len())?;
+        self.tries.push_back(Try { take, reply });
+        Ok(())
+    }
+
+    pub(super) fn add_waiter(
+        &mut self,
+        take: RateTake,
+        deadline: Option<Moment>,
+        reply: oneshot::Sender<Result<Option<Reservation>>>,
+    ) -> Result<Ticket> {
+        check_room(self.waiters.len())?;
+        self.arrivals += 1;
+        self.waiters.insert(self.arrivals, Waiter { take, deadline, reply });
+        Ok(self.arrivals)
+    }
+
+    /// Removes a waiter whose receiver has been closed. In a later queue of the name, its ticket may be another's.
+    pub(super) fn leave(&mut self, ticket: Ticket, unused: Option<Reservation>) {
+        if self.waiters.get(&ticket).is_some_and(|waiter| waiter.reply.is_closed()) {
+            self.waiters.remove(&ticket);
+        }
+        if let Some(reservation) = unused {
+            self.unused.push_back(reservation);
+            self.wakeup.notify_one();
+        }
+    }
+
+    pub(super) fn next(&mut self, now: Moment) -> Next {
+        self.pass_on_unused(now);
+        let mut batch = Batch { resets: std::mem::take(&mut self.resets), ..Batch::default() };
+        batch.resets.retain(|reply| !reply.is_closed());
+        let tries = std::iter::from_fn(|| self.tries.pop_front()).filter(|call| !call.reply.is_closed());
+        batch.tries.extend(tries.take(MAX_BATCH_TAKES));
+
+        let reserves_at = self.reserved_until - self.lookahead;
+        let mut reserved = Duration::ZERO;
+        while now >= reserves_at
+            && reserved < self.lookahead
+            && batch.waiters.len() < MAX_BATCH_TAKES
+            && let Some((ticket, waiter)) = self.waiters.pop_first()
+        {
+            reserved += waiter.take.interval * waiter.take.cost;
+            batch.waiters.push((ticket, waiter));
+        }
+        self.is_reserving = !batch.waiters.is_empty();
+
+        if self.is_reserving || !batch.tries.is_empty() || !batch.resets.is_empty() {
+            Next::Send(batch)
+        } else if !self.waiters.is_empty() {
+            Next::WaitUntil(reserves_at)
+        } else if now < self.reserved_until {
+            Next::WaitUntil(self.reserved_until)
+        } else {
+            Next::End
+        }
+    }
+
+    /// A reservation that may have fallen due is wasted. Using it late would add to the grants of that later time.
+    fn pass_on_unused(&mut self, now: Moment) {
+        self.unused.retain(|reservation| now <= reservation.earliest);
+        while let Some(first) = self.waiters.first_entry()
+            && let Some(index) = self.unused.iter().position(|reservation| first.get().can_use(reservation))
+        {
+            if first.remove().reply.send(Ok(Some(self.unused[index]))).is_ok() {
+                self.unused.remove(index);
+            }
+        }
+    }
+
+    /// Delivers the replies to a batch, of which there is one for each take.
+    pub(super) fn complete(
+        &mut self,
+        batch: Batch,
+        replies: Result<Vec<RateReply>>,
+        sent: Moment,
+        now: Moment,
+    ) {
+        self.is_reserving = false;
+        let mut replies = match replies {
+            Ok(replies) => replies.into_iter(),
+            Err(error) => {
+                batch.fail(&error);
+                if error.is_outage() && now.since(sent) >= MIN_SHARED_FAILURE_TIME {
+                    self.fail_queued(error);
+                }
+                return;
+            }
+        };
+        self.lookahead = (now.since(sent) * 2).clamp(MIN_LOOKAHEAD, MAX_LOOKAHEAD);
+        for reply in batch.resets {
+            self.unused.clear();
+            self.reserved_until = Moment::default();
+            let _ = reply.send(Ok(()));
+        }
+        for (call, reply) in batch.tries.into_iter().zip(&mut replies) {
+            let _ = call.reply.send(Ok(reply));
+        }
+        for ((ticket, waiter), RateReply { is_granted, delay, .. }) in batch.waiters.into_iter().zip(replies)
+        {
+            if is_granted {
+                let reservation = Reservation { take: waiter.take, earliest: sent + delay, due: now + delay };
+                self.reserved_until = self.reserved_until.max(reservation.due);
+                if waiter.reply.send(Ok(Some(reservation))).is_err() {
+                    self.unused.push_back(reservation);
+                }
+            } else if delay > waiter.patience(now) {
+                let _ = waiter.reply.send(Ok(None));
+            } else if !waiter.reply.is_closed() {
+                // The store reserves at most a day ahead, so the waiter asks again when its time is nearer.
+                self.reserved_until =
+                    self.reserved_until.max(now + delay.saturating_sub(RateTake::MAX_DELAY / 2));
+                self.waiters.insert(ticket, waiter);
+            }
+        }
+    }
+
+    fn fail_queued(&mut self, error: Error) {
+        let queued = Batch {
+            resets: std::mem::take(&mut self.resets),
+            tries: std::mem::take(&mut self.tries).into(),
+            waiters: std::mem::take(&mut self.waiters).into_iter().collect(),
+        };
+        queued.fail(&error.surely().prefixed("the request was not sent, because an earlier one failed: "));
+    }
+}

@@ -1,0 +1,118 @@
+-- The state of each rate limit. Times are microseconds, and the carry is in nanoseconds.
+create table if not exists tenure_rates (
+    name varbinary(1280) primary key,
+    at_us bigint not null default 0,
+    used bigint not null default 0,
+    carry_ns bigint not null default 0,
+    empty_us bigint not null default 0
+) engine = innodb row_format = dynamic
+//
+-- Decides the takes of one rate limit inside the caller's transaction, as `engine_common/rate.rs` does.
+--
+-- Inputs: the name, whether to reset it first, and four numbers of 16 digits for each take: the interval in
+-- nanoseconds, the burst, the cost, and the longest delay in microseconds.
+-- Reply: a line for each take, with the delay and the remaining units. The delay is negated for a denial.
+-- Invariant: the clock is read after the row has been locked, because an earlier time would deny units that are free.
+create procedure tenure_rate_limit_rows(in p_name varbinary(1280), in p_reset int, in p_takes longblob,
+    out p_reply longtext)
+begin
+    declare v_at, v_used, v_carry, v_empty, v_now bigint;
+    declare v_interval, v_burst, v_cost, v_earned, v_missing, v_due, v_time, v_in_use bigint;
+    declare v_is_granted, v_has_granted int default 0;
+    declare v_position int default 1;
+    -- Unlike a read that finds nothing, this locks the row in either case.
+    insert into tenure_rates (name) values (p_name)
+        on duplicate key update at_us = if(p_reset, 0, at_us), used = if(p_reset, 0, used),
+            carry_ns = if(p_reset, 0, carry_ns), empty_us = if(p_reset, 0, empty_us);
+    select at_us, used, carry_ns, empty_us into v_at, v_used, v_carry, v_empty
+        from tenure_rates where name = p_name for update;
+    set v_now = timestampdiff(microsecond, timestamp'1970-01-01 00:00:00', utc_timestamp(6));
+    set p_reply = '';
+
+    while v_position < length(p_takes) do
+        set v_interval = cast(substring(p_takes, v_position, 16) as signed),
+            v_burst = cast(substring(p_takes, v_position + 16, 16) as signed),
+            v_cost = cast(substring(p_takes, v_position + 32, 16) as signed);
+        set v_earned = least(v_carry, v_interval - 1);
+        set v_missing = least(v_used + v_cost - v_burst, (v_empty - v_at) * 1000 div v_interval + 2);
+        set v_due = if(v_missing > 0, least(v_empty, v_at + (v_missing * v_interval - v_earned + 999) div 1000), v_at);
+        set v_is_granted = v_due - v_now <= cast(substring(p_takes, v_position + 48, 16) as signed);
+        set v_time = if(v_is_granted, greatest(v_now, v_due), v_now);
+
+        set v_in_use = 0;
+        if v_time < v_at then
+            set v_in_use = v_burst;
+        elseif v_time < v_empty then
+            set v_earned = (v_time - v_at) * 1000 + v_earned;
+            set v_in_use = greatest(0, v_used - v_earned div v_interval);
+        end if;
+
+        if v_is_granted then
+            set v_at = v_time, v_used = v_in_use + v_cost, v_carry = if(v_in_use > 0, v_earned mod v_interval, 0);
+            set v_empty = v_at + (v_used * v_interval - v_carry + 999) div 1000, v_has_granted = 1;
+            set p_reply = concat(p_reply, v_time - v_now, ',', v_burst - v_used, '\n');
+        else
+            set p_reply = concat(p_reply, v_now - v_due, ',', greatest(0, v_burst - v_in_use), '\n');
+        end if;
+        set v_position = v_position + 64;
+    end while;
+
+    if v_has_granted then
+        update tenure_rates set at_us = v_at, used = v_used, carry_ns = v_carry, empty_us = v_empty
+            where name = p_name;
+    end if;
+end
+//
+-- As in tenure_fly, the commit has the privileges of the caller.
+create procedure tenure_rate_limit(in p_name varbinary(1280), in p_reset int, in p_takes longblob)
+sql security invoker
+begin
+    declare v_reply longtext;
+    declare exit handler for sqlexception
+    begin
+        rollback;
+        resignal;
+    end;
+    set transaction isolation level read committed;
+    start transaction;
+    call tenure_rate_limit_rows(p_name, p_reset, p_takes, v_reply);
+    call tenure_check_writable();
+    commit;
+    select v_reply as said, cast(@@global.read_only as char) as read_only;
+end
+//
+-- Deletes the idle rate limits among the next p_most that follow p_after. Sets p_after to the last of those names, or
+-- to null if there was none.
+create procedure tenure_prune_rates_chunk(in p_most int, inout p_after varbinary(1280), out p_pruned bigint)
+begin
+    declare v_now bigint default timestampdiff(microsecond, timestamp'1970-01-01 00:00:00', utc_timestamp(6));
+    declare v_start varbinary(1280) default p_after;
+    select max(name) into p_after
+        from (select name from tenure_rates where name > v_start order by name limit p_most) chunk;
+    delete from tenure_rates where name > v_start and name <= p_after and empty_us <= v_now;
+    set p_pruned = row_count();
+end
+//
+-- Like tenure_prune, for idle rate limits.
+create procedure tenure_prune_rates(in p_most int)
+sql security invoker
+begin
+    declare v_chunk_rows int default 500;
+    declare v_pruned, v_total bigint default 0;
+    declare v_after varbinary(1280) default '';
+    declare exit handler for sqlexception
+    begin
+        rollback;
+        resignal;
+    end;
+    repeat
+        set transaction isolation level read committed;
+        start transaction;
+        call tenure_prune_rates_chunk(v_chunk_rows, v_after, v_pruned);
+        call tenure_check_writable();
+        commit and no chain no release;
+        set v_total = v_total + v_pruned;
+    until v_after is null or v_total >= p_most end repeat;
+    select v_total as pruned;
+end
+//

@@ -30,6 +30,7 @@ use crate::exit::{Exit, Failure};
 use crate::output::last_run::RunSummary;
 use crate::output::names::quoted;
 use crate::output::{duration, log};
+use crate::platform;
 use crate::supervisor::job::{End, Job};
 use crate::supervisor::protocol::{decode, encode};
 use crate::supervisor::standby::Standby;
@@ -112,6 +113,7 @@ type Orders = Lines<BufReader<OwnedReadHalf>>;
 
 /// Runs `tenure cron-attempt`.
 pub(crate) async fn attempt() -> Result<Exit, Failure> {
+    platform::set_process_name(c"tenure-attempt");
     let misused = || Exit::Usage.because(format!("only `tenure cron` can start `tenure {SUBCOMMAND}`"));
     let (orders, mut reports) = take_channel().map_err(|_| misused())?.into_split();
     let mut orders = BufReader::new(orders).lines();

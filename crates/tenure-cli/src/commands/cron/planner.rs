@@ -150,12 +150,13 @@ impl Planner {
         self.unserved.take_if(|unserved| unserved.time == time && is_served);
         let has_closed = self.unserved.as_ref().is_some_and(|unserved| unserved.time != time || !is_open);
         let mut lines = Vec::from_iter(has_closed.then(|| self.give_up(job)).flatten());
+        // A time that an earlier attempt saw served stays served during an outage.
+        let was_served = self.retries > 0 && self.unserved.is_none() && report.record.is_none();
         match (&report.outcome, &report.record) {
-            (Outcome::Busy(reason) | Outcome::Unavailable(reason), _) if is_open && !is_served => {
-                // A time that an earlier attempt saw served stays served during an outage.
-                if self.retries == 0 || self.unserved.is_some() || report.record.is_some() {
-                    self.unserved = Some(Unserved { time, reason: reason.clone() });
-                }
+            (Outcome::Busy(reason) | Outcome::Unavailable(reason), _)
+                if is_open && !is_served && !was_served =>
+            {
+                self.unserved = Some(Unserved { time, reason: reason.clone() });
             }
             (_, Some(record)) if record.is_overdue && lines.is_empty() && !is_open => {
                 let since = job.schedule.display(record.next_due);

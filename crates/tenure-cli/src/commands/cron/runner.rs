@@ -158,6 +158,12 @@ impl Runner<'_> {
         true
     }
 
+    fn reload(&mut self) {
+        if !self.load() {
+            log::message("the crontab was not reloaded, so the previous one still applies");
+        }
+    }
+
     fn order_all(&self, order: Order) {
         for orders in self.orders.values() {
             // The attempt may just have ended.
@@ -169,15 +175,15 @@ impl Runner<'_> {
         let is_stopping = self.phase == Phase::Stopping;
         let count = count_jobs(self.orders.len());
         match signal {
-            Signal::HUP if !is_stopping => {
-                if !self.load() {
-                    log::message("the crontab was not reloaded, so the previous one still applies");
-                }
+            Signal::HUP if !is_stopping => self.reload(),
+            Signal::TERM | Signal::INT | Signal::QUIT if self.orders.is_empty() => {
+                self.phase = Phase::Stopping;
+                log::message("stopping");
             }
             Signal::TERM | Signal::INT if !is_stopping => {
                 self.phase = Phase::Stopping;
                 self.order_all(Order::Cancel);
-                log::message(&format!("stopping; waiting for {count}"));
+                log::message(&format!("stopping; waiting for {count}, which Ctrl-C or SIGQUIT would stop"));
             }
             Signal::INT | Signal::QUIT => {
                 self.phase = Phase::Stopping;
@@ -185,7 +191,7 @@ impl Runner<'_> {
                 log::message(&format!("stopping; sending SIGTERM to {count}"));
             }
             Signal::USR1 | Signal::USR2 => {
-                log::message("the signal is ignored; to reload the crontab, send SIGHUP")
+                log::message("SIGUSR1 and SIGUSR2 are ignored; to reload the crontab, send SIGHUP")
             }
             _ => {}
         }

@@ -7,6 +7,8 @@ use crate::supervisor::executable;
 
 const MAX_LINE_BYTES: usize = 16 * 1024;
 const FIELDS: usize = 5;
+const MINUTES_PER_HOUR: u32 = 60;
+const HOURS_PER_DAY: u32 = 24;
 const KEY_PREFIX: &str = "tenure";
 
 pub(super) enum Line<'a> {
@@ -61,7 +63,8 @@ fn classify(text: &str) -> Result<Line<'_>, String> {
             Ok(Line::Variable { name: name.trim_end(), value: unquoted(value.trim_start())? })
         }
         _ => Err(
-            "a line must be a comment, NAME=VALUE, or five fields and a command; no line continues another"
+            "a line must be a comment, NAME=VALUE without `export`, or five fields and a command; no line \
+                  continues another"
                 .to_owned(),
         ),
     }
@@ -104,7 +107,6 @@ fn split_schedule(text: &str) -> (String, &str) {
 
 /// The line of a job.
 pub(super) struct Entry {
-    /// The schedule has not been validated.
     pub(super) schedule: String,
     /// The command for the shell.
     pub(super) command: String,
@@ -133,19 +135,36 @@ impl Entry {
         if command.starts_with(['-', '#']) {
             return Err("a command must begin with neither an option of cron nor a comment".to_owned());
         }
+        // With the zone appended, an error could quote it as a part of the schedule.
+        CronSchedule::parse(&schedule).map_err(|error| error.to_string())?;
+        if let Some(user) = user_field(command) {
+            return Err(format!(
+                "{} is a user, but a user crontab has no such field; remove it, or give a program of that name its \
+                 full path",
+                quoted(user)
+            ));
+        }
         Ok(Entry { schedule, command: without_percent_escapes(command)? })
     }
 
-    /// Returns the command's first word if that is the user field of a system crontab.
-    pub(super) fn user(&self) -> Option<&str> {
-        let (word, rest) = split_word(&self.command);
-        let is_user = || {
-            let users = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
-            users.lines().any(|line| line.split(':').next() == Some(word))
-        };
-        (!rest.is_empty() && !word.contains('/') && executable::check(word.as_ref()).is_err() && is_user())
-            .then_some(word)
+    /// Whether the step of the minutes or hours exceeds its range, as in `*/90`, which is no period of 90 minutes.
+    pub(super) fn has_excessive_step(&self) -> bool {
+        self.schedule.split(' ').zip([MINUTES_PER_HOUR, HOURS_PER_DAY]).any(|(field, range)| {
+            let mut steps = field.split(',').filter_map(|item| item.split_once('/')?.1.parse::<u32>().ok());
+            steps.any(|step| step > range)
+        })
     }
+}
+
+/// Returns a command's first word if that is the user field of a system crontab.
+fn user_field(command: &str) -> Option<&str> {
+    let (word, rest) = split_word(command);
+    let is_user = || {
+        let users = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
+        users.lines().any(|line| line.split(':').next() == Some(word))
+    };
+    (!rest.is_empty() && !word.contains('/') && executable::check(word.as_ref()).is_err() && is_user())
+        .then_some(word)
 }
 
 /// Whether a word is a day of the week, as with a field for seconds in front, or a year.

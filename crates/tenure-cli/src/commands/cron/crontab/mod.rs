@@ -22,12 +22,15 @@ pub(super) use self::options::parse_run;
 use crate::exit::{Exit, Failure};
 use crate::output::log;
 use crate::output::names::quoted;
+use crate::supervisor::executable;
 
 const MAX_FILE_BYTES: usize = 1 << 20;
 const MAX_JOBS: usize = 1000;
 const MAX_VARIABLES: usize = 1000;
 /// Reading ends after this many errors. Every job may lack its comment, so there is room for one each.
 const MAX_ERRORS: usize = MAX_JOBS + 100;
+const MISSING_KEY: &str =
+    "the job has no key; choose one that no other job in the store has, and add it above:";
 const DEFAULT_SHELL: &str = "/bin/sh";
 
 /// The variables that a crontab has set above a job. Jobs share the values, so that memory stays within the file's size.
@@ -200,6 +203,15 @@ impl Parser {
             "SHELL" if value.is_empty() || value.contains(' ') => {
                 return Err("SHELL must be a program without arguments, such as /bin/bash".to_owned());
             }
+            "SHELL" if value.starts_with('/') && executable::check(value.as_ref()).is_err() => {
+                Some("this machine has no such shell, so the jobs below cannot start here")
+            }
+            // Some libraries accept a zone in front of a schedule. Here the job would become a part of the value.
+            "TZ" if value.contains(char::is_whitespace) => {
+                return Err(
+                    "TZ must be alone on its line; to set the zone of a job, put CRON_TZ above it".to_owned()
+                );
+            }
             "TZ" if self.zone.as_deref() != Ok(value) => Some(
                 "TZ applies only inside the jobs; to set the zone of the schedules, put CRON_TZ above it",
             ),
@@ -226,9 +238,9 @@ impl Parser {
         let zone = self.zone.clone()?;
         let schedule =
             CronSchedule::parse(&format!("{} {zone}", entry.schedule)).map_err(|error| error.to_string())?;
-        if let Some(user) = entry.user() {
-            let text = format!("{} is a user, but a user crontab has no such field; remove it", quoted(user));
-            self.warn(self.number, &text);
+        if entry.has_excessive_step() {
+            let text = "a step restarts in each hour or day, so this one matches only its first value; list the times";
+            self.warn(self.number, text);
         }
         let (line, text) = comment.unwrap_or_else(|| {
             self.unnamed.push((self.crontab.jobs.len(), proposal::name_for(&entry.command)));
@@ -276,7 +288,7 @@ impl Parser {
         for (index, name) in std::mem::take(&mut self.unnamed) {
             let key = proposal::unique(&name, &mut taken);
             let line = self.crontab.jobs[index].line;
-            self.error(line, format!("the job has no key; add this comment above it: # tenure: {key}"));
+            self.error(line, format!("{MISSING_KEY} # tenure: {key}"));
             self.crontab.jobs[index].key = key;
         }
         self.crontab.problems.sort_by_key(|problem| problem.line);

@@ -54,6 +54,7 @@ fn a_job_that_could_be_misread_is_an_error() {
         ("0 0 2 * * ? job", "sixth field"),
         ("*/5 * * * * 2027 job", "sixth field"),
         ("@every 5m job", "the known names are"),
+        ("@daily root job", "\"root\" is a user"),
         ("0 2 * * job now", "the day of the week"),
         ("0 2 30 2 * job", "no date matches"),
         ("0 2 * * *", "and then a command"),
@@ -63,6 +64,7 @@ fn a_job_that_could_be_misread_is_an_error() {
     ] {
         let problem = only_problem(&format!("# tenure: a\n{line}\n"));
         assert!(problem.starts_with("2 E: ") && problem.contains(part), "{line}: {problem}");
+        assert!(!problem.contains("Los_Angeles"), "{problem}");
     }
 }
 
@@ -76,6 +78,8 @@ fn other_lines_are_reported_without_their_secrets() {
         ("# old\r0 2 * * * hunter2", "1 E: the line is not UTF-8"),
         ("CRON_TZ=Mars/Olympus", "1 E: there is no time zone"),
         ("CRON_TZ=UTC 0 2 * * * hunter2", "1 E: CRON_TZ must be alone"),
+        ("TZ=UTC 0 2 * * * hunter2", "1 E: TZ must be alone"),
+        ("SHELL=/no/such/shell", "1 W: this machine has no such shell"),
         ("SHELL=/bin/bash -e", "1 E: SHELL must be"),
         ("# tenure: b", "1 E: no job follows"),
         ("MAILTO=hunter2@example.com", "1 W: no mail is sent"),
@@ -88,7 +92,9 @@ fn other_lines_are_reported_without_their_secrets() {
         assert!(problem.starts_with(start) && !problem.contains("hunter2"), "{line}: {problem}");
     }
     assert!(only_problem("# tenure: a\n@daily job\nCRON_TZ=UTC").starts_with("3 W: CRON_TZ applies only"));
-    assert!(only_problem("# tenure: a\n@daily root job").starts_with("2 W: \"root\" is a user"));
+    for schedule in ["*/90 * * * *", "0 1,2-23/48 * * *"] {
+        assert!(only_problem(&format!("# tenure: a\n{schedule} job")).starts_with("2 W: a step restarts"));
+    }
 }
 
 #[test]
@@ -131,9 +137,8 @@ fn every_missing_key_gets_a_different_proposal() {
     ];
     let lines: String = commands.iter().map(|(command, _)| format!("@daily {command}\n")).collect();
     let crontab = parse(&format!("{lines}# tenure: backup\n@daily other\n"));
-    let expected = (1..).zip(commands).map(|(line, (_, key))| {
-        format!("{line} E: the job has no key; add this comment above it: # tenure: {key}")
-    });
+    let expected =
+        (1..).zip(commands).map(|(line, (_, key))| format!("{line} E: {MISSING_KEY} # tenure: {key}"));
     assert_eq!(problems(&crontab), expected.collect::<Vec<_>>());
 }
 

@@ -187,6 +187,11 @@ struct Readme;
 #[doc = include_str!("../../../docs/guides/rust.md")]
 struct Guide;
 
+/// The guide to rate limits, whose examples need no feature either.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/guides/rate-limits.md")]
+struct RateLimitGuide;
+
 /// The guide that uses daily jobs.
 #[cfg(all(doctest, feature = "daily"))]
 #[doc = include_str!("../../../docs/guides/scheduled-jobs.md")]

@@ -26,6 +26,8 @@ PostgreSQL and MySQL also keep a row for every key that was ever locked, so that
 short-lived keys, such as one per order, these rows accumulate. Before prune removes them, it raises the minimum \
 token above theirs, so no token sequence restarts.
 
+Idle rate limits are removed too, and count as keys.
+
 Kubernetes keeps a Lease for every key, and prune deletes the unused ones. S3 keeps an object for every key, but \
 cannot be pruned; use a lifecycle rule there. The other engines keep nothing about unused keys.
 

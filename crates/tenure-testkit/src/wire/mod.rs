@@ -14,6 +14,7 @@
 //! | `store`, `redis`, `postgres` | The servers, and how their ground truth is read |
 //! | `ledger` | The ground truth over time |
 //! | `checks` | The comparison of what clients were told with the ledger |
+//! | `rate_limits` | The workload and the check of a run with a rate limit |
 //! | `search` | Many runs, and the environment variables that select them |
 
 mod checks;
@@ -22,6 +23,7 @@ mod network;
 mod pause;
 mod plan;
 mod postgres;
+mod rate_limits;
 mod redis;
 mod run;
 mod search;
@@ -34,7 +36,7 @@ use std::sync::Arc;
 use tenure::Moment;
 use tenure::unpoisoned::Mutex;
 
-use self::plan::Plan;
+use self::plan::{Fault, Plan};
 use self::run::Tracing;
 pub use self::search::{Search, Summary};
 use self::store::Store;
@@ -161,6 +163,18 @@ impl Simulator {
     /// As for [`run`](Simulator::run).
     pub fn run_broken(&mut self, seed: u64, broken: Broken) -> Report {
         run::run(&Plan { broken: Some(broken), ..Plan::of(self.deployment, seed) }, &self.store, Tracing::Off)
+    }
+
+    /// Like [`run`](Simulator::run), but the clients share a rate limit, whose grants the report counts as leases. Lost
+    /// data may break the bound, so such faults occur only if `loses_data`.
+    ///
+    /// # Panics
+    /// As for [`run`](Simulator::run).
+    pub fn run_rate_limit(&mut self, seed: u64, loses_data: bool) -> Report {
+        let mut plan = Plan { has_rate_limit: true, ..Plan::of(self.deployment, seed) };
+        plan.faults
+            .retain(|fault| loses_data || !matches!(fault, Fault::EmptyRestart | Fault::LossyFailover));
+        run::run(&plan, &self.store, Tracing::Off)
     }
 
     /// Like [`run`](Simulator::run), and fills in the report's trace.

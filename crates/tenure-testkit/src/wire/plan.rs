@@ -77,6 +77,8 @@ pub(super) struct Plan {
     pub(super) seed: u64,
     /// The deliberate mistake, if any.
     pub(super) broken: Option<Broken>,
+    /// Whether the clients take units of a rate limit, and no locks.
+    pub(super) has_rate_limit: bool,
     pub(super) setup: Setup,
     pub(super) mix: Mix,
     /// What all keys begin with. A hash tag puts them into one slot.
@@ -133,6 +135,7 @@ impl Plan {
             deployment,
             seed,
             broken: None,
+            has_rate_limit: false,
             mix,
             prefix: pick(random, &["", "{app}"]),
             has_operator: random.random_bool(0.2),

@@ -16,7 +16,7 @@ use super::network::{Network, TraceLine};
 use super::pause::ClientClock;
 use super::plan::Plan;
 use super::store::{Role, Store, host};
-use super::{Deployment, Report, replay_command};
+use super::{Deployment, Report, rate_limits, replay_command};
 use crate::broken::Side;
 use crate::judge::{History, What};
 use crate::sim::workload::{Times, close_after, force_releases, work};
@@ -74,6 +74,9 @@ pub(super) fn run(plan: &Plan, store: &Arc<Mutex<dyn Store>>, tracing: Tracing) 
         }
 
         let world = Arc::new(world);
+        if plan.has_rate_limit {
+            return share_a_rate_limit(plan, &world, &network, &clocks).await;
+        }
         work_through_faults(plan, &world, &network, &clocks).await;
         finish(plan, &world, &network).await;
         report(plan, &world, &mut network.lock(), tracing)
@@ -149,11 +152,41 @@ async fn work_through_faults(
     }
 }
 
-fn spawn(
+async fn share_a_rate_limit(
+    plan: &Plan,
+    world: &Arc<World>,
+    network: &Mutex<Network>,
+    clocks: &[Arc<ClientClock>],
+) -> Report {
+    let ends = Instant::now() + plan.setup.storm;
+    let mut tasks = Vec::new();
+    for client in 0..plan.setup.clients {
+        for _ in 0..plan.setup.tasks {
+            tasks.push(spawn(
+                clocks,
+                client,
+                rate_limits::work(world.clone(), client, world.next_seed(), ends),
+            ));
+        }
+    }
+    network.lock().is_stormy = true;
+    sleep_until(ends).await;
+    network.lock().is_stormy = false;
+    let mut grants = Vec::new();
+    for task in tasks {
+        let ended = timeout_at(ends + plan.expectations().patience, task).await;
+        grants.extend(ended.expect("every call ends").expect("no task panics"));
+    }
+    finish(plan, world, network).await;
+    let findings = Vec::from_iter(rate_limits::check(&mut grants));
+    Report { findings, leases: grants.len(), ..report(plan, world, &mut network.lock(), Tracing::Off) }
+}
+
+fn spawn<T: Send + 'static>(
     clocks: &[Arc<ClientClock>],
     client: u32,
-    task: impl Future<Output = ()> + Send + 'static,
-) -> JoinHandle<()> {
+    task: impl Future<Output = T> + Send + 'static,
+) -> JoinHandle<T> {
     tokio::spawn(clocks[client as usize].clone().unless_paused(Box::pin(task)))
 }
 

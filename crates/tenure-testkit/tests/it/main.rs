@@ -25,6 +25,7 @@ mod pairs;
 mod postgres_schema;
 mod postgres_server;
 mod proxy;
+mod rate_limits;
 mod redis;
 mod redlock_rule;
 mod released;

@@ -42,6 +42,15 @@ fn postgres_is_sound() {
 }
 
 #[test]
+fn a_rate_limit_is_exceeded_only_if_data_is_lost() {
+    let mut simulator = Simulator::start(Deployment::Redis).unwrap();
+    for seed in 1..=10 {
+        assert_eq!(simulator.run_rate_limit(seed, false).findings, [], "seed {seed}");
+    }
+    assert!((1..=100).any(|seed| !simulator.run_rate_limit(seed, true).findings.is_empty()));
+}
+
+#[test]
 fn the_checks_find_deliberate_mistakes() {
     let mut simulator = Simulator::start(Deployment::Redis).unwrap();
     for (broken, kind) in [

@@ -31,6 +31,7 @@ mod compatibility {
 
 mod load {
     mod many;
+    mod rate_limits;
     mod sim;
 }
 

@@ -273,11 +273,8 @@ impl RateLimit {
             if remaining.is_zero() && !is_retried_anyway {
                 return Err(error);
             }
-            background
-                .sleep_until(
-                    now + background.jitter(OUTAGE_RETRY_DELAY / 2..OUTAGE_RETRY_DELAY).min(remaining),
-                )
-                .await;
+            let delay = background.jitter(OUTAGE_RETRY_DELAY / 2..OUTAGE_RETRY_DELAY);
+            limit.sleep_until(now + delay.min(remaining)).await?;
         }
     }
 

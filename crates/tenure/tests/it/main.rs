@@ -21,6 +21,7 @@ mod naming;
 mod nesting;
 mod once;
 mod policy;
+mod rate_limit;
 mod retry;
 mod scripted;
 mod settings;

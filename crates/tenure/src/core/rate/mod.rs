@@ -18,6 +18,7 @@ mod queue;
 use std::sync::Arc;
 
 use tokio::sync::{Notify, Semaphore, oneshot};
+use tokio::task::JoinSet;
 
 use self::queue::{Batch, Next, Queue, Reservation, Ticket};
 use super::pause::watch_for_pause;
@@ -95,6 +96,14 @@ impl Limit<'_> {
         added
     }
 
+    /// Sleeps on the client's runtime, because the caller's executor may have no timers.
+    pub(crate) async fn sleep_until(&self, moment: Moment) -> Result<()> {
+        let background = self.core.background.clone();
+        let mut timer = JoinSet::new();
+        timer.spawn_on(async move { background.sleep_until(moment).await }, self.core.background.requests());
+        timer.join_next().await.and_then(Result::ok).ok_or_else(|| self.core.closed_error())
+    }
+
     /// Asks for units that are free now.
     pub(crate) async fn try_take(&self, take: RateTake) -> Result<RateReply> {
         let (sender, reply) = oneshot::channel();
@@ -125,14 +134,14 @@ impl Limit<'_> {
         let ticket = self.submit(|queue| queue.add_waiter(take, deadline, sender))?;
         let mut waiting = Waiting { limit: self, ticket, receiver, reservation: None };
         let wait = async {
-            let timeout = background.sleep_until(deadline.unwrap_or(Moment::from_nanos(u64::MAX)));
+            let timeout = self.sleep_until(deadline.unwrap_or(Moment::from_nanos(u64::MAX)));
             waiting.reservation = tokio::select! {
                 biased;
                 reserved = &mut waiting.receiver => reserved.map_err(|_| self.core.closed_error())??,
-                () = timeout, if deadline.is_some() => None,
+                slept = timeout, if deadline.is_some() => slept.map(|()| None)?,
             };
             let Some(reservation) = waiting.reservation else { return Ok(false) };
-            background.sleep_until(reservation.due).await;
+            self.sleep_until(reservation.due).await?;
             waiting.reservation = None;
             Ok(true)
         };
@@ -198,16 +207,25 @@ impl Task {
         next
     }
 
-    async fn send(&self, batch: Batch) {
+    async fn send(&self, mut batch: Batch) {
         let background = &self.core.background;
-        let sent = background.now();
-        let request = batch.request(&self.id.0, sent);
-        let execute = self.core.rate_limits.slots.run(self.execute(&request));
-        let replies = match &self.gate {
-            // The box keeps the tasks of other limits small.
-            Some(gate) => Box::pin(through_gate(gate, background, execute)).await,
-            None => execute.await,
+        let mut sent = background.now();
+        // The wait for a slot can be long, so the request is built only afterwards.
+        let in_slot = async {
+            self.core.check_open()?;
+            batch.drop_cancelled();
+            if batch.is_empty() {
+                return Ok(Vec::new());
+            }
+            sent = background.now();
+            let request = batch.request(&self.id.0, sent);
+            match &self.gate {
+                // The box keeps the tasks of other limits small.
+                Some(gate) => Box::pin(through_gate(gate, background, self.execute(&request))).await,
+                None => self.execute(&request).await,
+            }
         };
+        let replies = self.core.rate_limits.slots.run(in_slot).await;
         if let Some(queue) = self.core.rate_limits.queues.lock().get_mut(&self.id) {
             queue.complete(batch, replies, sent, background.now());
         }

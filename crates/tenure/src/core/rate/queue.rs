@@ -45,6 +45,8 @@ struct Try {
 struct Waiter {
     take: RateTake,
     deadline: Option<Moment>,
+    /// The store reserves at most a day ahead, so a waiter whose units are further away asks again at this time.
+    not_before: Moment,
     /// `None` means that the units cannot be had by the deadline.
     reply: oneshot::Sender<Result<Option<Reservation>>>,
 }
@@ -71,6 +73,16 @@ pub(super) struct Batch {
 }
 
 impl Batch {
+    pub(super) fn drop_cancelled(&mut self) {
+        self.resets.retain(|reply| !reply.is_closed());
+        self.tries.retain(|call| !call.reply.is_closed());
+        self.waiters.retain(|(_, waiter)| !waiter.reply.is_closed());
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.resets.is_empty() && self.tries.is_empty() && self.waiters.is_empty()
+    }
+
     pub(super) fn request(&self, name: &Key, now: Moment) -> RateRequest {
         let reserving = |(_, waiter): &(Ticket, Waiter)| RateTake {
             max_delay: waiter.patience(now).min(RateTake::MAX_DELAY),
@@ -140,9 +152,9 @@ impl Queue {
         }
     }
 
-    /// Whether a new waiter must queue behind others, instead of trying first.
+    /// Whether a new waiter must queue behind others or can inherit a reservation, instead of trying first.
     pub(super) fn has_waiters(&self) -> bool {
-        self.is_reserving || !self.waiters.is_empty()
+        self.is_reserving || !self.waiters.is_empty() || !self.unused.is_empty()
     }
 
     pub(super) fn add_reset(&mut self, reply: oneshot::Sender<Result<()>>) -> Result<()> {
@@ -169,17 +181,18 @@ impl Queue {
     ) -> Result<Ticket> {
         check_room(self.waiters.len())?;
         self.arrivals += 1;
-        self.waiters.insert(self.arrivals, Waiter { take, deadline, reply });
+        self.waiters.insert(self.arrivals, Waiter { take, deadline, not_before: Moment::default(), reply });
         Ok(self.arrivals)
     }
 
     /// Removes a waiter whose receiver has been closed. In a later queue of the name, its ticket may be another's.
     pub(super) fn leave(&mut self, ticket: Ticket, unused: Option<Reservation>) {
-        if self.waiters.get(&ticket).is_some_and(|waiter| waiter.reply.is_closed()) {
+        let was_queued = self.waiters.get(&ticket).is_some_and(|waiter| waiter.reply.is_closed());
+        if was_queued {
             self.waiters.remove(&ticket);
         }
-        if let Some(reservation) = unused {
-            self.unused.push_back(reservation);
+        self.unused.extend(unused);
+        if was_queued || unused.is_some() {
             self.wakeup.notify_one();
         }
     }
@@ -187,11 +200,11 @@ impl Queue {
     pub(super) fn next(&mut self, now: Moment) -> Next {
         self.pass_on_unused(now);
         let mut batch = Batch { resets: std::mem::take(&mut self.resets), ..Batch::default() };
-        batch.resets.retain(|reply| !reply.is_closed());
         let tries = std::iter::from_fn(|| self.tries.pop_front()).filter(|call| !call.reply.is_closed());
         batch.tries.extend(tries.take(MAX_BATCH_TAKES));
 
-        let reserves_at = self.reserved_until - self.lookahead;
+        let first_asks_at = self.waiters.values().next().map_or(Moment::default(), |first| first.not_before);
+        let reserves_at = (self.reserved_until - self.lookahead).max(first_asks_at);
         let mut reserved = Duration::ZERO;
         while now >= reserves_at
             && reserved < self.lookahead
@@ -203,7 +216,7 @@ impl Queue {
         }
         self.is_reserving = !batch.waiters.is_empty();
 
-        if self.is_reserving || !batch.tries.is_empty() || !batch.resets.is_empty() {
+        if !batch.is_empty() {
             Next::Send(batch)
         } else if !self.waiters.is_empty() {
             Next::WaitUntil(reserves_at)
@@ -249,6 +262,7 @@ impl Queue {
         for reply in batch.resets {
             self.unused.clear();
             self.reserved_until = Moment::default();
+            self.waiters.values_mut().for_each(|waiter| waiter.not_before = Moment::default());
             let _ = reply.send(Ok(()));
         }
         for (call, reply) in batch.tries.into_iter().zip(&mut replies) {
@@ -265,10 +279,8 @@ impl Queue {
             } else if delay > waiter.patience(now) {
                 let _ = waiter.reply.send(Ok(None));
             } else if !waiter.reply.is_closed() {
-                // The store reserves at most a day ahead, so the waiter asks again when its time is nearer.
-                self.reserved_until =
-                    self.reserved_until.max(now + delay.saturating_sub(RateTake::MAX_DELAY / 2));
-                self.waiters.insert(ticket, waiter);
+                let not_before = now + delay.saturating_sub(RateTake::MAX_DELAY / 2);
+                self.waiters.insert(ticket, Waiter { not_before, ..waiter });
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Deletes the rows of unused keys, idle rate limits and expired run records, for both row-based locks and session locks.
+//! Deletes the rows of unused keys, idle rate limits and expired run records, for row-based and session locks.
 
 use std::time::Duration;
 

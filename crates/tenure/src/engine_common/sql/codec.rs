@@ -298,7 +298,6 @@ pub(crate) fn single_number(rows: &[impl Columns]) -> Result<i64> {
     number.ok_or_else(|| bad_reply("a reply without the expected number"))
 }
 
-/// Encodes an owner ID as the databases store it.
 /// Reads the decisions of a rate limit, whose columns are the delay and the remaining units.
 pub(crate) fn rate_replies<R: Columns>(rows: &[R]) -> Result<Vec<RateReply>> {
     let read = |row: &R| match (row.number(0)?, row.number(1)?) {
@@ -308,6 +307,7 @@ pub(crate) fn rate_replies<R: Columns>(rows: &[R]) -> Result<Vec<RateReply>> {
     rows.iter().map(read).collect()
 }
 
+/// Encodes an owner ID as the databases store it.
 pub(crate) fn owner_bytes(owner: Owner) -> Vec<u8> {
     owner.id().to_be_bytes().to_vec()
 }

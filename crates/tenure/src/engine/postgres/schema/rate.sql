@@ -49,16 +49,16 @@ begin
     end loop;
     now := @SCHEMA@.clock();
 
-    for first in 1 .. cardinality(p_takes) by 4 loop
-        interval_ns := p_takes[first];
-        burst := p_takes[first + 1];
-        cost := p_takes[first + 2];
+    for take in 1 .. cardinality(p_takes) by 4 loop
+        interval_ns := p_takes[take];
+        burst := p_takes[take + 1];
+        cost := p_takes[take + 2];
         earned := least(state.carry_ns, interval_ns - 1);
         missing := least(state.used + cost - burst, (state.empty_us - state.at_us) * 1000 / interval_ns + 2);
         due := case when missing > 0
             then least(state.empty_us, state.at_us + (missing * interval_ns - earned + 999) / 1000)
             else state.at_us end;
-        is_granted := due - now <= p_takes[first + 3];
+        is_granted := due - now <= p_takes[take + 3];
         moment := case when is_granted then greatest(now, due) else now end;
 
         in_use := 0;

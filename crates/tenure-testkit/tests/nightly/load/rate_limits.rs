@@ -1,0 +1,66 @@
+//! Rate limits under load.
+
+use std::time::{Duration, Instant};
+
+use futures_util::{StreamExt as _, stream};
+use tenure::Tenure;
+use tenure_testkit::harness::{
+    Harness, MemoryHarness, MysqlHarness, PostgresHarness, RedisHarness, SqliteHarness,
+};
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+async fn take_from_each(tenure: &Tenure, names: std::ops::Range<u32>, tasks: usize) {
+    let takes = stream::iter(names).for_each_concurrent(tasks, async |name| {
+        tenure.rate_limit(format!("user/{name}"), 1, HOUR).take(1).await.unwrap();
+    });
+    takes.await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flood_of_takes_costs_no_lease() {
+    let harnesses: [Box<dyn Harness>; 6] = [
+        Box::new(MemoryHarness::default()),
+        Box::new(SqliteHarness::default()),
+        Box::new(RedisHarness::plain()),
+        Box::new(RedisHarness::cluster()),
+        Box::new(PostgresHarness::plain()),
+        Box::new(MysqlHarness::plain()),
+    ];
+    for harness in harnesses {
+        let tenure = harness.tenure().await;
+        let ttl = Duration::from_secs(1);
+        let lease = tenure.mutex("leader").ttl(ttl).acquire().await.unwrap();
+        let begun = Instant::now();
+        let mut count = 0;
+        while begun.elapsed() < ttl * 4 {
+            take_from_each(&tenure, count..count + 10_000, 10_000).await;
+            count += 10_000;
+        }
+        println!("{}: {count} takes in {:?}", harness.name(), begun.elapsed());
+        lease.release().await.unwrap_or_else(|error| panic!("{}: {error}", harness.name()));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_million_names_cost_time_and_memory_in_proportion() {
+    const STEP: u32 = 250_000;
+    let harness = RedisHarness::plain();
+    let tenure = crate::support::connect(format!("redis://{}", harness.server().address())).await;
+    let resident_kib = |pid: u32| {
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+        let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
+        line.trim_end_matches("kB").trim().parse::<u32>().unwrap()
+    };
+    let mut steps = Vec::new();
+    for first in [0, STEP, 2 * STEP, 3 * STEP] {
+        let begun = Instant::now();
+        take_from_each(&tenure, first..first + STEP, 256).await;
+        let server = resident_kib(harness.server().process_id().unwrap());
+        steps.push((begun.elapsed(), server, resident_kib(std::process::id())));
+    }
+    println!("the time, the server's KiB and the client's KiB after each {STEP} names: {steps:?}");
+    let ((first_time, first_server, first_client), (time, server, client)) = (steps[0], steps[3]);
+    assert!(time < first_time * 2 && server < first_server * 5);
+    assert!(client < first_client + 20_000, "the client keeps something for each name");
+}

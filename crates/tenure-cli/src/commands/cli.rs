@@ -45,8 +45,8 @@ pub(crate) enum Command {
 
     /// Run a crontab on any number of replicas, and each of its jobs on only one.
     ///
-    /// Each job is run as by `tenure run --schedule --catch-up`. A scheduled time is retried until a run for it has ended,
-    /// or its catch-up has passed by the store's clock.
+    /// Each job is run as by `tenure run --schedule --catch-up`. A scheduled time is retried until a run for it has
+    /// ended, or its catch-up has passed by the store's clock.
     #[command(after_help = cron::HELP)]
     Cron(cron::Cron),
 

@@ -109,7 +109,8 @@ pub(crate) async fn while_output_is_open(
 
 /// Copies standard input until it ends or `sink` fails. It blocks, and changes the signal mask of its thread.
 pub(crate) fn copy_input(sink: &mut impl Write) {
-    // A background job that reads from its terminal then gets an error. SIGTTIN would stop it, and with it the renewals.
+    // A background job that reads from its terminal then gets an error. SIGTTIN would stop it, and with it the
+    // renewals.
     let _ = SigSet::from(signal::Signal::SIGTTIN).thread_block();
     let stdin = io::stdin();
     let mut buffer = vec![0; INPUT_BYTES];

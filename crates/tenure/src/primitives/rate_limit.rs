@@ -172,8 +172,8 @@ impl RateLimit {
     /// Waits until `cost` units have been granted. It does not poll the store.
     ///
     /// # Errors
-    /// As for [`try_take`](RateLimit::try_take). `Full` if 100,000 callers of this client wait for the name, and `Closed`
-    /// if the client is closed meanwhile.
+    /// As for [`try_take`](RateLimit::try_take). `Full` if 100,000 callers of this client wait for the name, and
+    /// `Closed` if the client is closed meanwhile.
     ///
     /// # Cancel safety
     /// Units that were already reserved pass to this client's next waiter, or are wasted.
@@ -244,8 +244,8 @@ impl RateLimit {
         Ok(Limit { core: self.tenure.core(), name: self.name.as_ref().map_err(Error::clone)?, gate })
     }
 
-    /// Repeats `attempt` as the policy says, but not beyond `deadline`. Returns `None` if the caller may continue without
-    /// the store. A repetition is a new take, so it can only waste units.
+    /// Repeats `attempt` as the policy says, but not beyond `deadline`. Returns `None` if the caller may continue
+    /// without the store. A repetition is a new take, so it can only waste units.
     async fn with_policy<T, F: Future<Output = Result<T>>>(
         &self,
         limit: &Limit<'_>,

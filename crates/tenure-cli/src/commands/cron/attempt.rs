@@ -243,8 +243,8 @@ async fn begin(
     let once =
         run.once.job(tenure, key.as_str())?.ok_or_else(|| Exit::Usage.because("the job has no schedule"))?;
     run.once.prepare_messages();
-    // A waiting process would keep a connection, so by default the runner tries again instead. An engine that takes over
-    // a lock only after watching it for a TTL needs that long.
+    // A waiting process would keep a connection, so by default the runner tries again instead. An engine that takes
+    // over a lock only after watching it for a TTL needs that long.
     let shortest_wait = if tenure.engine().takeover_delay().is_none() { ttl * 2 } else { Duration::ZERO };
     let wait = run.lock.wait.unwrap_or_default().max(shortest_wait);
 

@@ -17,7 +17,8 @@ fn postgres() -> PostgresServer {
     server
 }
 
-/// Starts a replica whose wall clock is `skew` seconds ahead. The `faketime` program would stand between it and signals.
+/// Starts a replica whose wall clock is `skew` seconds ahead. The `faketime` program would stand between it and
+/// signals.
 fn replica(bench: &Bench, url: &str, skew: i64) -> Running {
     let library = Command::new("faketime").args(["-m", "now", "printenv", "LD_PRELOAD"]).exits(0).out;
     let mut command = tenure(&["cron", "--engine", url, "crontab"]);

@@ -37,8 +37,8 @@ pub(super) fn check_write_access(given: &Path) -> Result<()> {
     Err(Error::new(ErrorKind::Denied, format!("this user may not write {names}")).advice(advice))
 }
 
-/// On a file system that other machines share, `flock` and the shared memory of SQLite's write-ahead log work within one
-/// machine at best.
+/// On a file system that other machines share, `flock` and the shared memory of SQLite's write-ahead log work within
+/// one machine at best.
 pub(super) fn reject_network_file_system(folder: &Path) -> Result<()> {
     let shared = platform::shared_file_system(folder)
         .map_err(|error| explain_io(error, "cannot access the directory", folder))?;

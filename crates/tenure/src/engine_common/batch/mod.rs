@@ -185,8 +185,8 @@ pub(crate) struct Capacity {
     pub(crate) ends_with_a_claim: bool,
 }
 
-/// How many calls of rate limits run concurrently. It is below the number of connections, so that locks keep one. With a
-/// single connection, a renewal waits for no more than these.
+/// How many calls of rate limits run concurrently. It is below the number of connections, so that locks keep one. With
+/// a single connection, a renewal waits for no more than these.
 pub(crate) const MAX_RATE_LIMIT_CALLS: usize = 2;
 
 /// A store that executes batches.

@@ -33,7 +33,8 @@ const MISSING_KEY: &str =
     "the job has no key; choose one that no other job in the store has, and add it above:";
 const DEFAULT_SHELL: &str = "/bin/sh";
 
-/// The variables that a crontab has set above a job. Jobs share the values, so that memory stays within the file's size.
+/// The variables that a crontab has set above a job. Jobs share the values, so that memory stays within the file's
+/// size.
 pub(super) type Variables = BTreeMap<Arc<str>, Arc<str>>;
 
 pub(super) struct Job {

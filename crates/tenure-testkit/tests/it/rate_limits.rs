@@ -166,7 +166,7 @@ async fn a_prune_deletes_only_idle_names(tenure: &Tenure) {
 async fn postgres_gets_its_table_from_init() {
     let harness = PostgresHarness::plain();
     harness.server().spoil();
-    harness.sql("drop function tenure_rate_limit; drop table tenure_rates");
+    harness.sql("drop function tenure.tenure_rate_limit; drop table tenure.tenure_rates");
     only_rate_limits_need_init(&harness.server().url()).await;
     a_prune_deletes_only_idle_names(&harness.tenure().await).await;
 }

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/bsm/redislock"
+	"github.com/go-redis/redis_rate/v10"
 	"github.com/go-redsync/redsync/v4"
 	pool "github.com/go-redsync/redsync/v4/redis"
 	"github.com/go-redsync/redsync/v4/redis/goredis/v9"
@@ -19,7 +20,11 @@ import (
 // ttl is Tenure's default TTL, for the libraries that have no default.
 const ttl = 30 * time.Second
 
-// A client waits for a lock, and returns the function that releases it.
+// unreachedLimit is the rate per second and the burst of a limit that no round reaches. The Rust program has the same
+// value.
+const unreachedLimit = 1_000_000
+
+// A client waits for a lock, or takes a unit of a rate limit, and returns the function that releases it.
 type client func(key string) (unlock func())
 
 func connect(library string, hosts []string) client {
@@ -32,8 +37,10 @@ func connect(library string, hosts []string) client {
 		return connectRueidislock(hosts)
 	case "concurrency":
 		return connectEtcd(hosts)
+	case "redis_rate":
+		return connectRedisRate(hosts[0])
 	}
-	log.Fatalf("the library must be redsync, redislock, rueidislock or concurrency, but is %s", library)
+	log.Fatalf("the library must be redsync, redislock, rueidislock, concurrency or redis_rate, but is %s", library)
 	return nil
 }
 
@@ -78,6 +85,20 @@ func connectRueidislock(hosts []string) client {
 		_, cancel, err := locks.WithContext(context.Background(), key)
 		check(err)
 		return cancel
+	}
+}
+
+func connectRedisRate(host string) client {
+	limiter := redis_rate.NewLimiter(redis.NewClient(&redis.Options{Addr: host}))
+	limit := redis_rate.Limit{Rate: unreachedLimit, Burst: unreachedLimit, Period: time.Second}
+	return func(key string) func() {
+		result, err := limiter.Allow(context.Background(), key, limit)
+		check(err)
+		// A denial writes nothing, so it is cheaper than a grant and would inflate the rate.
+		if result.Allowed == 0 {
+			log.Fatal("a take was denied, but the workload must measure only grants")
+		}
+		return func() {}
 	}
 }
 

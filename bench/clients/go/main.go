@@ -22,6 +22,9 @@ import (
 // holdTime is how long a contended lock is held.
 const holdTime = time.Millisecond
 
+// namesPerTask is how many rate limits each task uses in turn in rate-many. The Rust program has the same value.
+const namesPerTask = 100
+
 func main() {
 	if len(os.Args) != 2 {
 		log.Fatal("usage: clients URL, with lines of LIBRARY WORKLOAD COUNT MILLISECONDS as input")
@@ -35,10 +38,15 @@ func main() {
 		var tasks, milliseconds int
 		_, err := fmt.Sscan(input.Text(), &library, &workload, &tasks, &milliseconds)
 		check(err)
-		if workload != "free" && workload != "contended" {
-			log.Fatalf("the workload must be free or contended, but is %s", workload)
+		workloads := []string{"free", "contended"}
+		if library == "redis_rate" {
+			workloads = []string{"rate-one", "rate-many"}
+		}
+		if !slices.Contains(workloads, workload) {
+			log.Fatalf("the workload must be %s, but is %s", strings.Join(workloads, " or "), workload)
 		}
 		current := &round{
+			workload:  workload,
 			contended: workload == "contended",
 			prefix:    fmt.Sprintf("k%d-%d", os.Getpid(), number),
 			duration:  time.Duration(milliseconds) * time.Millisecond,
@@ -55,6 +63,7 @@ func main() {
 }
 
 type round struct {
+	workload   string
 	contended  bool
 	prefix     string
 	duration   time.Duration
@@ -108,8 +117,11 @@ func (r *round) runTask(task int, lock client) (result tally) {
 	// Every task runs at least one cycle, so that even a short warm-up opens all connections.
 	for len(result.waits) == 0 || time.Now().Before(r.end) {
 		key := r.prefix
-		if !r.contended {
+		switch r.workload {
+		case "free":
 			key = fmt.Sprintf("%s-%d-%d", r.prefix, task, len(result.waits))
+		case "rate-many":
+			key = fmt.Sprintf("%s-%d-%d", r.prefix, task, len(result.waits)%namesPerTask)
 		}
 		requested := time.Now()
 		unlock := lock(key)

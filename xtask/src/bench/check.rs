@@ -12,8 +12,8 @@ use super::options::Options;
 use crate::process::{clean_command, output};
 
 /// Together these rows use every peer.
-const TRIAL_ROWS: [&str; 4] =
-    ["redis/contended", "etcd/contended", "zookeeper/contended", "postgres/contended"];
+const TRIAL_ROWS: [&str; 5] =
+    ["redis/contended", "redis/rate-one", "etcd/contended", "zookeeper/contended", "postgres/contended"];
 
 /// Checks the formatting. Go is skipped if it is not installed.
 pub(super) fn format(root: &Path) -> Result<(), String> {
@@ -43,7 +43,7 @@ pub(super) fn lints(root: &Path) -> Result<(), String> {
     let folder = work_folder(root).join("check");
     let _ = fs::remove_dir_all(&folder);
     let mut options =
-        Options::parse(root, "peers", &[["--runs", "1", "--round-ms", "400"], TRIAL_ROWS].concat())?;
+        Options::parse(root, "peers", &[&["--runs", "1", "--round-ms", "400"][..], &TRIAL_ROWS].concat())?;
     options.results = folder.join("peers.jsonl");
     options.plots = folder;
     super::run_peers(root, &options)

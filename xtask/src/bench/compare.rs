@@ -8,7 +8,7 @@ use super::build::{Program, Programs};
 use super::distance::Proxy;
 use super::options::Options;
 use super::results::{Figures, Recorder};
-use super::rows::{CONTENDING_CLIENTS, Contender, Row, Runner, Workload};
+use super::rows::{CONTENDING_CLIENTS, Contender, RATE_TASKS, Row, Runner, Workload};
 use super::store::Store;
 use super::worker::{Request, Worker};
 use super::{command, writes};
@@ -170,6 +170,11 @@ impl<'a> Session<'a> {
             Workload::Distant => Request { library, workload: "free", count: 1, duration },
             Workload::ContendedKeys(count) => {
                 Request { library, workload: "contended-keys", count, duration }
+            }
+            Workload::RateOne => Request { library, workload: "rate-one", count: RATE_TASKS, duration },
+            Workload::RateMany => Request { library, workload: "rate-many", count: RATE_TASKS, duration },
+            Workload::RateWaiters => {
+                Request { library, workload: "rate-waiters", count: RATE_TASKS, duration }
             }
             _ => Request { library, workload: "contended", count: CONTENDING_CLIENTS, duration },
         }

@@ -29,6 +29,9 @@ Rows:
   command/hold        The rate of `tenure hold --many`; `command` selects both rows
   python/threads-N    The Python package on Redis, with N threads
   python/tasks-N      The same with N asyncio tasks; `python` selects 1 and 16 threads, and 64 tasks
+  redis/rate-one      64 tasks that try to take from one rate limit
+  redis/rate-many     The same with 6,400 rate limits
+  redis/rate-waiters  64 tasks that wait for a limit of 1,000 per second; `rate` selects all three rows
 
 By default, peers measures throughput, contention, the command, and the handoff on Redis.
 A SERIES is STORE/AXIS, STORE or AXIS, where AXIS is tasks, permits, waiters, local-waiters or leases.

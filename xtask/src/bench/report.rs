@@ -32,6 +32,13 @@ fn columns(workload: Workload) -> &'static [(&'static str, &'static str)] {
             ("client_cpu_us", "Client CPU, µs"),
             ("server_cpu_us", "Server CPU, µs"),
         ],
+        Workload::RateOne | Workload::RateMany | Workload::RateWaiters => &[
+            ("per_second", "Grants/s"),
+            ("p99_ms", "p99 take, ms"),
+            ("fairness", "Fairness"),
+            ("client_cpu_us", "Client CPU, µs"),
+            ("server_cpu_us", "Server CPU, µs"),
+        ],
         Workload::Handoff => &[
             ("hand_over_p50_ms", "Median, ms"),
             ("hand_over_p99_ms", "p99, ms"),

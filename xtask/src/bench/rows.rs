@@ -15,6 +15,8 @@ pub(super) const UNBATCHED_BASELINE: &str = "Unbatched baseline";
 
 /// The number of clients that contend for one key.
 pub(super) const CONTENDING_CLIENTS: u32 = 8;
+/// The number of tasks that take from rate limits.
+pub(super) const RATE_TASKS: u32 = 64;
 /// With more tasks, a row has only the Rust libraries, and no baseline. Some of the others need a thread or a
 /// connection for each task.
 const MAX_TASKS_OF_ALL_PEERS: u32 = 256;
@@ -26,7 +28,7 @@ const DEFAULT_ROWS: &str = "redis/1 redis/distant redis/64 redis/256 redis/1024 
     mysql/32 mysql/contended sqlite/64 command/run command/hold";
 
 /// The names that stand for several rows.
-const GROUPS: [(&str, &str); 4] = [
+const GROUPS: [(&str, &str); 5] = [
     ("command", "command/run command/hold"),
     ("fence", "sqlite/fence postgres/fence mysql/fence"),
     (
@@ -35,6 +37,7 @@ const GROUPS: [(&str, &str); 4] = [
          zookeeper/handoff",
     ),
     ("python", "python/threads-1 python/threads-16 python/tasks-64"),
+    ("rate", "redis/rate-one redis/rate-many redis/rate-waiters"),
 ];
 
 /// Another lock library.
@@ -106,6 +109,12 @@ pub(super) enum Workload {
     PythonThreads(u32),
     /// This many asyncio tasks lock one key each.
     PythonTasks(u32),
+    /// The tasks of one client try to take from one rate limit, which grants every take.
+    RateOne,
+    /// The same with many rate limits.
+    RateMany,
+    /// The tasks of several clients wait for one rate limit.
+    RateWaiters,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -176,6 +185,9 @@ fn parse(name: &str) -> Option<Row> {
             _ => return None,
         },
         ("redis", "distant") => ("redis", Workload::Distant),
+        ("redis", "rate-one") => ("redis", Workload::RateOne),
+        ("redis", "rate-many") => ("redis", Workload::RateMany),
+        ("redis", "rate-waiters") => ("redis", Workload::RateWaiters),
         (store, "contended") => (store, Workload::Contended),
         (store, "handoff") => (store, Workload::Handoff),
         (store @ ("sqlite" | "postgres" | "mysql"), "fence") => (store, Workload::Fence),
@@ -201,6 +213,9 @@ impl Row {
             Workload::Hold => "command/hold".to_owned(),
             Workload::PythonThreads(threads) => format!("python/threads-{threads}"),
             Workload::PythonTasks(tasks) => format!("python/tasks-{tasks}"),
+            Workload::RateOne => format!("{}/rate-one", self.store),
+            Workload::RateMany => format!("{}/rate-many", self.store),
+            Workload::RateWaiters => format!("{}/rate-waiters", self.store),
         }
     }
 
@@ -218,6 +233,9 @@ impl Row {
             Workload::Hold => format!("`tenure hold --many` on {store}"),
             Workload::PythonThreads(threads) => format!("Python on {store}, threads: {threads}"),
             Workload::PythonTasks(tasks) => format!("Python on {store}, asyncio tasks: {tasks}"),
+            Workload::RateOne => format!("{store}, {RATE_TASKS} tasks on one rate limit"),
+            Workload::RateMany => format!("{store}, {RATE_TASKS} tasks on many rate limits"),
+            Workload::RateWaiters => format!("{store}, {RATE_TASKS} waiters on a limit of 1,000 per second"),
         }
     }
 
@@ -243,6 +261,12 @@ impl Row {
                 Contender::new(TENURE, Runner::Worker(Program::PythonPackage, "tenure")),
                 Contender::new("redis-py", Runner::Worker(Program::PythonPackage, "redis-py")),
             ],
+            Workload::RateOne | Workload::RateMany => vec![
+                Contender::new(TENURE, Runner::Worker(Program::Rust, "tenure")),
+                Contender::new("redis_rate", Runner::Worker(Program::Go, "redis_rate")),
+            ],
+            // redis_rate cannot wait.
+            Workload::RateWaiters => vec![Contender::new(TENURE, Runner::Worker(Program::Rust, "tenure"))],
         }
     }
 

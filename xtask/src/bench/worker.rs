@@ -33,6 +33,7 @@ impl Request {
     /// Whether the program sends requests to the store before the round, even if it is warm.
     fn needs_setup(&self) -> bool {
         !["free", "reused", "threads", "contended", "contended-keys"].contains(&self.workload)
+            && !self.workload.starts_with("rate-")
     }
 
     fn line(&self) -> String {

@@ -14,9 +14,12 @@ use crate::libraries::Library;
 const HOLD_TIME: Duration = Duration::from_millis(1);
 /// How many clients contend for each key if there are several.
 pub(crate) const GROUP_SIZE: usize = 4;
+/// How many rate limits each task uses in turn if there are many. The Go program has the same value.
+const NAMES_PER_TASK: usize = 100;
 
 /// Which keys the tasks lock.
 #[derive(Clone, Copy, PartialEq, Eq)]
+#[cfg_attr(not(feature = "current-api"), expect(dead_code, reason = "it has no rate limits"))]
 pub(crate) enum Keys {
     NewEachCycle,
     OnePerTask,
@@ -25,6 +28,10 @@ pub(crate) enum Keys {
     /// One key for each group of `GROUP_SIZE` consecutive tasks. They release it immediately, because spinning on
     /// many keys would occupy all cores.
     OnePerGroup,
+    /// One rate limit for all tasks.
+    OneName,
+    /// `NAMES_PER_TASK` rate limits for each task.
+    ManyNames,
 }
 
 /// Returns a key prefix that no other round uses.
@@ -78,7 +85,8 @@ impl Round {
             let key = match self.keys {
                 Keys::NewEachCycle => format!("{}-{task}-{}", self.prefix, tally.cycles),
                 Keys::OnePerTask => format!("{}-{task}", self.prefix),
-                Keys::Shared => self.prefix.clone(),
+                Keys::Shared | Keys::OneName => self.prefix.clone(),
+                Keys::ManyNames => format!("{}-{task}-{}", self.prefix, tally.cycles % NAMES_PER_TASK),
                 Keys::OnePerGroup => format!("{}-{}", self.prefix, task / GROUP_SIZE),
             };
             let requested = Instant::now();
@@ -90,7 +98,7 @@ impl Round {
     fn hold(&self, task: usize, requested: Instant, tally: &mut Tally) {
         let granted = Instant::now();
         let last_holder = match self.keys {
-            Keys::NewEachCycle | Keys::OnePerTask => None,
+            Keys::NewEachCycle | Keys::OnePerTask | Keys::OneName | Keys::ManyNames => None,
             Keys::Shared => Some(&self.last_holders[0]),
             Keys::OnePerGroup => Some(&self.last_holders[task / GROUP_SIZE]),
         };

@@ -144,11 +144,9 @@ fn three_hundred_jobs_that_are_due_together_run_once_within_the_connection_limit
         starts(&bench).len() == 300
     });
     let took = begun.elapsed();
-    // The code of a debug build is several times as large, so its pages say nothing about a release.
-    let (counted, limit_kib) = if cfg!(debug_assertions) { ("RssAnon:", 8000) } else { ("VmRSS:", 29_000) };
     let resident_kib = replicas.each_ref().map(|replica| {
         let status = std::fs::read_to_string(format!("/proc/{}/status", replica.pid())).unwrap();
-        let line = status.lines().find_map(|line| line.strip_prefix(counted)).unwrap();
+        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
         line.trim_end_matches("kB").trim().parse::<u32>().unwrap()
     });
     let log: String = replicas.map(|replica| replica.end_by(Signal::TERM).exits(0).err).concat();
@@ -160,5 +158,5 @@ fn three_hundred_jobs_that_are_due_together_run_once_within_the_connection_limit
         log.contains("has to wait, because --max-jobs 20") && !log.contains("will be tried again"),
         "{log}"
     );
-    assert!(peak < 80 && resident_kib.iter().all(|kib| *kib < limit_kib));
+    assert!(peak < 80 && resident_kib.iter().all(|kib| *kib < 29_000));
 }

@@ -24,13 +24,14 @@ mod compatibility {
 
 mod load {
     mod bench;
-    mod cron;
+    pub(crate) mod cron;
     pub(crate) mod maintenance;
     mod many;
     mod python;
 }
 
 mod release {
+    mod cron;
     mod earlier_scripts;
     mod maintenance;
     mod windows;

@@ -19,14 +19,14 @@ fn postgres() -> PostgresServer {
 
 /// Starts a replica whose wall clock is `skew` seconds ahead. The `faketime` program would stand between it and
 /// signals.
-fn replica(bench: &Bench, url: &str, skew: i64) -> Running {
+fn replica(mut program: Command, bench: &Bench, url: &str, skew: i64) -> Running {
     let library = Command::new("faketime").args(["-m", "now", "printenv", "LD_PRELOAD"]).exits(0).out;
-    let mut command = tenure(&["cron", "--engine", url, "crontab"]);
-    command
+    program
+        .args(["cron", "--engine", url, "crontab"])
         .env("LD_PRELOAD", library.trim())
         .env("FAKETIME", format!("{skew:+}"))
         .env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
-    command.env("TZ", "UTC").current_dir(bench.file(".")).launch()
+    program.env("TZ", "UTC").current_dir(bench.file(".")).launch()
 }
 
 fn now() -> u64 {
@@ -69,21 +69,22 @@ fn no_time_runs_twice_or_is_lost_in_silence_under_faults() {
     bench.write("crontab", jobs(20));
     let first = (now() + 15) / 60 * 60 + 60;
     let minute = |number: u64| first + 60 * number;
-    let mut replicas: Vec<Running> = SKEWS.iter().map(|skew| replica(&bench, &url, *skew)).collect();
+    let start = |skew| replica(tenure(&[]), &bench, &url, skew);
+    let mut replicas = Vec::from(SKEWS.map(start));
     let mut log = String::new();
 
     // A rolling restart begins while the jobs run, and changes which replica has which clock.
     sleep_until(minute(0) + 2);
     for skew in SKEWS.into_iter().rev() {
         log += &replicas.remove(0).end_by(Signal::TERM).exits(0).err;
-        replicas.push(replica(&bench, &url, skew));
+        replicas.push(start(skew));
         replicas[2].until_stderr_has("connected");
     }
 
     // The replica with the fast clock is killed while the jobs run. Then the file is edited.
     sleep_until(minute(1) + 3);
     log += &replicas.remove(0).end_by(Signal::KILL).err;
-    replicas.push(replica(&bench, &url, 180));
+    replicas.push(start(180));
     sleep_until(minute(1) + 45);
     bench.write("crontab", jobs(21));
     replicas.iter().for_each(|replica| replica.signal(Signal::HUP));
@@ -124,13 +125,18 @@ fn no_time_runs_twice_or_is_lost_in_silence_under_faults() {
 
 #[test]
 fn three_hundred_jobs_that_are_due_together_run_once_within_the_connection_limit() {
+    run_three_hundred_jobs(|| tenure(&[]));
+}
+
+/// Checks a midnight on three replicas of `program`, and returns the resident memory of each afterwards, in KiB.
+pub(crate) fn run_three_hundred_jobs(program: impl Fn() -> Command) -> [u32; 3] {
     let bench = Bench::new();
     let server = postgres();
     let url = server.url();
     let midnight = (now() + 45) / 60 * 60 + 60;
     let schedule = format!("{} {} * * *", midnight / 60 % 60, midnight / 3600 % 24);
     bench.write("crontab", crontab(300, &schedule, "", "sleep 1"));
-    let replicas = [0; 3].map(|skew| replica(&bench, &url, skew));
+    let replicas = [0; 3].map(|skew| replica(program(), &bench, &url, skew));
     until("all jobs are registered", || {
         tenure(&["jobs", "--json", "--engine", &url]).finish().out.lines().count() == 300
     });
@@ -158,5 +164,6 @@ fn three_hundred_jobs_that_are_due_together_run_once_within_the_connection_limit
         log.contains("has to wait, because --max-jobs 20") && !log.contains("will be tried again"),
         "{log}"
     );
-    assert!(peak < 80 && resident_kib.iter().all(|kib| *kib < 29_000));
+    assert!(peak < 80);
+    resident_kib
 }

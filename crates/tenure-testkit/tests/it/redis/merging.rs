@@ -1,7 +1,7 @@
-//! Concurrent acquires and releases are merged, and still have the results that they would have alone.
+//! Concurrent acquires, releases and takes are merged, and still have the results that they would have alone.
 
 use futures_util::future::join_all;
-use tenure::engine::{Answer, Released, Stake};
+use tenure::engine::{Answer, RateRequest, RateTake, Released, Stake};
 use tenure_testkit::proxy::{Proxy, Resp, Verdict};
 
 use super::*;
@@ -131,4 +131,67 @@ async fn a_lost_reply_makes_every_merged_acquire_unknown() {
     for claim in &claims {
         redis.released(claim).await;
     }
+}
+
+/// Takes one unit twice from each limit, whose burst is 100 more than its number. Returns the units that remain.
+async fn take_all(redis: &Redis) -> Vec<tenure::Result<Vec<u32>>> {
+    let take_twice = async |number: u32| {
+        let mut take = RateTake::default();
+        take.interval = Duration::from_secs(3600);
+        take.burst = 100 + number;
+        take.cost = 1;
+        let request = RateRequest::new(tenure::Key::new(format!("user/{number}")).unwrap(), vec![take; 2]);
+        Ok(redis.rate_limit(&request).await?.iter().map(|reply| reply.remaining).collect())
+    };
+    join_all((0..u32::try_from(KEYS).unwrap()).map(take_twice)).await
+}
+
+/// Asserts that each limit has now lost `used` units, except for those that must fail.
+async fn assert_takes(redis: &Redis, used: u32, failing: &[u32]) {
+    for (number, remaining) in (0..).zip(take_all(redis).await) {
+        let expected = (!failing.contains(&number)).then(|| vec![101 + number - used, 100 + number - used]);
+        assert_eq!(remaining.as_ref().ok(), expected.as_ref(), "{number}: {remaining:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_batch_takes_from_all_its_rate_limits_together() {
+    let server = server(&[]);
+    let redis = batching_client(&url(&server)).await;
+    assert_takes(&redis, 2, &[]).await;
+    run(&server, "CONFIG RESETSTAT");
+    assert_takes(&redis, 4, &[]).await;
+    assert_eq!(calls(&server, "evalsha"), 2);
+
+    run(&server, "SET tenure:{user/3}:rate foreign");
+    run(&server, "DEL tenure:{user/5}:rate");
+    run(&server, "HSET tenure:{user/5}:rate a b");
+    assert_takes(&redis, 6, &[3, 5]).await;
+}
+
+#[tokio::test]
+async fn a_forbidden_rate_limit_fails_no_other() {
+    let server = server(&[]);
+    let redis = batching_client(&url(&server)).await;
+    assert_takes(&redis, 2, &[]).await;
+    run(&server, "ACL SETUSER default resetkeys ~tenure:{user/[^4]}:rate");
+    assert_takes(&redis, 4, &[4]).await;
+}
+
+#[tokio::test]
+async fn merged_takes_are_not_repeated_after_a_lost_reply() {
+    let server = server(&[]);
+    let proxy = Proxy::start(server.address(), Resp).unwrap();
+    let redis = batching_client(&format!("redis://{}", proxy.address())).await;
+    assert_takes(&redis, 2, &[]).await;
+    let replies = std::sync::atomic::AtomicU32::new(0);
+    proxy.rule(move |message| {
+        let is_merged =
+            message.answers("EVALSHA") && replies.fetch_add(1, std::sync::atomic::Ordering::Relaxed) == 1;
+        if is_merged { Verdict::Cut } else { Verdict::Pass }
+    });
+    for remaining in &take_all(&redis).await[1..] {
+        assert!(remaining.as_ref().is_err_and(tenure::Error::may_have_taken_effect), "{remaining:?}");
+    }
+    assert_takes(&batching_client(&url(&server)).await, 6, &[]).await;
 }

@@ -2,6 +2,7 @@
 
 use super::Redis;
 use super::connection::Request;
+use super::lock::merge::Mergeable;
 use super::lock::scripts::RATE;
 use super::resp::{Encoder, Value};
 use super::server_error::unexpected;
@@ -13,17 +14,29 @@ impl Redis {
     pub(super) async fn take_rate(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
         let RateRequest { name, reset, takes } = request;
         let mut call = Encoder::with_capacity(192 + 64 * takes.len());
-        RATE.call(&mut call, 1, 1 + 4 * takes.len())
-            .parts(&self.names(name)?.rate())
-            .number(u64::from(*reset));
-        for number in takes.iter().flat_map(rate::numbers) {
-            call.number(number.unsigned_abs());
-        }
-        let reply = self.commands.request(Request::script(&RATE, call)).await?;
+        let name = self.names(name)?;
+        let words = 2 + 4 * takes.len();
+        RATE.call(&mut call, 1, words);
+        let key = call.range_of(|call| call.parts(&name.rate()));
+        let arguments = call.range_of(|call| {
+            call.number(u64::from(*reset)).number(takes.len() as u64);
+            for number in takes.iter().flat_map(rate::numbers) {
+                call.number(number.unsigned_abs());
+            }
+            call
+        });
+        // A reset needs another permission, so it could fail after the script has changed other limits. On a cluster,
+        // the keys would be in different slots.
+        let is_mergeable = !reset && !self.is_cluster_node();
+        let mergeable = is_mergeable.then_some(Mergeable::Take { key, arguments, words });
+        let reply = self.commands.request(Request { mergeable, ..Request::script(&RATE, call) }).await?;
         let read = |pair: &[Value]| match pair {
             [Value::Int(delay), Value::Int(remaining)] => Ok(rate::reply(*delay, *remaining)),
             other => Err(unexpected(other)),
         };
-        reply.list()?.chunks(2).map(read).collect()
+        match reply.list()? {
+            [limit] => limit.list()?.chunks(2).map(read).collect(),
+            other => Err(unexpected(other)),
+        }
     }
 }

@@ -109,9 +109,10 @@ pub(crate) struct Pipeline {
     /// On a cluster, the shard channels to which this socket is subscribed.
     pub(crate) subscribed: HashSet<Vec<u8>>,
     merger: Merger,
-    /// The acquires and releases that are set aside for merging. They are empty except within [`Pipeline::fill`].
+    /// The requests that are set aside for merging. They are empty except within [`Pipeline::fill`].
     acquires: Vec<Request>,
     releases: Vec<Request>,
+    takes: Vec<Request>,
     pub(super) timeout: Duration,
     /// How long a reply may be overdue before the socket is abandoned.
     pub(super) grace: Duration,
@@ -224,6 +225,7 @@ impl Pipeline {
             match request.mergeable.as_ref().map(Mergeable::kind) {
                 Some(Kind::Acquire) => self.acquires.push(request),
                 Some(Kind::Release) => self.releases.push(request),
+                Some(Kind::Take) => self.takes.push(request),
                 None => {
                     // This may be the undo of an acquire, so it must overtake nothing.
                     self.append_set_aside(socket.start, &mut out);
@@ -250,9 +252,14 @@ impl Pipeline {
     /// Appends the requests that were set aside, in merged form if possible.
     ///
     /// The releases may overtake the acquires, because only the release of a lock whose acquire was answered is
-    /// mergeable.
+    /// mergeable. Takes concern no lock, so they come last.
     fn append_set_aside(&mut self, start: u64, out: &mut Encoder) {
-        for (kind, requests) in [(Kind::Release, &mut self.releases), (Kind::Acquire, &mut self.acquires)] {
+        let kinds = [
+            (Kind::Release, &mut self.releases),
+            (Kind::Acquire, &mut self.acquires),
+            (Kind::Take, &mut self.takes),
+        ];
+        for (kind, requests) in kinds {
             let offset = start + out.position() as u64;
             let mut merged = self.merger.merge(kind, requests, out);
             let is_merged = merged.is_some();

@@ -1,9 +1,11 @@
-//! Merges the uncontended acquires and releases of one batch, which halves the server's work for each of them.
+//! Merges the uncontended acquires and releases of one batch, and its takes from rate limits. That halves the server's
+//! work for each of them.
 //!
 //! | Requests | Merged form |
 //! | --- | --- |
 //! | n acquires | n `SET NX`, then one `INCRBY n`, then one `EXISTS` of all queues |
 //! | n releases | One script |
+//! | The takes of n rate limits | One script |
 //!
 //! Every token is still taken after its lock was set. The merged reply is split into the replies that the requests
 //! would have received alone. If it does not settle a request, that request continues with its own script, which
@@ -11,7 +13,7 @@
 
 use std::ops::Range;
 
-use super::scripts::RELEASE_MANY;
+use super::scripts::{RATE, RELEASE_MANY};
 use crate::base::error::ErrorKind;
 use crate::engine::redis::connection::Request;
 use crate::engine::redis::resp::{Encoder, Value};
@@ -27,12 +29,15 @@ pub(crate) enum Mergeable {
     Acquire { set: Range<usize>, counter: Range<usize>, queue: Range<usize> },
     /// Each part is a single word.
     Release { lock: Range<usize>, queue: Range<usize>, owner: Range<usize> },
+    /// `key` is a single word, and `arguments` has `words` of them.
+    Take { key: Range<usize>, arguments: Range<usize>, words: usize },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Acquire,
     Release,
+    Take,
 }
 
 impl Mergeable {
@@ -40,6 +45,7 @@ impl Mergeable {
         match self {
             Mergeable::Acquire { .. } => Kind::Acquire,
             Mergeable::Release { .. } => Kind::Release,
+            Mergeable::Take { .. } => Kind::Take,
         }
     }
 }
@@ -55,7 +61,7 @@ impl Merged {
     pub(crate) fn reply_count(self) -> usize {
         match self.kind {
             Kind::Acquire => self.requests + 2,
-            Kind::Release => 1,
+            Kind::Release | Kind::Take => 1,
         }
     }
 }
@@ -89,6 +95,7 @@ impl State {
 pub(crate) struct Merger {
     acquires: State,
     releases: State,
+    takes: State,
     is_script_cached: bool,
 }
 
@@ -102,6 +109,7 @@ impl Merger {
         let state = match kind {
             Kind::Acquire => &mut self.acquires,
             Kind::Release => &mut self.releases,
+            Kind::Take => &mut self.takes,
         };
         match *state {
             State::Active => {}
@@ -115,6 +123,7 @@ impl Merger {
         match kind {
             Kind::Acquire => encode_acquires(requests, out),
             Kind::Release => self.encode_releases(requests, out),
+            Kind::Take => encode_takes(requests, out),
         }
         Some(Merged { kind, requests: requests.len() })
     }
@@ -150,6 +159,7 @@ impl Merger {
                 self.split_acquires(replies, &counter, &last)
             }
             Kind::Release => self.split_releases(merged.requests, &last),
+            Kind::Take => self.split_takes(merged.requests, last),
         }
     }
 
@@ -187,6 +197,37 @@ impl Merger {
         }
         let is_skipped = |position| skipped.iter().any(|skipped| skipped.count() == Some(position));
         (1..=count as u64).map(|position| (!is_skipped(position)).then_some(Value::Int(1))).collect()
+    }
+
+    fn split_takes(&mut self, count: usize, reply: Value) -> Vec<Option<Value>> {
+        match reply {
+            Value::List(limits) if limits.len() == count => {
+                limits.into_iter().map(|limit| Some(Value::List(vec![limit]))).collect()
+            }
+            // The requests call the same script, and load it when they are sent alone.
+            _ if is_no_script(&reply) => vec![None; count],
+            _ => {
+                self.takes.back_off(&reply);
+                // A take that may have used units is never repeated.
+                vec![reply.error().may_have_taken_effect().then_some(reply); count]
+            }
+        }
+    }
+}
+
+fn encode_takes(requests: &[Request], out: &mut Encoder) {
+    let takes = requests.iter().filter_map(|request| match &request.mergeable {
+        Some(Mergeable::Take { key, arguments, words }) => {
+            Some((&request.bytes[key.clone()], &request.bytes[arguments.clone()], *words))
+        }
+        _ => None,
+    });
+    RATE.call(out, requests.len(), takes.clone().map(|(_, _, words)| words).sum());
+    for (key, _, _) in takes.clone() {
+        out.raw(key);
+    }
+    for (_, arguments, _) in takes {
+        out.raw(arguments);
     }
 }
 

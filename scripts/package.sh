@@ -4,9 +4,9 @@
 #
 #     scripts/package.sh [x86_64|aarch64]
 #
-# The packages contain a statically linked command. They are an archive with manual pages and completions, a Debian
-# package, an image in OCI layout and a Python wheel. `cargo xtask package tools` installs the Rust targets, C
-# compilers, emulator and maturin that the script needs.
+# The packages contain a statically linked command. They are an archive and a Debian package with the manual, manual
+# pages and completions, an image in OCI layout and a Python wheel. `cargo xtask package tools` installs the Rust
+# targets, C compilers, emulator, mdBook and maturin that the script needs.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -38,6 +38,8 @@ folder=$out/$name
 mkdir -p "$folder/man"
 cp "$command" README.md CHANGELOG.md LICENSE-MIT LICENSE-APACHE "$folder"
 "${emulator[@]}" "$command" man --dir "$folder/man"
+scripts/tool.sh mdbook build
+cp -r target/manual "$folder/manual"
 for shell in bash zsh fish; do
     "${emulator[@]}" "$command" completions $shell >"$folder/tenure.$shell"
 done
@@ -52,6 +54,7 @@ install -D -m 644 "$folder/tenure.bash" "$deb/usr/share/bash-completion/completi
 install -D -m 644 "$folder/tenure.zsh" "$deb/usr/share/zsh/vendor-completions/_tenure"
 install -D -m 644 "$folder/tenure.fish" "$deb/usr/share/fish/vendor_completions.d/tenure.fish"
 install -D -m 644 -t "$deb/usr/share/doc/tenure" LICENSE-MIT LICENSE-APACHE CHANGELOG.md
+cp -r "$folder/manual" "$deb/usr/share/doc/tenure"
 install -D -m 644 -t "$deb/usr/share/man/man1" "$folder"/man/*
 gzip -n "$deb"/usr/share/man/man1/*
 mkdir "$deb/DEBIAN"
@@ -111,6 +114,9 @@ tar -C "$unpacked" -xf "$folder.tar.gz"
 dpkg-deb --extract "$out"/*.deb "$unpacked"
 tar -C "$unpacked" -xf "$blobs/$(grep -oE '[0-9a-f]{64}' <<<"$layer")"
 python3 -m zipfile -e "$out"/*.whl "$unpacked"
+for place in "$name" usr/share/doc/tenure; do
+    grep -q Permissions "$unpacked/$place/manual/engines/postgres.html" || fail "$place must contain the manual"
+done
 for place in "$name" usr/bin usr/local/bin "tenure-$version.data/scripts"; do
     chmod +x "$unpacked/$place/tenure"
     # This uses `hold`, because `run` executes its own program as the supervisor, which would bypass the emulator.

@@ -67,5 +67,5 @@ jobs:
       - uses: actions/cache@v4
         with:
           path: ~/.cache/tenure
-          key: cargo-deny-${{ hashFiles('scripts/cargo-deny.sh') }}
+          key: cargo-deny-${{ hashFiles('scripts/tool.sh') }}
       - run: cargo xtask check licenses advisories

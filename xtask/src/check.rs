@@ -5,7 +5,7 @@ use std::path::Path;
 use serde_json::Value;
 
 use crate::process::{Step, clean_command, merge_errors, output, run_steps};
-use crate::{bench, dependencies, steady, tidy};
+use crate::{bench, dependencies, package, steady, tidy};
 
 pub(crate) const HELP: &str = "\
 Usage: cargo xtask check [NAME...]
@@ -19,7 +19,7 @@ By default, run the checks of CI:
   node          Lint the Node example
 
 The nightly run also has these:
-  docs          Build the API documentation, and fail on its warnings
+  docs          Build the API documentation without warnings, and the manual
   semver        Compare the public API and the features with those of the last release
   features      Lint the library with each of its features alone
   licenses      Check the licenses and sources of the dependencies
@@ -83,16 +83,16 @@ fn run_one(root: &Path, name: &str) -> Result<(), String> {
         ]),
         "python" => linter("scripts/check-python.sh"),
         "node" => linter("scripts/check-node.sh"),
-        "docs" => run_steps(root, &[rustdoc()]),
+        "docs" => run_steps(root, &[rustdoc(), package::manual()]),
         "features" => run_steps(root, &single_features(root)?),
         "semver" => script("scripts/check-semver.sh", &[]),
-        "licenses" => script("scripts/cargo-deny.sh", &["licenses", "sources"]),
+        "licenses" => run_steps(root, &[cargo_deny(&["licenses", "sources"])]),
         "musl" => run_steps(root, &[lint_for("x86_64-unknown-linux-musl", &MUSL_FEATURES)]),
         "windows" => script("scripts/packages.sh", &["windows"])
             .and_then(|()| run_steps(root, &[lint_for("x86_64-pc-windows-gnu", &WINDOWS_FEATURES)])),
         "macos" => script("scripts/check-macos.sh", &[]),
         "posix" => run_steps(root, &posix_tests()),
-        "advisories" => script("scripts/cargo-deny.sh", &["advisories"]),
+        "advisories" => run_steps(root, &[cargo_deny(&["advisories"])]),
         "flakes" => steady::run(root, 10),
         _ => Err(format!("there is no check named {name}; `cargo xtask check --help` lists them")),
     }
@@ -155,6 +155,10 @@ fn rustdoc() -> Step {
     // With `--examples`, the dependencies have the same features as in the lint run, so they are not checked again.
     let rustdoc = Step::cargo(&["doc", "--workspace", "--lib", "--examples", "--no-deps", "--locked"]);
     rustdoc.args(&ALL_FEATURES).env("RUSTDOCFLAGS", "-Dwarnings")
+}
+
+fn cargo_deny(checks: &[&str]) -> Step {
+    Step::new("scripts/tool.sh", &["cargo-deny", "--locked", "--workspace", "check"]).args(checks)
 }
 
 fn parse_runs(text: &str) -> Result<u32, String> {

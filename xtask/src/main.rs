@@ -27,6 +27,7 @@ Usage: cargo xtask TASK
   store     Start a temporary store, and run a command with its URL
   download  Download another server version, and run a command that uses it
   bench     Measure Tenure against other libraries and the servers' baselines
+  manual    Build the manual in target/manual
   package   Build the release packages
 
 `cargo xtask TASK --help` describes the arguments of a task.
@@ -39,7 +40,7 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let root = root();
     let outcome = match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-        ["help" | "--help" | "-h"] | ["ci", "--help" | "-h"] => print_help(HELP),
+        ["help" | "--help" | "-h"] | ["ci" | "manual", "--help" | "-h"] => print_help(HELP),
         ["check", "--help" | "-h"] => print_help(check::HELP),
         ["nightly", "--help" | "-h"] => print_help(&nightly::CHECK.help()),
         ["release", "--help" | "-h"] => print_help(&release::CHECK.help()),
@@ -53,6 +54,7 @@ fn main() -> ExitCode {
         ["download", ref arguments @ ..] => download(&root, arguments),
         ["bench", ref arguments @ ..] => bench::run(&root, arguments),
         ["store", ref arguments @ ..] => store::run(&root, arguments),
+        ["manual"] => run_steps(&root, &[package::manual()]),
         ["package"] => package::build(&root, "x86_64"),
         // The installation page of released versions has the second form.
         ["package", "tools"] | ["package-tools"] => package::install_tools(&root),

@@ -16,6 +16,11 @@ pub(crate) fn build(root: &Path, architecture: &str) -> Result<(), String> {
     run_steps(root, &[Step::new("scripts/package.sh", &[architecture])])
 }
 
+/// Returns the step that builds the manual in target/manual.
+pub(crate) fn manual() -> Step {
+    Step::new("scripts/tool.sh", &["mdbook", "build"])
+}
+
 /// Downloads everything that [`build`] needs. Requires root on Debian.
 pub(crate) fn install_tools(root: &Path) -> Result<(), String> {
     let packages =
@@ -26,6 +31,7 @@ pub(crate) fn install_tools(root: &Path) -> Result<(), String> {
         Step::new("rustup", &["target", "add", "x86_64-unknown-linux-musl", "aarch64-unknown-linux-musl"]),
         Step::new("/usr/bin/python3", &["-m", "venv", "target/package-tools"]),
         Step::new("target/package-tools/bin/pip", &["install", "maturin==1.17.0"]),
+        Step::new("scripts/tool.sh", &["mdbook", "--version"]),
         Step::cargo(&["fetch", "--locked"]),
     ];
     run_steps(root, &steps)

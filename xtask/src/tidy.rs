@@ -7,7 +7,6 @@ use std::process::Command;
 
 use crate::process::output;
 
-mod engines;
 mod layers;
 mod links;
 mod old_names;
@@ -30,13 +29,12 @@ pub(crate) fn violations(root: &Path) -> Result<Vec<String>, String> {
         }
         if file.ends_with(".md") {
             violations.extend(links::violations(root, &file, &text));
-            violations.extend(engines::wrong_headings(&file, &text));
+            violations.extend(missing_in_sidebar(&file));
         }
         if file.ends_with("Cargo.toml") {
             violations.extend(missing_workspace_lints(&file, &text));
         }
     }
-    violations.extend(engines::violations(root)?);
     violations.extend(old_names::missing_bans(root)?);
     Ok(violations)
 }
@@ -86,6 +84,13 @@ fn has_absolute_path(line: &str, prefix: &str) -> bool {
     line.match_indices(prefix).any(|(start, _)| !line[..start].ends_with(continues_path))
 }
 
+/// mdBook silently omits a page that the table of contents does not list.
+fn missing_in_sidebar(file: &str) -> Option<String> {
+    const SUMMARY: &str = include_str!("../../docs/SUMMARY.md");
+    let page = file.strip_prefix("docs/").filter(|page| *page != "SUMMARY.md")?;
+    (!SUMMARY.contains(&format!("]({page})"))).then(|| format!("docs/SUMMARY.md must list {page}"))
+}
+
 /// Every member of the workspace must inherit its lints, which include `forbid(unsafe_code)`.
 fn missing_workspace_lints(file: &str, text: &str) -> Option<String> {
     let is_member = text.contains("[package]") && !text.contains("\n[workspace]\n");
@@ -117,6 +122,12 @@ mod tests {
         assert_eq!(machine_paths("a.md", &format!("see /{}/x", "home")).len(), 1);
         assert_eq!(machine_paths("a.md", &format!("/{}/x", "home")).len(), 1);
         assert!(machine_paths("a.md", "https://host.example/work/x and $HOME/work/x").is_empty());
+    }
+
+    #[test]
+    fn a_page_that_the_sidebar_lacks_is_reported() {
+        assert!(missing_in_sidebar("docs/guides/new.md").is_some());
+        assert!(missing_in_sidebar("docs/guides/rust.md").is_none());
     }
 
     #[test]

@@ -113,3 +113,14 @@ fn the_documented_permissions_are_the_tested_ones() {
     let tried: BTreeSet<&str> = suite::access::DOCUMENTED.split_whitespace().collect();
     assert_eq!(documented, tried);
 }
+
+/// Every engine has a page, as a test of the command checks. Those in the cloud have dedicated targets for the suite.
+#[test]
+fn the_suite_runs_on_every_engine() {
+    for page in Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/engines").read_dir().unwrap() {
+        let page = page.unwrap().path();
+        let engine = page.file_stem().unwrap().to_str().unwrap();
+        let has_contender = CONTENDERS.iter().any(|contender| contender.name == engine);
+        assert!(has_contender || ["kubernetes", "s3"].contains(&engine), "{engine}");
+    }
+}

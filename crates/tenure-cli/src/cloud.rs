@@ -32,7 +32,7 @@ pub(crate) fn check_built(url: &str) -> Result<(), String> {
     let Some(name) = name_of(url).filter(|name| !is_built(name)) else { return Ok(()) };
     let [cargo, pip] = install_commands(&[name]);
     Err(format!(
-        "this build of tenure lacks the feature {name}; install a prebuilt package, or in a clone of the \
+        "this build of tenure lacks the feature {name}; in a clone of the \
          repository run `{cargo}`, or for the Python package `{pip}`"
     ))
 }

@@ -7,6 +7,7 @@ use rustix::process::Signal;
 use tenure::{Error, ErrorKind};
 
 use crate::errors;
+use crate::output::columns::{self, HELP_WIDTH};
 
 /// The exit status of `tenure`. [`STATUSES`] describes each one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -142,7 +143,8 @@ pub(crate) const COMMAND_STATUS_NOTE: &str = "`run` and `elect` exit with the co
 pub(crate) fn help() -> String {
     let mut text = "Exit statuses:\n".to_owned();
     for (status, meaning) in STATUSES {
-        text.push_str(&format!("  {status:<6} {meaning}\n"));
+        text.push_str(&columns::hang(&format!("  {status:<6} "), meaning, HELP_WIDTH));
+        text.push('\n');
     }
     format!("{text}\n{COMMAND_STATUS_NOTE}")
 }

@@ -18,7 +18,7 @@ const FAILED: u8 = 69;
 
 /// A flash sale that never oversells.
 #[derive(Parser)]
-#[command(name = "seckill", version)]
+#[command(name = "seckill", version, max_term_width = 80)]
 struct Cli {
     #[command(subcommand)]
     command: Command,

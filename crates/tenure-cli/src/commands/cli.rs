@@ -9,22 +9,26 @@ use super::{bench, torture};
 use super::{
     cron, doctor, elect, engines, fence, hold, init, jobs, manual, observe, prune, release, run, tips, who,
 };
+use crate::output::columns::HELP_WIDTH;
 use crate::{args, exit};
 
-/// The start of `tenure --help`.
-const INTRODUCTION: &str = "\
+/// The examples of `tenure --help`.
+const EXAMPLES: &str = "\
 Examples:
-  export TENURE_URL=redis://127.0.0.1:6379         # the store; by default, locks are local to this machine
-  tenure run deploy -- ./deploy.sh                 # one at a time
-  tenure run --daily-at 02:00 --tz Europe/Berlin \\
-      --catch-up 6h nightly -- ./job.sh            # once a day, on one of many machines
-  tenure cron /app/crontab                         # a whole crontab, in every replica
-  tenure who                                       # the locks that are held
-  tenure jobs                                      # the last and next run of each job";
+  export TENURE_URL=redis://localhost  # by default, locks are in a local file
+  tenure run deploy -- ./deploy.sh     # one at a time, across all machines
+  tenure cron /app/crontab             # in every replica; each job runs once
+  tenure who                           # the locks that are held
+  tenure jobs                          # the last and next run of each job";
 
-/// Distributed locks with fencing tokens, for commands and scripts.
+/// A help text says what its command does, and then shows the examples.
+const HELP_TEMPLATE: &str =
+    "{about-with-newline}\n{before-help}{usage-heading} {usage}\n\n{all-args}{after-help}";
+
+/// Tenure runs commands under distributed locks with fencing tokens, on a store that you already have: Redis,
+/// PostgreSQL, MySQL, etcd, ZooKeeper, Kubernetes, S3 or a SQLite file.
 #[derive(Parser)]
-#[command(name = "tenure", version, before_help = INTRODUCTION, after_help = exit::help())]
+#[command(name = "tenure", version, max_term_width = HELP_WIDTH, before_help = EXAMPLES, after_help = exit::help())]
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Command,
@@ -144,19 +148,32 @@ pub(crate) enum Command {
 pub(crate) fn parse_command_line() -> Result<Cli, clap::Error> {
     match parse_run(std::env::args_os().skip(1).collect()) {
         Some(run) => Ok(Cli { command: Command::Run(Box::new(run)) }),
-        None => args::parse(with_examples_first(Cli::command()), std::env::args_os())
+        None => args::parse(with_help_layout(), std::env::args_os())
             .map_err(|error| tips::improve(error, std::env::args_os().nth(1).as_ref())),
     }
 }
 
-/// Moves the examples of each subcommand from the end of its help to the start. The manual keeps them at the end.
+/// Returns the definition with the help as a terminal shows it.
+fn with_help_layout() -> clap::Command {
+    let command = with_examples_first(Cli::command());
+    // Clap would use the replacement for `--help` too.
+    if std::env::args_os().take_while(|argument| argument != "--").any(|argument| argument == "-h") {
+        return command.mut_subcommands(|subcommand| match subcommand.get_name() {
+            "run" => subcommand.override_help(run::SHORT_HELP),
+            _ => subcommand,
+        });
+    }
+    command
+}
+
+/// Moves the examples of each subcommand ahead of its options. The manual keeps them at the end.
 fn with_examples_first(mut command: clap::Command) -> clap::Command {
     let end = command.get_after_help().map(ToString::to_string).unwrap_or_default();
     if end.starts_with("Examples:") {
         let (examples, rest) = end.split_once("\n\n").unwrap_or((&end, ""));
         command = command.before_help(examples.to_owned()).after_help(rest.to_owned());
     }
-    command.mut_subcommands(with_examples_first)
+    command.help_template(HELP_TEMPLATE).mut_subcommands(with_examples_first)
 }
 
 /// Parses a valid `run` subcommand without defining the other subcommands, which would delay every short job. Errors

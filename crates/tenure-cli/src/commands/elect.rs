@@ -21,8 +21,8 @@ use crate::supervisor::standby::Standby;
 /// The end of `--help`.
 pub(crate) const HELP: &str = "\
 Examples:
-  tenure elect scheduler -- ./scheduler                   # run on one machine at a time
-  tenure elect --value http://10.0.0.7:8080 api -- ./api  # `tenure observe api` shows the address
+  tenure elect scheduler -- ./scheduler      # on one machine at a time
+  tenure elect --value db-1:80 api -- ./api  # tell observers the address
 
 A standby ignores SIGHUP, SIGUSR1 and SIGUSR2, which the leader forwards to its command.
 

@@ -23,7 +23,7 @@ means that the engine can store the run records that run-once jobs need. SHORTES
 TTL, and QUEUE is the maximum number of waiting clients per key.
 
 This command contacts no server. A URL or a server may restrict the TTL further. The engines kubernetes and s3 are \
-Cargo features, which the prebuilt packages include. If this build lacks one, the text ends with the way to add it.
+Cargo features. If this build lacks one, the text ends with the way to add it.
 
 Exit statuses:
   0      success
@@ -112,7 +112,7 @@ fn missing_engines() -> String {
     // Each command has its own line, so that it can be copied.
     let [cargo, pip] = cloud::install_commands(&missing);
     format!(
-        "\n\nThis build lacks these engines: {}.\nInstall a prebuilt package, or run this in a clone of the \
+        "\n\nThis build lacks these engines: {}.\nTo add them, run this in a clone of the \
          repository:\n  {cargo}\nFor the Python package, run:\n  {pip}",
         missing.join(", ")
     )
@@ -138,15 +138,28 @@ fn table(rows: &[Row]) -> String {
     let mut text = columns::align(&lines).join("\n");
     for row in rows {
         text.push_str(&format!("\n\n{}", row.name));
-        let urls = row.urls.join(" or ");
-        let exclusion = if row.exclusion.is_empty() { "nothing" } else { row.exclusion };
-        for (label, description) in
-            [("URL", &*urls), ("Fencing tokens", row.token), ("Mutual exclusion can fail after", exclusion)]
-        {
-            text.push_str(&format!("\n{}", columns::wrap(&format!("{label}: {description}"), "  ", WIDTH)));
+        for url in row.urls {
+            text.push_str(&format!("\n  URL: {url}"));
+        }
+        for (heading, conditions) in condition_lists(row.token, row.exclusion) {
+            text.push_str(&format!("\n  {heading}"));
+            for condition in conditions {
+                text.push_str(&format!("\n{}", columns::hang("  - ", condition, WIDTH)));
+            }
         }
     }
     format!("{text}\n\n{}", columns::wrap(ON_EVERY_ENGINE, "", WIDTH))
+}
+
+/// Returns an engine's conditions under their headings. The library separates them with semicolons.
+pub(super) fn condition_lists<'a>(token: &'a str, exclusion: &'a str) -> [(&'static str, Vec<&'a str>); 2] {
+    let list = |text: &'a str| text.split_terminator("; ").collect();
+    let failures = if exclusion.is_empty() {
+        "No fault of the store breaks mutual exclusion."
+    } else {
+        "Mutual exclusion can fail in these cases:"
+    };
+    [("Fencing tokens increase under these conditions:", list(token)), (failures, list(exclusion))]
 }
 
 /// Formats a TTL bound in a single unit.

@@ -16,7 +16,7 @@ use crate::signals::Signals;
 pub(crate) const HELP: &str = "\
 Examples:
   tenure fence show postgres://db/app account/7
-  tenure fence show sqlite:app.sqlite --starts-with account/ --json | jq -r .writers
+  tenure fence show sqlite:app.db --starts-with account/ --json | jq .writers
   tenure fence reset postgres://db/app account/7 --force
 
 A resource's high-water mark records the greatest fencing tokens that it has seen from writers and from readers, and \
@@ -25,7 +25,8 @@ a backup and now issues smaller tokens, or if the lock moves to another engine o
 
 Exit statuses:
   0      success, even if there is no such mark
-  64     invalid usage or input, such as a missing --force, or the table of marks is missing
+  64     invalid usage or input, such as a missing --force, or the table of
+         marks is missing
   69     the database is unavailable or rejected the request
   130    the confirmation was declined
   128+N  interrupted by signal N";

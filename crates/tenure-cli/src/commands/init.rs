@@ -17,10 +17,10 @@ use crate::output::{json, log, streams};
 /// The end of `--help`.
 pub(crate) const HELP: &str = "\
 Examples:
-  tenure init postgres://admin@db/app                 # as a user who may create tables
-  tenure init postgres://db/app --print > schema.sql  # for an administrator to review and run
-  tenure init mysql://db/app --only fence             # only the table of high-water marks
-  tenure init redlock://a,b,c                         # only for new servers that never held a lock
+  tenure init postgres://admin@db/app      # as a user who may create tables
+  tenure init postgres://db/app --print    # the SQL, for an administrator
+  tenure init mysql://db/app --only fence  # only the high-water marks
+  tenure init redlock://a,b,c              # only if they never held a lock
 
 On a database, init is idempotent. It replaces outdated procedures, and can run while locks are held. Clients need \
 fewer permissions than init does; the engine's documentation lists them. Engines without a schema need no \

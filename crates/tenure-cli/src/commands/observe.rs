@@ -19,9 +19,9 @@ use crate::output::streams;
 /// The end of `--help`.
 pub(crate) const HELP: &str = "\
 Examples:
-  tenure observe scheduler                                      # the leader, then each change
-  tenure observe scheduler | head -n 1                          # only the current leader
-  tenure observe scheduler | jq --unbuffered -r '.value // \"\"'  # the leader's --value
+  tenure observe api                           # the leader, then each change
+  tenure observe api | head -n 1               # only the current leader
+  tenure observe api | jq --unbuffered .value  # the leader's --value
 
 The output is one JSON object per line. The event is `leader`, `nobody`, or `unknown` while the store is \
 unavailable. Every object has the fields `v`, `event`, `at`, `key` and `engine`. Changes in quick succession may \

@@ -35,7 +35,8 @@ Pruning does not affect held locks. A request for a new or an idle key may wait 
 
 Exit statuses:
   0      success, even if there was nothing to prune
-  64     invalid usage or input, the schema is missing, or the store cannot be pruned
+  64     invalid usage or input, the schema is missing, or the store cannot be
+         pruned
   69     the store is unavailable or rejected the request";
 
 /// `tenure prune`.

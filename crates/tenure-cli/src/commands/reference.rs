@@ -13,7 +13,7 @@ use tenure::{Ends, Wakes};
 
 use super::cli::Cli;
 use crate::cloud;
-use crate::commands::engines::format_ttl;
+use crate::commands::engines::{condition_lists, format_ttl};
 use crate::exit::{COMMAND_STATUS_NOTE, STATUSES};
 use crate::output::json::millis;
 
@@ -57,6 +57,19 @@ fn the_optional_engines_are_described_as_they_are_built() {
         let built =
             engine::known().into_iter().find(|known| known.promises.engine == described.promises.engine);
         assert_eq!(format!("{:?}", built.unwrap()), format!("{described:?}"));
+    }
+}
+
+#[test]
+fn every_engine_has_a_page_with_the_same_sections() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let read = |file: &str| std::fs::read_to_string(root.join(file)).expect(file);
+    for known in all_engines() {
+        let file = format!("docs/engines/{}.md", known.promises.engine.trim_end_matches("-session"));
+        assert!(read("README.md").contains(&file), "the README must link to {file}");
+        let page = read(&file);
+        let headings: Vec<_> = page.lines().filter_map(|line| line.strip_prefix("## ")).collect();
+        assert_eq!(headings, ["Example", "Requirements", "Guarantees", "Options", "Failure modes"], "{file}");
     }
 }
 
@@ -198,7 +211,13 @@ fn write_subcommand(page: &mut String, command: &Command, descriptions: &mut Des
                 let lines: Vec<&str> = examples.lines().map(str::trim_start).collect();
                 writeln!(page, "\n```sh\n{}\n```", lines.join("\n"))
             }
-            None => writeln!(page, "\n{paragraph}"),
+            // Indented lines are literal text, which Markdown would join or take for a heading.
+            None => match paragraph.split_once("\n  ") {
+                Some((introduction, literal)) => {
+                    writeln!(page, "\n{introduction}\n\n```text\n{}\n```", literal.replace("\n  ", "\n"))
+                }
+                None => writeln!(page, "\n{paragraph}"),
+            },
         };
     }
 }
@@ -276,10 +295,15 @@ fn optional_engines() -> [Known; 2] {
     ]
 }
 
-fn capabilities_page() -> String {
+fn all_engines() -> Vec<Known> {
     let mut engines = engine::known();
     engines.retain(|known| !cloud::NAMES.contains(&known.promises.engine));
     engines.extend(optional_engines());
+    engines
+}
+
+fn capabilities_page() -> String {
+    let engines = all_engines();
     let mut page = page_header("Engine capabilities", CAPABILITIES_INTRODUCTION);
 
     page.push_str(
@@ -301,10 +325,11 @@ fn capabilities_page() -> String {
     page.push_str("\n## Guarantees\n");
     for Known { urls, promises: guarantees } in &engines {
         let urls: Vec<String> = urls.iter().map(|url| format!("`{url}`")).collect();
-        let exclusion = if guarantees.exclusion.is_empty() { "nothing" } else { guarantees.exclusion };
-        let _ = writeln!(page, "\n### {}\n\n- **URL:** {}", guarantees.engine, urls.join(" or "));
-        let _ = writeln!(page, "- **Fencing tokens:** {}", sentence(guarantees.token));
-        let _ = writeln!(page, "- **Mutual exclusion can fail after:** {}", sentence(exclusion));
+        let _ = writeln!(page, "\n### {}\n\nThe URL is {}.", guarantees.engine, urls.join(" or "));
+        for (heading, conditions) in condition_lists(guarantees.token, guarantees.exclusion) {
+            let items: String = conditions.iter().map(|condition| format!("\n- {condition}")).collect();
+            let _ = writeln!(page, "{}", format!("\n{heading}\n{items}").trim_end());
+        }
     }
     page
 }

@@ -15,8 +15,8 @@ use crate::output::{json, log, prompt, streams};
 /// The end of `--help`.
 pub(crate) const HELP: &str = "\
 Examples:
-  tenure release --force jobs/nightly            # on a terminal, show the holder and ask first
-  tenure release --force --yes jobs/nightly      # do not ask
+  tenure release --force nightly                 # ask first, on a terminal
+  tenure release --force --yes nightly           # do not ask
   tenure release --force --holder 4211@db-1 gpu  # only this holder
 
 The next waiter acquires the lock immediately, with a greater fencing token. A holder that is still running notices \
@@ -27,7 +27,8 @@ Exit statuses:
   0      the lock was released
   1      the lock was not held, or not by HOLDER
   64     invalid usage or input, such as a missing --force
-  69     the store is unavailable or rejected the request, or the holder is not a Tenure client
+  69     the store is unavailable or rejected the request, or the holder is not
+         a Tenure client
   130    the confirmation was declined
   128+N  interrupted by signal N";
 

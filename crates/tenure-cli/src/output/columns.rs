@@ -2,6 +2,9 @@
 
 use unicode_width::UnicodeWidthStr as _;
 
+/// The width of the help texts.
+pub(crate) const HELP_WIDTH: usize = 80;
+
 /// Pads the cells so that the columns line up. No line has trailing spaces.
 pub(crate) fn align<const N: usize>(lines: &[[String; N]]) -> Vec<String> {
     let mut widths = [0; N];
@@ -37,6 +40,12 @@ pub(crate) fn wrap(text: &str, indent: &str, width: usize) -> String {
     lines.iter().map(|line| format!("{indent}{line}")).collect::<Vec<_>>().join("\n")
 }
 
+/// Wraps text after a label, and indents the further lines as far as the label reaches.
+pub(crate) fn hang(label: &str, text: &str, width: usize) -> String {
+    let indent = " ".repeat(label.width());
+    wrap(text, &indent, width).replacen(&indent, label, 1)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -53,5 +62,6 @@ mod tests {
     fn text_is_broken_between_words() {
         assert_eq!(wrap("one two  three four", "  ", 10), "  one two\n  three\n  four");
         assert_eq!(wrap("averylongword x", "", 5), "averylongword\nx");
+        assert_eq!(hang("- ", "one two three", 10), "- one two\n  three");
     }
 }

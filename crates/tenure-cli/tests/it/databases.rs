@@ -137,7 +137,11 @@ fn the_documented_permissions_suffice_and_a_missing_one_is_reported() {
         tenure(&["init", &admin]).exits(0);
         let end = bench.run_on(&app, &["k", "--", "true"]).exits(69);
         end.says("denied");
-        assert!(end.err.to_lowercase().contains("permissions"), "{end:?}");
+        // The error lists the grants, because its reader may not have the manual.
+        for right in &rights[1..] {
+            let right = right.replace("lock_app", "<user>").replace("SCHEMA tenure", "SCHEMA <schema>");
+            end.says(&right.replace(&format!("{database}.*"), "<database>.*"));
+        }
         rights[1..].iter().for_each(|right| ask(right));
         // A container runs `init` at each start, as the unprivileged user.
         for words in

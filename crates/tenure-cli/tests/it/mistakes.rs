@@ -67,9 +67,6 @@ fn a_familiar_word_or_option_gets_the_name_of_ours() {
     ] {
         tenure(&[]).args(line.split(' ')).exits(64).says(tip).omits("torture-worker");
     }
-    for words in [&["-h"][..], &["run", "-h"], &["jobs", "--help"]] {
-        assert!(tenure(words).exits(0).out.starts_with("Examples:\n"), "{words:?}");
-    }
 }
 
 #[test]

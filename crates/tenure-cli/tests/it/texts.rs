@@ -23,20 +23,63 @@ fn engines_are_listed_with_their_guarantees() {
     let modes = |name: &str| table.lines().find_map(|line| line.strip_prefix(name)).unwrap().trim_start();
     assert!(modes("redis ").starts_with("exclusive, shared, permits "), "{table}");
     assert!(modes("postgres-session ").starts_with("exclusive  "), "{table}");
-    assert!(table.contains("Mutual exclusion can fail after: a server clock that steps forward"), "{table}");
+    assert!(
+        table.contains("can fail in these cases:\n  - a server clock that steps forward\n  - a restart"),
+        "{table}"
+    );
     assert!(table.lines().all(|line| line.chars().count() <= 100 && line.trim_end() == line), "{table}");
     for row in &rows {
         assert!(table.contains(&format!("\n\n{}\n", row["name"].as_str().unwrap())), "{table}");
     }
 }
 
+/// The subcommands that have examples.
+const SUBCOMMANDS: &str =
+    "run cron elect observe hold who jobs release init prune fence engines completions torture judge doctor";
+
 #[test]
-fn every_command_has_examples() {
-    let help = tenure(&["--help"]).finish();
-    let names = "run cron elect observe hold who jobs release init prune fence engines completions torture judge doctor";
-    for name in names.split(' ') {
+fn every_help_begins_with_a_summary_and_has_examples() {
+    let help = tenure(&["--help"]).exits(0);
+    assert!(help.out.starts_with("Tenure runs commands under distributed locks"), "{}", help.out);
+    for name in SUBCOMMANDS.split(' ') {
         help.shows(&format!("\n  {name} "));
-        tenure(&[name, "--help"]).exits(0).shows(&format!("Examples:\n  tenure {name}"));
+        for option in ["-h", "--help"] {
+            let text = tenure(&[name, option]).exits(0).out;
+            let examples = text.find(&format!("\n\nExamples:\n  tenure {name}"));
+            assert!(examples.is_some() && examples < text.find("\nUsage: "), "{text}");
+        }
+    }
+}
+
+/// Clap wraps a line that is too long, which would tear an example or a table row apart.
+#[test]
+fn every_help_fits_into_80_columns() {
+    let subcommands = SUBCOMMANDS.split(' ').chain(["bench", "man"]).map(|name| vec![name, "--help"]);
+    for words in subcommands.chain([vec!["--help"], vec!["run", "-h"]]) {
+        let text = tenure(&words).env("COLUMNS", "200").exits(0).out;
+        assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
+        let section = |heading| {
+            text.split(heading).nth(1).unwrap_or_default().lines().take_while(|line| !line.is_empty())
+        };
+        assert!(
+            section("Examples:\n").all(|line| line.contains("tenure ") || line.contains("export ")),
+            "{text}"
+        );
+        let is_row = |line: &str| {
+            line.get(8..9) == Some(" ") && line.starts_with("  ") && !line[2..3].contains(char::is_alphabetic)
+        };
+        assert!(section("Exit statuses:\n").all(|line| is_row(line) || line.ends_with(':')), "{text}");
+    }
+}
+
+#[test]
+fn the_short_help_of_run_fits_on_one_screen() {
+    let short = tenure(&["run", "k", "-h"]).exits(0).out;
+    assert!(short.lines().count() < 24, "{short}");
+    let long = tenure(&["run", "--help", "--", "ls", "-h"]).exits(0);
+    long.shows("--hold-at-least");
+    for row in short.lines().filter_map(|line| line.strip_prefix("  --")) {
+        long.shows(&format!(" --{}\n", row.split("  ").next().unwrap()));
     }
 }
 

@@ -59,9 +59,9 @@ pub struct Guarantees {
     pub notes: bool,
     /// What ends a lock that is not released.
     pub ends: Ends,
-    /// The assumptions under which fencing tokens increase, in prose.
+    /// The assumptions under which fencing tokens increase, in prose and separated by semicolons.
     pub token: &'static str,
-    /// The conditions under which mutual exclusion can fail, in prose. It is empty if there are none.
+    /// The conditions under which mutual exclusion can fail, in the same form. It is empty if there are none.
     pub exclusion: &'static str,
     /// The minimum TTL.
     pub shortest_term: Duration,

@@ -10,7 +10,6 @@ pub(crate) fn other_total(stored: u32, given: u32) -> Error {
         "the key has a total of {stored} permits, not {given}; all clients of a key must use the same total"
     );
     Error::new(ErrorKind::Invalid, what).advice(
-        "to change the total, use a new key, and acquire both keys until every client uses the new one \
-         (see Changing the total in docs/guides/rust.md)",
+        "to change the total, use a new key, and acquire both keys until every client uses the new one",
     )
 }

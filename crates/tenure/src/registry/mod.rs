@@ -36,15 +36,25 @@ enum Opener {
     External(Connect),
 }
 
-/// Builds the row of an engine with a server, whose module has `URLS`, `guarantees` and `Options::open`.
+/// Builds the row of an engine with a server, whose module has `URLS`, `guarantees`, `Options::with_settings` and
+/// `Options::connect`. The optional function converts the result of `connect`.
 #[cfg(feature = "_servers")]
 macro_rules! row {
     ($($module:ident)::+) => {
+        row!($($module)::+, Arc::new)
+    };
+    ($($module:ident)::+, $into_engine:path) => {
         Row {
             urls: engine::$($module)::+::URLS,
             guarantees: engine::$($module)::+::guarantees,
             open: Opener::BuiltIn(|url, settings, background| {
-                Box::pin(engine::$($module)::+::Options::open(url, settings, background))
+                Box::pin(async move {
+                    use engine::$($module)::+::{Options, guarantees};
+                    let options = Options::with_settings(url, settings)
+                        .map_err(|error| error.operation("connect").engine(guarantees().engine))?;
+                    let engine: Arc<dyn Engine> = $into_engine(options.connect(background).await?);
+                    Ok(engine)
+                })
             }),
         }
     };
@@ -77,12 +87,12 @@ const ROWS: &[Row] = &[
     #[cfg(all(feature = "sqlite", unix))]
     local_row!(sqlite),
     #[cfg(feature = "postgres")]
-    row!(postgres),
+    row!(postgres, std::convert::identity),
     #[cfg(feature = "postgres")]
     Row {
         urls: engine::postgres::session::URLS,
         guarantees: engine::postgres::session::guarantees,
-        ..row!(postgres)
+        ..row!(postgres, std::convert::identity)
     },
     #[cfg(feature = "mysql")]
     row!(mysql),
@@ -190,6 +200,14 @@ fn no_engine(url: &str) -> Error {
 #[cfg(all(test, feature = "full"))]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_scheme_is_documented_and_has_a_feature() {
+        for scheme in ROWS.iter().flat_map(|row| row.urls).map(|url| scheme(url)) {
+            assert!(include_str!("../client/connect.rs").contains(&format!("`{scheme}:")), "{scheme}");
+            assert!(scheme == "memory" || feature_of(scheme).is_some(), "{scheme}");
+        }
+    }
 
     #[test]
     fn a_url_names_its_engine() {

@@ -27,8 +27,8 @@ use crate::exit::{Exit, Failure};
 /// The end of `--help`.
 pub(crate) const HELP: &str = "\
 Examples:
-  tenure cron --check /app/crontab             # validate, and print the next times
-  TENURE_URL=redis://locks tenure cron crontab # run it; start this in every replica
+  tenure cron --check crontab                 # validate; show the next times
+  tenure cron --engine redis://locks crontab  # start this in every replica
 
 FILE is a user crontab. A comment above each job gives its key, and options of `tenure run`:
   CRON_TZ=Europe/Berlin

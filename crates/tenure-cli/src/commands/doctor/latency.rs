@@ -78,8 +78,7 @@ fn missing_permission(error: &Error) -> Finding {
         Check::Permissions,
         error,
         "This user can connect, but may not use the lock with which doctor measures latency.",
-        "Grant the permissions that the engine's documentation lists, including for keys that begin with \
-         tenure-doctor/.",
+        "Grant the permission that the error names, also for keys that begin with tenure-doctor/.",
     )
 }
 

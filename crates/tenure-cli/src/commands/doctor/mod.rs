@@ -44,7 +44,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) const HELP: &str = "\
 Examples:
   tenure doctor redis://127.0.0.1:6379
-  tenure doctor --ttl 5s --fail-on warning --json etcd://10.0.0.1,10.0.0.2,10.0.0.3
+  tenure doctor --ttl 5s --fail-on warning --json etcd://a,b,c
 
 The doctor reads the store's settings, and changes none of them. To measure latency, it acquires and releases a \
 dedicated lock for two seconds. On Kubernetes and S3, it also lets concurrent writes compete for dedicated records.

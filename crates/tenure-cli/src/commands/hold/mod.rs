@@ -25,10 +25,10 @@ use crate::signals::Signals;
 /// The end of `--help`.
 pub(crate) const HELP: &str = "\
 Examples:
-  tenure hold jobs/nightly                   # hold the lock until Ctrl-D or Ctrl-C
-  tenure hold --no-wait jobs/nightly         # exit with 75 if the lock is busy
-  coproc LOCK { tenure hold jobs/nightly; }  # in Bash; close its input to release
-  tenure hold --many                         # read JSON requests from standard input
+  tenure hold nightly              # hold the lock until Ctrl-D or Ctrl-C
+  tenure hold --no-wait nightly    # exit with 75 if the lock is busy
+  coproc { tenure hold nightly; }  # in Bash; close its input to release
+  tenure hold --many               # read JSON requests from standard input
 
 The output is one JSON object per line. The event is `waiting`, `granted`, `renewed` (with --renewals), `lost` or \
 `released`. Every object has the fields `v`, `event`, `at`, `key` and `engine`.
@@ -39,7 +39,8 @@ fails, the failure is reported and the lock expires with its TTL.
 Exit statuses:
   0      standard input was closed
   64     invalid usage or input
-  69     the store is unavailable or rejected the request, or the key is not a lock
+  69     the store is unavailable or rejected the request, or the key is not a
+         lock
   75     the lock was not acquired in time
   76     the lock was lost
   141    standard output was closed

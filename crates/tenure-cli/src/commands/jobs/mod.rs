@@ -27,19 +27,20 @@ const FORGET_WAIT: Duration = Duration::from_secs(2);
 /// The end of `--help`.
 pub(crate) const HELP: &str = "\
 Examples:
-  tenure jobs                         # all jobs, with their last and next runs
-  tenure jobs --check                 # exit with 1 if a job has failed or is overdue
-  tenure jobs --check nightly backup  # also if one of these has never run
-  tenure jobs --prometheus            # metrics for the textfile collector
-  tenure jobs --forget old-report     # discard the record of a job that no longer exists
-  tenure run --force nightly -- ./job # run a job now, and record that
+  tenure jobs                          # each job's last and next run
+  tenure jobs --check                  # exit with 1 if one failed or is late
+  tenure jobs --check nightly backup   # also if one of these has never run
+  tenure jobs --prometheus             # metrics for the textfile collector
+  tenure jobs --forget old-report      # discard the record of a removed job
+  tenure run --force nightly -- ./job  # run a job now, and record that
 
 A failure stands until a run succeeds. A job is overdue if its next run is late by more than its --catch-up. Without \
 that option, the limit is its slack, or the default slack if that is longer. A job that runs by --tick is never overdue.
 
 Exit statuses:
   0      success
-  1      with --check, a job has failed or is overdue; with --check or --forget, no record was found
+  1      with --check, a job has failed or is overdue; with --check or --forget,
+         no record was found
   64     invalid usage or input
   69     the store is unavailable or rejected the request
   75     with --forget, the job's lock is held

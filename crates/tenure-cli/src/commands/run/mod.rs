@@ -35,29 +35,57 @@ use once::OnceArgs;
 /// the store would otherwise cause an endless loop.
 const MAX_RESTARTS: u32 = 3;
 
+/// The text of `-h`, which must fit on a screen of 24 lines.
+pub(crate) const SHORT_HELP: &str = "\
+Run a command while holding a lock
+
+Examples:
+  tenure run deploy -- ./deploy
+  tenure run --daily-at 02:00 --tz Europe/Berlin --catch-up 6h nightly -- ./job
+
+Usage: tenure run [OPTIONS] <KEY> -- <COMMAND>...
+
+Common options:
+  --engine <URL>         Use this store [default: TENURE_URL, or a local file]
+  --wait <DURATION>      Wait up to DURATION for the lock [default: no limit]
+  --no-wait              Try once
+  --ttl <DURATION>       Let a crashed holder's lock expire [default: 30s]
+  --max-hold <DURATION>  Stop the command after DURATION [default: no limit]
+  --once-per <PERIOD>    Run at most once per PERIOD across all machines
+  --daily-at <TIME>      Run at most once a day, which begins at TIME
+  --schedule <CRON>      Run at most once for each time of the schedule
+  --tz <ZONE>            Interpret those times in ZONE [default: UTC]
+  --catch-up <DURATION>  Run at most DURATION after such a time
+  --help                 Print all options and exit statuses
+
+The exit status is the command's own, 75 if the lock was busy, 76 if it was
+lost, or 69 if the store is unavailable.
+";
+
 /// The end of `--help`.
 pub(crate) const HELP: &str = "\
 Examples:
-  tenure run jobs/nightly -- ./nightly.sh            # wait for the lock, run, release
-  tenure run --no-wait jobs/nightly -- ./nightly.sh  # exit with 75 if the lock is busy
-  tenure run --wait 10m --max-hold 1h k -- make      # limit the wait and the run time
-  tenure run --busy-code 0 --no-wait k -- ./job      # for cron: a busy lock is not a failure
-  tenure run --once-per 1h sync -- ./sync.sh         # once an hour, on one of many machines
-  tenure run --shared index -- ./search              # share the lock with other readers
-  tenure run --permits 1 --of 4 gpu -- ./render      # at most four at a time
-  tenure run --permits 1 --of 8 --slot ids -- ./app  # a unique worker id in TENURE_SLOT
-  tenure run --and account/7 account/3 -- ./pay      # both keys or neither
+  tenure run deploy -- ./deploy                     # wait, run, release
+  tenure run --no-wait sync -- ./sync               # exit with 75 if busy
+  tenure run --no-wait --busy-code 0 k -- ./job     # busy is not a failure
+  tenure run --wait 10m --max-hold 1h k -- make     # limit wait and run time
+  tenure run --once-per 1h sync -- ./sync           # hourly, on one machine
+  tenure run --shared index -- ./search             # alongside other readers
+  tenure run --permits 1 --of 4 gpu -- ./render     # at most four at a time
+  tenure run --permits 1 --of 8 --slot id -- ./app  # an id in TENURE_SLOT
+  tenure run --and account/7 account/3 -- ./pay     # both keys or neither
   TENURE_URL_FILE=/etc/tenure/url tenure run k -- ./job
 
 Once a day or once a month, on one of many machines, and at most six hours late:
   tenure run --daily-at 02:00 --tz Europe/Berlin --catch-up 6h nightly -- ./job
-  tenure run --schedule '0 2 1 * *' --tz Europe/Berlin --catch-up 6h bills -- ./bill
+  tenure run --schedule '0 2 1 * *' --tz Europe/Berlin --catch-up 6h k -- ./job
 
 Exit statuses:
   The command's own status, or 128+N if signal N terminated it. Otherwise:
   0      a run-once job was skipped
   64     invalid usage or input
-  69     the store is unavailable or rejected the request, or the key is not a lock
+  69     the store is unavailable or rejected the request, or the key is not a
+         lock
   70     an internal error occurred, or the supervisor was killed
   75     the lock was not acquired in time
   76     the lock was lost, or --max-hold was reached

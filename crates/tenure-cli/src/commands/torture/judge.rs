@@ -26,7 +26,8 @@ Exit statuses:
   0      all guarantees held
   1      a guarantee was violated
   64     invalid usage
-  69     the history is incomplete or cannot be read, or the report cannot be written";
+  69     the history is incomplete or cannot be read, or the report cannot be
+         written";
 
 /// `tenure judge`.
 #[derive(Args)]

@@ -33,7 +33,7 @@ Examples:
   tenure who jobs/nightly                 # one key
   tenure who --starts-with jobs/ --watch  # show changes until Ctrl-C
   tenure who --json | jq -r .key          # one JSON object per line
-  tenure who --physical jobs/nightly      # also show the key's names in the store
+  tenure who --physical jobs/nightly      # also its names in the store
 
 SINCE is the time of the acquisition on the holder's clock, and LEFT is the remaining TTL. On SQLite, a lock \
 that has been renewed lasts as long as its process, and LEFT is `until exit`. ZooKeeper does not report the \
@@ -44,7 +44,8 @@ there names the server and the namespace or bucket.
 Exit statuses:
   0      success, even if no lock is held
   64     invalid usage or input
-  69     the store is unavailable or rejected the request, or the key is not a lock
+  69     the store is unavailable or rejected the request, or the key is not a
+         lock
   141    standard output was closed
   128+N  interrupted by signal N";
 

@@ -114,8 +114,8 @@ impl Profile {
             wakes: Wakes::Poll,
             notes: true,
             ends: Ends::Term,
-            token: "the store's clocks agree to 10 s; no record is deleted within a minute of its creation, and \
-                    none is rolled back within a minute of its last grant",
+            token: "the store's clocks agree to within 10 s; no record is deleted within a minute of its \
+                    creation; no record is rolled back within a minute of its last grant",
             exclusion: self.exclusion,
             shortest_term: self.min_ttl,
             longest_term: MAX_TTL,

@@ -76,8 +76,8 @@ pub(crate) fn guarantees() -> Guarantees {
         wakes: Wakes::Watch,
         notes: true,
         ends: Ends::Term,
-        token: "the cluster's revision when the holder joined the queue. Tokens increase as long as the cluster keeps \
-                its data; a cluster that is restored from a backup or recreated must start at a higher revision",
+        token: "the cluster keeps its data, or starts at a higher revision after it is restored from a backup or \
+                recreated",
         exclusion: "lock entries that are deleted or modified manually; a backup that is restored; a stalled leader \
                     that revokes renewed leases, in etcd before 3.4.38, 3.5.23 and 3.6.5",
         shortest_term: DEFAULT_MIN_TTL,

@@ -10,7 +10,6 @@ use crate::base::error::Result;
 pub(super) use crate::base::time::MAX_TTL;
 use crate::base::url::parse::{self, Url, invalid};
 use crate::base::url::redact::Redactor;
-use crate::contract::Engine;
 use crate::engine_common::credentials::{Credentials, Source};
 use crate::engine_common::settings::Settings;
 
@@ -95,18 +94,8 @@ impl Options {
         Options::with_settings(text, &Settings::default())
     }
 
-    /// Connects with a URL and the choices of a builder.
-    pub(crate) async fn open(
-        url: &str,
-        settings: &Settings,
-        background: &Background,
-    ) -> Result<Arc<dyn Engine>> {
-        let options = Options::with_settings(url, settings).map_err(with_connect_context)?;
-        Ok(Arc::new(options.connect(background).await?))
-    }
-
     /// Parses a URL, and applies the choices of a builder.
-    fn with_settings(text: &str, settings: &Settings) -> Result<Options> {
+    pub(crate) fn with_settings(text: &str, settings: &Settings) -> Result<Options> {
         let url = Url::of(text, &["etcd", "etcds"], &[])?;
         if url.path.len() > 1 {
             let what = "the URL must not have a path after its members";

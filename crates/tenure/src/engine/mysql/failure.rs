@@ -14,8 +14,9 @@ pub(super) const NO_SUCH_ROUTINE: u16 = 1305;
 /// The errors for a missing table, a missing procedure, and a procedure with other arguments.
 const MISSING_OBJECT: [u16; 3] = [1146, NO_SUCH_ROUTINE, 1318];
 
-const GRANT_ADVICE: &str = "ask the database's owner to run: GRANT EXECUTE ON <database>.* TO <user>; tenure init needs \
-                     more privileges, which are listed under Permissions in docs/engines/mysql.md";
+const GRANT_ADVICE: &str = "ask the database's owner to run: GRANT EXECUTE ON <database>.* TO <user>; \
+    tenure init also needs the permissions CREATE, CREATE VIEW, CREATE ROUTINE, ALTER ROUTINE, DROP, SELECT, INSERT, \
+    UPDATE and DELETE";
 const INIT_ADVICE: &str = "run: tenure init URL";
 const FULL_DISK_ADVICE: &str = "the server's disk is full or failing: check the server's log";
 
@@ -100,7 +101,10 @@ fn server_error(number: u16, message: &str) -> Error {
 fn diagnose(number: u16) -> Diagnosis {
     use ErrorKind::{Denied, Internal, Unavailable, Unsupported};
     match number {
-        1044 => definite(Denied, "create the database, or grant the user permissions on it"),
+        1044 => definite(
+            Denied,
+            "create the database, or give the user permissions on it: GRANT EXECUTE ON <database>.* TO <user>",
+        ),
         ACCESS_DENIED | 1698 | 1251 => definite(
             Denied,
             "check the user and password; if the server requires TLS, add sslmode=verify-full to the URL, and \

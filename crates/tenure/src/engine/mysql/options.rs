@@ -12,12 +12,10 @@ use sqlx::{ConnectOptions as _, Connection as _};
 
 use super::failure::{ACCESS_DENIED, failure, number};
 use super::tunnel::{self, Tls};
-use crate::base::background::Background;
 use crate::base::error::{Error, Result};
 use crate::base::platform::{self, connect_unix};
 use crate::base::url::parse::{self, Url, invalid};
 use crate::base::url::redact::Redactor;
-use crate::contract::Engine;
 use crate::engine_common::credentials::{Credentials, Source};
 use crate::engine_common::dial::{any_address, connect};
 use crate::engine_common::settings::Settings;
@@ -94,18 +92,8 @@ impl Options {
         Options::with_settings(text, &Settings::default())
     }
 
-    /// Connects with a URL and the choices of a builder.
-    pub(crate) async fn open(
-        url: &str,
-        settings: &Settings,
-        background: &Background,
-    ) -> Result<Arc<dyn Engine>> {
-        let options = Options::with_settings(url, settings).map_err(super::with_context("connect"))?;
-        Ok(Arc::new(options.connect(background).await?))
-    }
-
     /// Parses a URL, and applies the choices of a builder.
-    pub(super) fn with_settings(text: &str, settings: &Settings) -> Result<Options> {
+    pub(crate) fn with_settings(text: &str, settings: &Settings) -> Result<Options> {
         let url = Url::of(text, &["mysql"], &["connections", "socket"])?;
         let [(host, port)] = url.servers(3306)?.try_into().map_err(|_| {
             invalid("the URL must name only one server, because two writable servers would each grant the same lock")

@@ -13,8 +13,11 @@ use crate::engine_common::sql::errors::{
 use crate::engine_common::tls;
 
 const TRY_AGAIN: &str = "try again shortly";
-const GRANT_ADVICE: &str =
-    "ask an administrator for the grants listed under Permissions in docs/engines/postgres.md";
+const GRANT_ADVICE: &str = "ask the schema's owner for these permissions: GRANT USAGE ON SCHEMA <schema> TO <user>; \
+    GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA <schema> TO <user>; \
+    GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA <schema> TO <user>; \
+    GRANT USAGE, SELECT, UPDATE ON ALL SEQUENCES IN SCHEMA <schema> TO <user>; \
+    the schema is tenure by default, and tenure init needs CREATE on the database";
 const TLS_ADVICE: &str = "the server may require TLS: add sslmode=verify-full to the URL, and ca=PATH for a private certificate authority";
 const INIT_ADVICE: &str = "run: tenure init URL";
 /// The codes for a missing schema, table, function or column.

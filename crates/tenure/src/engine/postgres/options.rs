@@ -11,13 +11,11 @@ use tokio_postgres::config::{ChannelBinding, SslMode};
 
 use super::passfile::{StoredPasswords, Target, process_user};
 use super::schema::quoted;
-use crate::base::background::Background;
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::base::platform::{Host, postgres_host};
 use crate::base::url::parse::{self, Url, invalid};
 use crate::base::url::redact::Redactor;
-use crate::contract::Engine;
 use crate::engine_common::credentials::{Credentials, Source};
 use crate::engine_common::settings::Settings;
 pub use crate::engine_common::sql::options::DEFAULT_REQUEST_LIMIT;
@@ -118,18 +116,8 @@ impl Options {
         Options::with_settings(text, &Settings::default())
     }
 
-    /// Connects with a URL and the choices of a builder.
-    pub(crate) async fn open(
-        url: &str,
-        settings: &Settings,
-        background: &Background,
-    ) -> Result<Arc<dyn Engine>> {
-        let options = Options::with_settings(url, settings).map_err(super::with_context("connect"))?;
-        options.connect(background).await
-    }
-
     /// Parses a URL, and applies the choices of a builder.
-    pub(super) fn with_settings(text: &str, settings: &Settings) -> Result<Options> {
+    pub(crate) fn with_settings(text: &str, settings: &Settings) -> Result<Options> {
         let url = Url::of(text, &["postgres", "postgresql"], &["schema", "hold", "connections"])?;
         let certificates = settings.certificates(&url)?;
         let tls = certificates.as_ref().map(Certificates::config).transpose()?.map(Arc::new);

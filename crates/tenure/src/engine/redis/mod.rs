@@ -352,19 +352,18 @@ pub(crate) fn guarantees() -> Guarantees {
         wakes: Wakes::Push,
         notes: true,
         ends: Ends::Term,
-        token: "one counter per server and prefix, never below the server's clock in microseconds. Tokens \
-                increase as long as the server's clock does not step back across a loss of the counter, the \
-                clock of a promoted, restored or replaced server is at most 10 s behind its predecessor's, \
-                and the counter is not lowered in a running server (restart the server after restoring keys \
-                into it). A failover behind an open connection is detected within 10 s; tokens issued in \
-                that time may be too small",
+        token: "the server's clock does not step back across a loss of the token counter; the clock of a \
+                promoted, restored or replaced server is at most 10 s behind its predecessor's; the counter is \
+                not lowered in a running server (restart the server after restoring keys into it); no failover \
+                happens behind an open connection (it is detected within 10 s, and tokens issued in that time \
+                may be too small)",
         exclusion: "a server clock that steps forward; a restart that loses the last writes (no persistence, \
                     or appendfsync other than always); a failover to a replica that had not received them, \
                     or whose clock is ahead; a primary that is partitioned from the Sentinels and still \
                     accepts writes; the demotion of a primary that has replica-read-only off, for up to 5 s; \
-                    eviction, FLUSHALL or DEL of a held key by another client. An Active-Active or \
-                    geo-replicated database grants each key once in each region, and an eventually \
-                    consistent one can grant it on each side of a partition",
+                    eviction, FLUSHALL or DEL of a held key by another client; an Active-Active or \
+                    geo-replicated database, which grants each key once in each region; an eventually \
+                    consistent database, which can grant a key on each side of a partition",
         shortest_term: options::MIN_TTL,
         longest_term: options::MAX_TTL,
         longest_queue: MAX_WAITERS,

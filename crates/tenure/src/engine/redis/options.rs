@@ -13,7 +13,6 @@ use tokio::net::TcpStream;
 use super::handshake::Dial;
 use super::lock::names;
 use super::sentinel::{Primary, Sentinels};
-use crate::base::background::Background;
 use crate::base::callback::Isolation;
 use crate::base::error::Result;
 pub(super) use crate::base::time::MAX_TTL;
@@ -22,7 +21,6 @@ use crate::base::time::parse_duration_parameter;
 pub(super) use crate::base::url::parse::invalid;
 use crate::base::url::parse::{self, Url};
 use crate::base::url::redact::Redactor;
-use crate::contract::Engine;
 use crate::engine_common::credentials::{Credentials, Source};
 use crate::engine_common::settings::Settings;
 
@@ -168,18 +166,8 @@ impl Options {
         Options::with_settings(text, &Settings::default())
     }
 
-    /// Connects with a URL and the choices of a builder.
-    pub(crate) async fn open(
-        url: &str,
-        settings: &Settings,
-        background: &Background,
-    ) -> Result<Arc<dyn Engine>> {
-        let options = Options::with_settings(url, settings).map_err(|error| error.engine(super::ENGINE))?;
-        Ok(Arc::new(options.connect(background).await?))
-    }
-
     /// Parses a URL, and applies the choices of a builder.
-    fn with_settings(text: &str, settings: &Settings) -> Result<Options> {
+    pub(crate) fn with_settings(text: &str, settings: &Settings) -> Result<Options> {
         let schemes = ["redis", "rediss", "redis+unix", "redis+sentinel", "rediss+sentinel"];
         let url = Options::parse_url(text, &schemes)?;
         if url.scheme == "redis+unix" {

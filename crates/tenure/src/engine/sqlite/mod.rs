@@ -304,9 +304,8 @@ pub(crate) fn guarantees() -> Guarantees {
         wakes: Wakes::Push,
         notes: true,
         ends: Ends::Process,
-        token: "the file has one counter, which is never below the wall clock in microseconds. Tokens increase unless \
-                that clock steps back across a loss of data (the file is deleted or restored, or a power failure loses \
-                its latest writes)",
+        token: "the wall clock does not step back across a loss of data (the file is deleted or restored, or a \
+                power failure loses its latest writes)",
         exclusion: "another program deleting, replacing or changing the file while a lock is held; two machines sharing \
                     the file through a file system that is not recognized as a network file system",
         shortest_term: MIN_TTL,

@@ -70,11 +70,9 @@ pub(crate) fn guarantees() -> Guarantees {
         wakes: Wakes::Watch,
         notes: true,
         ends: Ends::Term,
-        token: "the id of the transaction that created the holder's entry, plus the time at which Tenure \
-                first used the ensemble. Tokens increase unless a backup that is older than the last grant \
-                is restored. After a total data loss they increase if the server's clock is correct and \
-                there was less than one leader election per 72 minutes. All clients of a lock must have the \
-                same path in their URL",
+        token: "no backup is restored that is older than the last grant; after a total data loss, the server's \
+                clock is correct, and there was less than one leader election per 72 minutes before; all clients \
+                of a lock have the same path in their URL",
         exclusion: "an ensemble that loses committed data (disks that lose synced writes, a crash while \
                     forceSync is off, a backup that is restored); lock entries that are deleted manually; a \
                     maxSessionTimeout that is lowered below the TTL of a running client; a kazoo client \

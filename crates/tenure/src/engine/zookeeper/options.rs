@@ -12,7 +12,6 @@ use crate::base::key::Key;
 use crate::base::time::{DEFAULT_TTL, parse_duration_parameter};
 use crate::base::url::parse::{self, Url, invalid};
 use crate::base::url::redact::Redactor;
-use crate::contract::Engine;
 use crate::engine_common::credentials::{Credentials, Source};
 use crate::engine_common::settings::Settings;
 
@@ -129,18 +128,8 @@ impl Options {
         Options::with_settings(text, &Settings::default())
     }
 
-    /// Connects with a URL and the choices of a builder.
-    pub(crate) async fn open(
-        url: &str,
-        settings: &Settings,
-        background: &Background,
-    ) -> Result<Arc<dyn Engine>> {
-        let options = Options::with_settings(url, settings).map_err(with_connect_context)?;
-        Ok(Arc::new(options.connect(background).await?))
-    }
-
     /// Parses a URL, and applies the choices of a builder.
-    fn with_settings(text: &str, settings: &Settings) -> Result<Options> {
+    pub(crate) fn with_settings(text: &str, settings: &Settings) -> Result<Options> {
         let url = Url::of(text, &["zk", "zks"], &["acl", "layout"])?;
         let login =
             url.password.clone().map(|password| Credentials { user: Some(url.user.clone()), password });

@@ -26,9 +26,8 @@ pub(crate) fn guarantees(engine: &'static str, wakes: Wakes, exclusion: &'static
         wakes,
         notes: true,
         ends: Ends::Term,
-        token: "each key has a counter in a row that outlives the lock, and the counter is never below the database's \
-                clock in microseconds. Tokens increase unless that clock steps back across a loss of data (a restored \
-                backup, or a replica that is promoted without the latest commits)",
+        token: "the database's clock does not step back across a loss of data (a restored backup, or a replica \
+                that is promoted without the latest commits)",
         exclusion,
         shortest_term: MIN_TTL,
         longest_term: MAX_TTL,

@@ -94,7 +94,7 @@ async fn check_listing(records: &Records<'_>) -> Finding {
             Check::Listing,
             error,
             "Locks work without this permission, but `tenure who` works only with a key.",
-            "Grant the optional permissions that the engine's documentation lists.",
+            "Grant the verb list on Leases in Kubernetes, or s3:ListBucket on the prefix in S3.",
         ),
         Err(error) => not_checked(Check::Listing)(error),
     }

@@ -77,8 +77,10 @@ pub(crate) fn guarantees() -> Guarantees {
         wakes: Wakes::Push,
         notes: true,
         ends: Ends::Connection,
-        token: "the server's clock does not step back across a loss of the token counter; a promoted server's clock is \
-                at most 10 s behind; no proxy fails over behind an open connection; restored backups need a token reset",
+        token: "the server's clock does not step back across a loss of the token counter; a promoted server's \
+                clock is at most 10 s behind its predecessor's; no proxy fails over behind an open connection; \
+                the counter is not lowered in a running server (restart the server after restoring a dump into \
+                it)",
         exclusion: "the server ending a session (an operator, a restart), which frees its locks a few \
                     milliseconds before the holder is notified, or before its next renewal if the connection \
                     is also broken; another client locking the same key with hold=rows",

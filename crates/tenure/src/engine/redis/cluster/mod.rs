@@ -57,17 +57,16 @@ pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn crate::c
 pub(crate) fn guarantees() -> Guarantees {
     Guarantees {
         engine: ENGINE,
-        token: "one counter per slot and prefix, which moves with its slot. If a failover, a restart or FLUSHALL loses \
-                the counter or its last increments, tokens still increase as long as the clock of the node that issues \
-                the next token is behind by less than that event took, and by at most 10 s. If the old primary regains \
-                its slots behind an open connection, that is detected within 10 s; tokens issued in that time may be \
-                too small",
+        token: "if a failover, a restart or FLUSHALL loses a slot's token counter or its last increments, the \
+                clock of the node that issues the next token is behind by less than that event took, and by at \
+                most 10 s; no former primary regains its slots behind an open connection (that is detected \
+                within 10 s, and tokens issued in that time may be too small)",
         exclusion: "a failover to a replica that had not received the last writes, or whose clock is ahead; \
                     a primary that is partitioned from the other nodes, for up to cluster-node-timeout; a \
                     node's clock that steps forward; a slot migration to a primary whose clock is ahead, \
                     which ends locks early and ages run records by the offset; a failover during a slot \
                     migration; a restart that loses the last writes; eviction, FLUSHALL or DEL of a held \
-                    key by another client. An Active-Active or geo-replicated database grants each key \
+                    key by another client; an Active-Active or geo-replicated database, which grants each key \
                     once in each region",
         ..super::guarantees()
     }
@@ -113,18 +112,8 @@ impl Options {
         Options::with_settings(text, &Settings::default())
     }
 
-    /// Connects with a URL and the choices of a builder.
-    pub(crate) async fn open(
-        url: &str,
-        settings: &Settings,
-        background: &Background,
-    ) -> Result<Arc<dyn crate::contract::Engine>> {
-        let options = Options::with_settings(url, settings).map_err(|error| error.engine(ENGINE))?;
-        Ok(Arc::new(options.connect(background).await?))
-    }
-
     /// Parses a URL, and applies the choices of a builder.
-    fn with_settings(text: &str, settings: &Settings) -> Result<Options> {
+    pub(crate) fn with_settings(text: &str, settings: &Settings) -> Result<Options> {
         let url = ServerOptions::parse_url(text, &["redis+cluster", "rediss+cluster"])?;
         let nodes = ServerOptions::for_each_server(&url, settings)?;
         let seeds = nodes.iter().map(|node| Address { host: node.host.clone(), port: node.port }).collect();

@@ -100,9 +100,8 @@ pub(crate) fn guarantees() -> Guarantees {
         wakes: Wakes::Push,
         notes: false,
         ends: Ends::Term,
-        token: "the clocks of a majority of the servers, which must agree to within 10 s and must not step. \
-                Tokens keep increasing even if servers restart without their data, provided that no server \
-                evicts keys",
+        token: "the clocks of a majority of the servers agree to within 10 s, and do not step; no server evicts \
+                keys (a restart without data does no harm)",
         exclusion: "server clocks that step forward; eviction or DEL of a held key on a server that granted \
                     it; a loss of data whose quarantine is cut short, by `tenure init` or by a client with a \
                     smaller `max_ttl`; the replacement of a majority of the servers within one TTL",

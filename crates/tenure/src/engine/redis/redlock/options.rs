@@ -13,7 +13,6 @@ use super::{DEFAULT_MAX_TTL, MIN_TTL, Redlock};
 use crate::base::background::Background;
 use crate::base::error::Result;
 use crate::base::time::DEFAULT_TIMEOUT;
-use crate::contract::Engine;
 use crate::engine::redis::options::{Options as ServerOptions, invalid};
 use crate::engine_common::credentials::Credentials;
 use crate::engine_common::settings::Settings;
@@ -53,18 +52,8 @@ impl Options {
         Options::with_settings(text, &Settings::default())
     }
 
-    /// Connects with a URL and the choices of a builder.
-    pub(crate) async fn open(
-        url: &str,
-        settings: &Settings,
-        background: &Background,
-    ) -> Result<Arc<dyn Engine>> {
-        let options = Options::with_settings(url, settings).map_err(|error| error.engine(super::ENGINE))?;
-        Ok(Arc::new(options.connect(background).await?))
-    }
-
     /// Parses a URL, and applies the choices of a builder.
-    fn with_settings(text: &str, settings: &Settings) -> Result<Options> {
+    pub(crate) fn with_settings(text: &str, settings: &Settings) -> Result<Options> {
         let url = ServerOptions::parse_url(text, &["redlock", "redlocks"])?;
         let servers = ServerOptions::for_each_server(&url, settings)?;
         if !VOTER_COUNT.contains(&servers.len()) {

@@ -236,7 +236,7 @@ fn busy_not_queued(blocker: Blocker) -> Busy {
 
 fn tokens_went_back() -> Error {
     Error::new(ErrorKind::Internal, "the database's token counter went backward during an open connection")
-        .advice("check whether a backup was restored, and see Guarantees in docs/engines/postgres.md")
+        .advice("check whether a backup was restored, and correct the server's clock if it is behind")
 }
 
 #[cfg(test)]

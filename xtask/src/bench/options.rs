@@ -43,10 +43,10 @@ Options of peers and growth:
   --report            Measure nothing, and make the tables and plots from the results file
   --results FILE      Append the raw results to FILE [default: target/bench/peers.jsonl or growth.jsonl]
   --plots DIR         Write the SVG plots into DIR [default: target/bench]
-  --round-ms N        Measure in rounds of N milliseconds [default: 1400 for peers, 500 for growth]
+  --round-ms N        Measure in rounds of N milliseconds [default: 5000 for peers, 500 for growth]
 
 Options of peers:
-  --runs N            Report the median of N interleaved runs [default: 3]
+  --runs N            Report the median of N interleaved runs [default: 5]
   --tenure NAME=PATH  Measure this build of the command. Repeat it to compare builds with the first [default: a release build]
 
 Options of growth:
@@ -92,8 +92,8 @@ impl Options {
             names: Vec::new(),
             results: work_folder(root).join(format!("{subcommand}.jsonl")),
             plots: work_folder(root),
-            round: Duration::from_millis(if is_peers { 1400 } else { 500 }),
-            runs: if is_peers { 3 } else { 1 },
+            round: Duration::from_millis(if is_peers { 5000 } else { 500 }),
+            runs: if is_peers { 5 } else { 1 },
             counts: 1..=u32::MAX,
             commands: Vec::new(),
             baseline: std::env::var("BASELINE").ok().filter(|_| is_peers),

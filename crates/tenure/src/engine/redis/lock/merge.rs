@@ -1,5 +1,5 @@
-//! Merges the uncontended acquires and releases of one batch, and its takes from rate limits. That halves the server's
-//! work for each of them.
+//! Merges the uncontended acquires and releases of one batch, and its takes from rate limits. That reduces the
+//! server's work for each of them.
 //!
 //! | Requests | Merged form |
 //! | --- | --- |

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Checks that the programs in TENURE, SECKILL and FENCE_PROBE open the data that a released version stored.
+# Checks that the programs in TENURE, SECKILL, FENCE_PROBE and RATE_PROBE open the data that a released version stored.
 #
 #     released/check.sh COMMIT [FIXTURE...]
 #
@@ -89,6 +89,19 @@ check_kept_record() {
     [[ $out == *'"state":"done"'* && $out != *keep=* ]] || fail "tenure who misreads a record with an expiry: $out"
 }
 
+check_registered_job() {
+    expect_status 0 "$TENURE" jobs --json reports/leap
+    [[ $out == *'"state":"registered"'*"$(recorded registered)"* ]] || fail "tenure jobs misreads a registered job: $out"
+}
+
+# The burst must return at the recorded time, give or take the minute that a command may last.
+check_rate_limit() {
+    local delay=$(($(recorded refilled) - $(date +%s)))
+    [ $delay -gt 0 ] || delay=0
+    expect_status 0 "$RATE_PROBE" "$url" 'api/größe 100%'
+    ((out > delay - 60 && out < delay + 60)) || fail "the rate limit regains its burst in $out s instead of $delay s"
+}
+
 check_locks() {
     local token summary='tokens increase'
     export TENURE_URL=$url
@@ -114,6 +127,14 @@ check_locks() {
     if has_expiring_records; then
         check_kept_record
         summary+=', records expire'
+    fi
+    if [ -n "$(recorded registered)" ]; then
+        check_registered_job
+        summary+=', a job stays registered'
+    fi
+    if [ -n "$(recorded refilled)" ]; then
+        check_rate_limit
+        summary+=', a rate limit refills on time'
     fi
     expect_status 0 "$TENURE" run orders/43 -- true
     expect_status 0 "$TENURE" who

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Uses each store with the programs in TENURE, SECKILL and FENCE_PROBE, and saves the result in released/COMMIT.
+# Uses each store with the programs in TENURE, SECKILL, FENCE_PROBE and RATE_PROBE, and saves it in released/COMMIT.
 #
 #     cargo xtask download cloud released/make.sh COMMIT [FIXTURE...]
 #
@@ -48,6 +48,17 @@ run_jobs() {
     record expiring records
 }
 
+# The job is due for one second in four years, so this call only registers it.
+register_job() {
+    run "$TENURE" run --engine "$url" --schedule '0 0 29 2 *' --tz UTC --catch-up 1s reports/leap -- false
+    record registered "$("$TENURE" jobs --engine "$url" --json reports/leap | grep -o '"schedule":.*"next_due_at":"[^"]*"')"
+}
+
+use_rate_limit() {
+    [ "$(run "$RATE_PROBE" "$url" 'api/größe 100%')" = 0 ] || fail 'the rate limit denied its first burst'
+    record refilled $(($(date +%s) + 50 * 86400))
+}
+
 use_locks() {
     local token holders=() ttl=30d
     case $fixture in
@@ -60,6 +71,8 @@ use_locks() {
     done
     record token "$token"
     run_jobs
+    register_job
+    if has_rate_limits; then use_rate_limit; fi
     mkfifo "$scratch/input"
     start_holder jobs/rebuild --ttl $ttl
     if has_modes; then

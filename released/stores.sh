@@ -11,6 +11,7 @@ set -uo pipefail
 TENURE=${TENURE:-tenure}
 SECKILL=${SECKILL:-seckill}
 FENCE_PROBE=${FENCE_PROBE:-fence_probe}
+RATE_PROBE=${RATE_PROBE:-rate_probe}
 unset TENURE_URL TENURE_URL_FILE SECKILL_DB SECKILL_CACHE SECKILL_LOCK
 # Debian installs PostgreSQL's programs outside the default path.
 PATH=$(printf '%s\n' /usr/lib/postgresql/*/bin | sort -V | tail -n 1):$PATH
@@ -28,6 +29,8 @@ fail() {
 
 # Whether the engine has shared locks and permits.
 has_modes() { [[ ! $fixture =~ ^(postgres-session|kubernetes|s3)$ ]]; }
+
+has_rate_limits() { [[ $fixture =~ ^(sqlite|redis|postgres|postgres-session|mysql)$ ]]; }
 
 begin() {
     scratch=$(mktemp -d)

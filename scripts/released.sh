@@ -3,7 +3,7 @@
 #
 #     scripts/released.sh list             prints the commits of the numbered versions instead, oldest first
 #     scripts/released.sh source COMMIT    the source tree, in target/released/COMMIT/source
-#     scripts/released.sh build COMMIT     tenure, seckill and fence_probe, in target/released/COMMIT/bin
+#     scripts/released.sh build COMMIT     tenure, seckill and the probes, in target/released/COMMIT/bin
 #
 # Both results are cached. `build` uses the features of the test build, which exist since bd52f63. It includes the
 # engines for Kubernetes and S3 if the version has them.
@@ -49,20 +49,23 @@ copy_dependencies() { # DESTINATION
 }
 
 build() {
-    local work=$folder/work features=tenure/full,tenure/tls-ring,tenure-cli/lab
+    local work=$folder/work features=tenure/full,tenure/tls-ring,tenure-cli/lab probes=(fence_probe) probe
     extract "$work"
     [ ! -d "$work/crates/tenure-kubernetes" ] || features+=,tenure-cli/kubernetes,tenure-cli/s3,tenure-testkit/s3
     say "building $commit; this happens once, and takes minutes"
     copy_dependencies "$work/target/debug"
-    # No command sets a high-water mark, so today's probe is compiled against the released library.
-    install -D -m 644 crates/tenure-testkit/examples/fence_probe.rs "$work/crates/tenure-testkit/examples/fence_probe.rs"
+    # No command sets a high-water mark or a rate limit, so today's probes are compiled against the released library.
+    [ ! -e "$work/docs/guides/rate-limits.md" ] || probes+=(rate_probe)
+    for probe in "${probes[@]}"; do
+        install -D -m 644 {.,"$work"}/crates/tenure-testkit/examples/"$probe".rs
+    done
     # Cargo sets these variables for a test that calls this script. Build scripts that read them would run again.
     unset "${!CARGO_PKG_@}" "${!CARGO_MANIFEST_@}"
     # The profile and the features are those of scripts/test.sh. Otherwise Cargo could not use the copied crates.
     cargo build --manifest-path "$work/Cargo.toml" --target-dir "$work/target" --locked --profile test --workspace \
-        --no-default-features --features "$features" --bin tenure --bin seckill --example fence_probe >&2
+        --no-default-features --features "$features" --bin tenure --bin seckill "${probes[@]/#/--example=}" >&2
     mkdir "$work/bin"
-    cp "$work"/target/debug/{tenure,seckill,examples/fence_probe} "$work/bin/"
+    cp "$work"/target/debug/{tenure,seckill,examples/*_probe} "$work/bin/"
     mv "$work/bin" "$folder/bin"
     rm -rf "$work"
 }

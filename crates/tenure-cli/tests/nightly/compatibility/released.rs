@@ -24,9 +24,8 @@ fn script(name: &str, commit: &str) -> Command {
 fn check_fixture(commit: &str, fixture: &str) {
     let mut check = script("check.sh", commit);
     check.env("TENURE_LAUNCHER", launcher::program());
-    if fixture.starts_with("fence-") {
-        check.env("FENCE_PROBE", tenure_testkit::examples::folder().join("fence_probe"));
-    }
+    let examples = tenure_testkit::examples::folder();
+    check.env("FENCE_PROBE", examples.join("fence_probe")).env("RATE_PROBE", examples.join("rate_probe"));
     check
         .arg(fixture)
         .launch()

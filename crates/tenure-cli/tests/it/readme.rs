@@ -103,3 +103,12 @@ fn the_transcript_is_reproduced() {
     assert_eq!(normalize(&transcript), normalize(&expected), "the command now prints:\n{transcript}");
     assert_eq!(holders.len(), 1);
 }
+
+#[test]
+fn the_alert_does_not_pass_on_a_store_that_lacks_the_job() {
+    let readme = read("README.md");
+    let alert = readme.split(['\n', '`']).find(|text| text.starts_with("tenure jobs --check")).unwrap();
+    let checkout = Checkout::new();
+    checkout.shell("\"$0\" run --tick 1 other -- true").exits(0);
+    checkout.shell(&alert.replacen("tenure", "\"$0\"", 1)).exits(1).says("\"backup\"");
+}

@@ -17,7 +17,7 @@ use std::process::ExitCode;
 
 use crate::commands::cli::{self, Command};
 use crate::exit::Exit;
-use crate::output::log;
+use crate::output::{log, stderr};
 
 mod args;
 mod client;
@@ -59,6 +59,7 @@ fn main() -> ExitCode {
     let exit =
         panic::catch_unwind(AssertUnwindSafe(|| commands::execute(cli.command).unwrap_or_else(log::report)));
     let exit = exit.unwrap_or(Exit::Internal);
+    stderr::flush_at_exit();
     if runs_a_command {
         signals::propagate_interrupt(exit);
     }

@@ -26,9 +26,28 @@ pub(crate) mod who;
 use self::cli::Command;
 use crate::cloud;
 use crate::exit::{Exit, Failure};
+use crate::output::stderr;
+
+/// Whether a subcommand must continue while its log is blocked. The others wait for the reader, so that their messages
+/// are complete, and in order with their results.
+fn queues_messages(command: &Command) -> bool {
+    match command {
+        Command::Run(_)
+        | Command::CronAttempt
+        | Command::Elect(_)
+        | Command::Observe(_)
+        | Command::Hold(_) => true,
+        Command::Cron(cron) => !cron.check,
+        _ => false,
+    }
+}
 
 /// Runs a subcommand on a single-threaded runtime.
 pub(crate) fn execute(command: Command) -> Result<Exit, Failure> {
+    if queues_messages(&command) {
+        stderr::start_queue()
+            .map_err(|error| Exit::Internal.because(format!("cannot start a thread: {error}")))?;
+    }
     cloud::register()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime

@@ -1,6 +1,6 @@
 //! Messages to the user: one line each on standard error, prefixed with `tenure:`.
 
-use std::io::{IsTerminal, Write};
+use std::io::{self, IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{LazyLock, OnceLock};
 
@@ -11,6 +11,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::exit::{Exit, Failure};
 use crate::output::names::escape_for_terminal;
+use crate::output::stderr;
 
 /// Whether notices are suppressed.
 static QUIET: AtomicBool = AtomicBool::new(false);
@@ -49,14 +50,13 @@ pub(crate) fn is_quiet() -> bool {
     QUIET.load(Ordering::Relaxed)
 }
 
-/// Prints a message, even with `--quiet`. A write error is ignored, because it is not a reason to exit.
+/// Prints a message, even with `--quiet`.
 pub(crate) fn message(text: &str) {
     let mut text = ARGUMENTS.text(text);
     if let Some(redactor) = ENGINE_URL.get() {
         text = redactor.text(&text);
     }
-    // One write keeps the line whole if several processes share the log.
-    let _ = std::io::stderr().write_all(format!("tenure: {}\n", escape_for_terminal(&text)).as_bytes());
+    stderr::write(format!("tenure: {}\n", escape_for_terminal(&text)));
 }
 
 /// Prints an informational message, unless `--quiet` was passed.
@@ -69,7 +69,7 @@ pub(crate) fn notice(text: &str) {
 /// Prints an expected outcome, but only on a terminal or with `--verbose`. Cron would otherwise send a mail for each
 /// run.
 pub(crate) fn expected(verbosity: Verbosity, text: &str) {
-    if verbosity == Verbosity::Verbose || std::io::stderr().is_terminal() {
+    if verbosity == Verbosity::Verbose || io::stderr().is_terminal() {
         notice(text);
     }
 }
@@ -86,11 +86,26 @@ pub(crate) fn enable_job_warnings() {
 
 fn enable_warnings(target: &str) {
     let format = tracing_subscriber::fmt().with_max_level(LevelFilter::WARN);
-    let format = format.without_time().with_target(false).with_ansi(false).with_writer(|| ARGUMENTS.stderr());
+    let format = format.without_time().with_target(false).with_ansi(false).with_writer(|| WarningWriter);
     // Other crates may log secrets, such as a reply with cloud credentials that they cannot parse.
     let own_crates = Targets::new().with_target(target, LevelFilter::WARN);
     // A second call fails, which is harmless.
     let _ = format.finish().with(own_crates).try_init();
+}
+
+/// Receives each of the library's warnings in one write. It never fails, because the subscriber would report the
+/// failure on standard error, and panic if that failed too.
+struct WarningWriter;
+
+impl Write for WarningWriter {
+    fn write(&mut self, warning: &[u8]) -> io::Result<usize> {
+        stderr::write(ARGUMENTS.text(&String::from_utf8_lossy(warning)));
+        Ok(warning.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// Prints the reason for an exit status, and returns the status.

@@ -10,5 +10,6 @@ pub(crate) mod log;
 pub(crate) mod names;
 pub(crate) mod progress;
 pub(crate) mod prompt;
+pub(crate) mod stderr;
 pub(crate) mod streams;
 pub(crate) mod waiting;

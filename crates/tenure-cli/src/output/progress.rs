@@ -1,9 +1,11 @@
 //! A status line at the bottom of a terminal.
 
-use std::io::{IsTerminal, Write, stderr};
+use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use tenure::Moment;
+
+use crate::output::stderr;
 
 /// A line that is redrawn, and gone when dropped. Prints nothing unless standard error is a terminal.
 pub(crate) struct Progress {
@@ -22,14 +24,14 @@ impl Progress {
 
     /// Replaces the previous text.
     pub(crate) fn draw(&mut self, text: &str) {
-        if !stderr().is_terminal() {
+        if !io::stderr().is_terminal() {
             return;
         }
-        let size = rustix::termios::tcgetwinsize(stderr()).ok().filter(|size| size.ws_col > 0);
+        let size = rustix::termios::tcgetwinsize(io::stderr()).ok().filter(|size| size.ws_col > 0);
         // A full line would wrap, and could then not be erased.
         let width = size.map_or(80, |size| usize::from(size.ws_col).max(20)) - 1;
         let text: String = text.chars().take(width).collect();
-        let _ = write!(stderr(), "\r\x1b[K{text}");
+        stderr::write(format!("\r\x1b[K{text}"));
         self.is_drawn = true;
     }
 
@@ -43,7 +45,7 @@ impl Progress {
 impl Drop for Progress {
     fn drop(&mut self) {
         if self.is_drawn {
-            let _ = write!(stderr(), "\r\x1b[K");
+            stderr::write("\r\x1b[K".to_owned());
         }
     }
 }

@@ -37,6 +37,7 @@ use crate::errors;
 use crate::exit::{Exit, Failure};
 use crate::output::log::{self, Verbosity};
 use crate::output::names::quoted;
+use crate::output::stderr;
 
 /// How long recording the result of a run may take before the wait is reported.
 const REPORT_SLOW_RECORD_AFTER: Duration = Duration::from_secs(5);
@@ -192,22 +193,31 @@ impl<'a> Job<'a> {
                 ));
             }
         }
+        self.flush_log(held, session).await?;
         let Some(before) = &self.before else { return Ok(()) };
-        let signal_before = before.run(self, held, LeasePolicy::Required, session).await;
-        let is_lost = held.remaining().is_zero();
-        if signal_before.is_none() && !is_lost {
-            return Ok(());
+        let prepared = match before.run(self, held, LeasePolicy::Required, session).await {
+            None => self.flush_log(held, session).await,
+            Some(signal) => Err(Abort::Signal(signal)),
+        };
+        let Err(abort) = prepared else { return Ok(()) };
+        // The `before` hook may have taken effect, so the `after` hook must get the chance to undo it.
+        match (abort, self.run_after_hook(held, session).await) {
+            (Abort::Lost, Some(signal)) => Err(Abort::Signal(signal)),
+            (abort, _) => Err(abort),
         }
-        if is_lost {
+    }
+
+    /// Lets the queued messages precede the output of the next program, and checks that it may still start.
+    async fn flush_log(&self, held: &Held, session: &mut Session) -> Result<(), Abort> {
+        // With a short TTL, a longer wait could reach into the grace period.
+        let flushing = time::timeout(self.ttl / 20, stderr::flush());
+        let _ = session.signals.interrupt(flushing).await.map_err(Abort::Signal)?;
+        if held.remaining().is_zero() {
             let (key, cause) = held.lost().await;
             report_loss_before_start(held, key, cause);
+            return Err(Abort::Lost);
         }
-        // The `before` hook may have taken effect, so the `after` hook must get the chance to undo it.
-        let signal_after = self.run_after_hook(held, session).await;
-        match signal_before.or(signal_after) {
-            Some(signal) => Err(Abort::Signal(signal)),
-            None => Err(Abort::Lost),
-        }
+        Ok(())
     }
 
     /// Runs the `after` hook, and returns the stop signal that arrived meanwhile, if any.

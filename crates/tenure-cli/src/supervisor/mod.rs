@@ -27,6 +27,7 @@
 //! # Threads
 //!
 //! In `tenure`, all of this code runs in one task on the main thread. The library renews the lease on its own threads.
+//! Messages are [queued](crate::output::stderr), so a blocked log stalls none of them.
 //! The supervisor has no async runtime. The two processes share no memory, so there are no mutexes.
 //!
 //! # Invariants

@@ -44,7 +44,7 @@ use super::executable;
 use super::process_tree::{ProcessTree, Scope};
 use super::protocol::{OnLost, Order, Report, Setup, Start, decode, encode};
 use crate::exit::Exit;
-use crate::output::log;
+use crate::output::{log, stderr};
 use crate::platform::{self, Process, Waiter};
 
 /// The first argument of the supervisor's command line. It is internal, so `--help` does not list it.
@@ -113,6 +113,8 @@ fn receive_start(mut channel: &UnixStream) -> io::Result<Option<(Start, Vec<Owne
 pub(crate) fn main(command: &[OsString]) -> Exit {
     match serve(command) {
         Ok(()) => Exit::OK,
+        // `tenure` takes over only when this process has exited.
+        Err(_) if !stderr::is_writable() => Exit::Internal,
         Err(error) => log::explain(Exit::Internal, &format!("the command's supervisor failed: {error}")),
     }
 }

@@ -64,7 +64,8 @@ impl Terminal {
         if modes == Modes::Restore
             && let Some(settings) = &self.settings
         {
-            let _ = tcsetattr(&self.file, OptionalActions::Drain, settings);
+            // The release follows, so this must not wait for the output of a suspended terminal.
+            let _ = tcsetattr(&self.file, OptionalActions::Now, settings);
         }
     }
 

@@ -1,5 +1,6 @@
 //! Tests that run the `tenure` command as a process, against real servers.
 
+mod broken_log;
 mod codes;
 mod cron;
 mod databases;

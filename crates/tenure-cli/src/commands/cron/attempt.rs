@@ -29,7 +29,7 @@ use crate::commands::run::metrics::RunMetrics;
 use crate::exit::{Exit, Failure};
 use crate::output::last_run::RunSummary;
 use crate::output::names::quoted;
-use crate::output::{duration, log};
+use crate::output::{duration, log, stderr};
 use crate::platform;
 use crate::supervisor::job::{End, Job};
 use crate::supervisor::protocol::{decode, encode};
@@ -131,6 +131,8 @@ pub(crate) async fn attempt() -> Result<Exit, Failure> {
     if let Some(path) = &run.metrics_file {
         attempt.metrics.write(path, &run.lock.key, exit);
     }
+    // After the report, the runner may exit, which ends its container.
+    stderr::flush().await;
     // A runner that has died needs no report.
     let _ = reports.write_all(&encode(&attempt.report)).await;
     Ok(Exit::OK)

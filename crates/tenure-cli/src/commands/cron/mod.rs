@@ -53,7 +53,7 @@ pub(crate) struct Cron {
 
     /// Validate FILE without a store, print each job's next times, and propose the missing comments.
     #[arg(long)]
-    check: bool,
+    pub(super) check: bool,
 
     /// Start or run at most N jobs concurrently. Each needs its own connection to the store.
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u16).range(1..))]

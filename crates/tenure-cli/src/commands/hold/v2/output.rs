@@ -20,6 +20,7 @@ use super::event::Event;
 use super::fields::Id;
 use super::input::is_pipe_or_socket;
 use crate::exit::{Exit, Failure};
+use crate::output::stderr::MAX_BACKLOG_BYTES;
 
 /// No more requests are read while this many bytes of events wait for the client.
 const MAX_UNREAD_BYTES: usize = 16 * 1024 * 1024;
@@ -148,7 +149,7 @@ struct LogWriter(Arc<Output>);
 
 impl Write for LogWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if !self.0.is_stalled() {
+        if self.0.unwritten().len() < MAX_BACKLOG_BYTES {
             self.0.send(None, &Event::Log { message: String::from_utf8_lossy(bytes).trim() });
         }
         Ok(bytes.len())
@@ -156,5 +157,23 @@ impl Write for LogWriter {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn warnings_wait_for_a_stalled_client_until_the_backlog_is_full() {
+        let output = Arc::new(Output {
+            unwritten: Mutex::default(),
+            has_events: Notify::new(),
+            is_stalled: watch::Sender::new(true),
+        });
+        for _ in 0..3 {
+            LogWriter(output.clone()).write_all(&vec![b'x'; MAX_BACKLOG_BYTES / 2]).unwrap();
+        }
+        assert_eq!(String::from_utf8_lossy(&output.unwritten()).lines().count(), 2);
     }
 }

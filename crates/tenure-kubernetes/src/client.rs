@@ -88,7 +88,10 @@ async fn refresh_credentials(shared: Arc<Shared>, mut source: Config, mut refres
         refresh_in = match &logged_in {
             Ok((resolved, _)) => resolved.refresh_in,
             Err(error) => {
-                tracing::warn!(%error, "the credentials for Kubernetes could not be refreshed");
+                let error = error.clone();
+                tenure::log_off_renewal_thread(move || {
+                    tracing::warn!(%error, "the credentials for Kubernetes could not be refreshed");
+                });
                 Some(REFRESH_RETRY_DELAY)
             }
         };

@@ -23,10 +23,11 @@
 
 #![allow(clippy::disallowed_methods, reason = "this module provides time and random numbers to all others")]
 
+use std::cell::OnceCell;
 use std::fmt;
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Condvar, mpsc};
+use std::sync::{Arc, Condvar, Weak, mpsc};
 use std::time::Duration;
 
 use rand::rngs::SmallRng;
@@ -45,6 +46,20 @@ const OWN_THREADS: usize = 2;
 
 /// How long to wait for a thread to end. The thread only has to finish the poll in progress.
 const STOP_TIMEOUT: Duration = Duration::from_millis(100);
+
+thread_local! {
+    /// Set only on a renewal thread, to the client that owns it.
+    static RENEWS_FOR: OnceCell<Weak<Inner>> = const { OnceCell::new() };
+}
+
+/// Runs `log` here, or on the request runtime if this is a renewal thread. The program's subscriber may block, and that
+/// thread must keep renewing leases and reporting losses.
+pub fn log_off_renewal_thread(log: impl FnOnce() + Send + 'static) {
+    match RENEWS_FOR.with(|client| client.get()?.upgrade()) {
+        Some(client) => Background(client).spawn(async move { log() }),
+        None => log(),
+    }
+}
 
 /// A monotonic clock that keeps running while the machine is suspended.
 pub trait Clock: fmt::Debug + Send + Sync + 'static {
@@ -189,7 +204,8 @@ impl Background {
     ) -> Background {
         let has_only_a_renewal_thread = threads.len() == 1;
         let callers_runtime = has_only_a_renewal_thread.then(|| Arc::new(ShutdownWatch::new(&requests)));
-        Background(Arc::new(Inner {
+        let has_renewal_thread = !threads.is_empty();
+        let inner = Arc::new(Inner {
             requests,
             renewals,
             callers_runtime,
@@ -198,7 +214,13 @@ impl Background {
             random: Mutex::new(random),
             pending: Pending::default(),
             threads: Mutex::new(threads),
-        }))
+        });
+        if has_renewal_thread {
+            let client = Arc::downgrade(&inner);
+            // This is the first task of that thread.
+            inner.renewals.spawn(async move { RENEWS_FOR.with(|cell| cell.set(client)) });
+        }
+        Background(inner)
     }
 
     /// Returns the current time by the client's clock.

@@ -53,7 +53,7 @@ use super::hold::{Hold, LossCause, Settings};
 use super::pause::watch_for_pause;
 use super::queue_entry::QueueEntry;
 use super::undo::ReleaseTime;
-use crate::base::background::Background;
+use crate::base::background::{Background, log_off_renewal_thread};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::{Key, Owner};
 use crate::base::observe::RenewalMeters;
@@ -130,7 +130,9 @@ impl Renewer {
             if error.is_cancelled() {
                 return;
             }
-            tracing::error!(%error, "the renewer panicked and was restarted; please report this bug");
+            log_off_renewal_thread(move || {
+                tracing::error!(%error, "the renewer panicked and was restarted; please report this bug");
+            });
         }
     }
 
@@ -248,7 +250,7 @@ impl Renewer {
                 on_loss(ReleaseTime::AfterValidity);
             }
             for (key, error) in due.overdue {
-                self.warn(key, error, "a lease renewal is overdue");
+                warn(key, error, "a lease renewal is overdue");
             }
             if !due.requests.is_empty() {
                 self.start_batches(due.requests);
@@ -376,13 +378,13 @@ impl Renewer {
             let _ = done.send(result);
         }
         if let Some(error) = failure {
-            self.warn(request.stake.key, error, "lease renewal failed");
+            warn(request.stake.key, error, "lease renewal failed");
         }
     }
+}
 
-    fn warn(&self, key: Key, error: Error, message: &'static str) {
-        self.background.spawn(async move { tracing::warn!(%key, %error, "{message}") });
-    }
+fn warn(key: Key, error: Error, message: &'static str) {
+    log_off_renewal_thread(move || tracing::warn!(%key, %error, "{message}"));
 }
 
 /// Returns the error for an operation on a lost lease.

@@ -13,6 +13,7 @@ use super::registry::QueueId;
 use super::serve::{queue_job, release_and_serve, serve};
 use super::turn::Turn;
 use super::waiting::Waiting;
+use crate::base::background::log_off_renewal_thread;
 use crate::base::error::{Error, ErrorKind, Result, closed};
 use crate::base::key::Token;
 use crate::base::time::Moment;
@@ -220,8 +221,7 @@ impl LocalQueue {
                 queue.hold_lost(&client, &lost, time);
                 let Stake { key, owner, .. } = lost.stake();
                 let cause = lost.loss().map(tracing::field::display);
-                // This runs on the renewer's thread, which a log writer must not block.
-                client.background.spawn(async move {
+                log_off_renewal_thread(move || {
                     tracing::warn!(target: LOG_TARGET, %key, %owner, cause, "lease lost");
                 });
             });

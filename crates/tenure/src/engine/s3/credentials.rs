@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
 use super::chain::Chain;
-use crate::base::background::Background;
+use crate::base::background::{Background, log_off_renewal_thread};
 use crate::base::callback::Isolation;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::unpoisoned::Mutex;
@@ -101,7 +101,10 @@ impl Shared {
             self.wait_until_due(pause).await;
             let fetched = origin.fetch().await;
             if let Err(error) = &fetched {
-                tracing::warn!(%error, "the credentials for S3 were not refreshed; the previous ones stay in use");
+                let cause = error.clone();
+                log_off_renewal_thread(move || {
+                    tracing::warn!(error = %cause, "the credentials for S3 were not refreshed; the previous ones stay in use");
+                });
             }
             let mut state = self.state();
             let is_new = fetched.as_ref().is_ok_and(|fetched| fetched.keys != state.current.keys);

@@ -44,6 +44,7 @@ use super::request::{Completion, Request, notify};
 use super::shared::{Shared, WriteScope};
 use super::socket::Reader;
 use super::{Connection, ConnectionGroup, LOG_TARGET, Subscriber};
+use crate::base::background::log_off_renewal_thread;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::contract::events::StoreEvent;
 use crate::engine::redis::handoff;
@@ -125,7 +126,10 @@ impl Task {
             }
             let Some(reader) = next.take() else { return };
             let Err(error) = self.serve(reader).await else { return };
-            tracing::debug!(target: LOG_TARGET, %error, "lost a connection to Redis");
+            let cause = error.clone();
+            log_off_renewal_thread(move || {
+                tracing::debug!(target: LOG_TARGET, error = %cause, "lost a connection to Redis");
+            });
             let failed = self.shared.lock().socket_broke(&error);
             notify(failed);
             self.last_error = Some(error);
@@ -335,7 +339,9 @@ impl Task {
                     // The old socket's subscriptions are gone, so later acquire requests must subscribe again.
                     self.shared.lock().subscribed.clear();
                     if self.shared.lock().generation > 0 {
-                        tracing::debug!(target: LOG_TARGET, "reconnected to Redis");
+                        log_off_renewal_thread(move || {
+                            tracing::debug!(target: LOG_TARGET, "reconnected to Redis");
+                        });
                         // Wakeups may have been lost while there was no socket.
                         if let Some(subscriber) = &self.subscriber {
                             subscriber.mailboxes.ask_all();

@@ -42,6 +42,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::probe::find_responsive_host;
 use super::{Dispatch, LOG_TARGET, Outcome, Step, StepResult};
+use crate::base::background::log_off_renewal_thread;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::time::Moment;
 use crate::contract::interest::Interest;
@@ -192,7 +193,11 @@ impl SessionTask {
         let mut shortened = loop {
             self.next_host = connection.host + 1;
             let Err(error) = self.serve(connection).await else { break None };
-            tracing::debug!(target: LOG_TARGET, session = self.params.id, %error, "a connection to ZooKeeper failed");
+            let session = self.params.id;
+            let cause = error.clone();
+            log_off_renewal_thread(move || {
+                tracing::debug!(target: LOG_TARGET, session, error = %cause, "a connection to ZooKeeper failed");
+            });
             self.fail_in_flight(&error);
             if error.kind() == ErrorKind::Denied {
                 final_failure = Failure::Broken(error);
@@ -215,12 +220,16 @@ impl SessionTask {
         self.watches.clear();
         on_end(EndedSession { id: self.params.id, kept_until: shortened.is_some().then_some(valid_until) });
         if let Some((connection, params)) = shortened {
-            tracing::warn!(
-                target: LOG_TARGET,
-                before = ?self.params.timeout(),
-                now = ?params.timeout(),
-                "ZooKeeper has shortened the timeout of a session, so its locks are lost"
-            );
+            let before = self.params.timeout();
+            let now = params.timeout();
+            log_off_renewal_thread(move || {
+                tracing::warn!(
+                    target: LOG_TARGET,
+                    ?before,
+                    ?now,
+                    "ZooKeeper has shortened the timeout of a session, so its locks are lost"
+                );
+            });
             self.keep_abandoned_alive(connection, params.timeout(), valid_until).await;
         }
     }

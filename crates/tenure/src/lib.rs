@@ -115,7 +115,7 @@ mod registry;
 
 pub use self::core::hold::LossCause;
 #[doc(hidden)]
-pub use crate::base::background::log_off_renewal_thread;
+pub use base::background::log_off_renewal_thread;
 pub use base::error::{Context, Error, ErrorKind, Result};
 pub use base::guarantees::Guarantees;
 pub use base::key::{Key, MAX_KEY_BYTES, Token};

@@ -23,7 +23,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "this module provides time and random numbers to all others")]
 
-use std::cell::OnceCell;
+use std::cell::RefCell;
 use std::fmt;
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -49,13 +49,13 @@ const STOP_TIMEOUT: Duration = Duration::from_millis(100);
 
 thread_local! {
     /// Set only on a renewal thread, to the client that owns it.
-    static RENEWS_FOR: OnceCell<Weak<Inner>> = const { OnceCell::new() };
+    static RENEWS_FOR: RefCell<Weak<Inner>> = const { RefCell::new(Weak::new()) };
 }
 
 /// Runs `log` here, or on the request runtime if this is a renewal thread. The program's subscriber may block, and that
 /// thread must keep renewing leases and reporting losses.
 pub fn log_off_renewal_thread(log: impl FnOnce() + Send + 'static) {
-    match RENEWS_FOR.with(|client| client.get()?.upgrade()) {
+    match RENEWS_FOR.try_with(|client| client.borrow().upgrade()).ok().flatten() {
         Some(client) => Background(client).spawn(async move { log() }),
         None => log(),
     }
@@ -205,7 +205,7 @@ impl Background {
         let has_only_a_renewal_thread = threads.len() == 1;
         let callers_runtime = has_only_a_renewal_thread.then(|| Arc::new(ShutdownWatch::new(&requests)));
         let has_renewal_thread = !threads.is_empty();
-        let inner = Arc::new(Inner {
+        let background = Background(Arc::new(Inner {
             requests,
             renewals,
             callers_runtime,
@@ -214,13 +214,18 @@ impl Background {
             random: Mutex::new(random),
             pending: Pending::default(),
             threads: Mutex::new(threads),
-        });
+        }));
         if has_renewal_thread {
-            let client = Arc::downgrade(&inner);
+            let client = background.clone();
             // This is the first task of that thread.
-            inner.renewals.spawn(async move { RENEWS_FOR.with(|cell| cell.set(client)) });
+            background.renewals().spawn(async move { client.mark_renewal_thread() });
         }
-        Background(inner)
+        background
+    }
+
+    /// Tells [`log_off_renewal_thread`] that the client's renewals depend on the current thread.
+    pub(crate) fn mark_renewal_thread(&self) {
+        RENEWS_FOR.set(Arc::downgrade(&self.0));
     }
 
     /// Returns the current time by the client's clock.

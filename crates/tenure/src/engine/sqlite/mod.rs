@@ -140,6 +140,7 @@ impl Sqlite {
         let work = move || {
             // Dropped when the thread ends, which disconnects `ended`.
             let _end_signal = end_signal;
+            worker_background.mark_renewal_thread();
             match Worker::open(&path, if_missing, &boot, worker_background) {
                 Ok((worker, liveness)) => {
                     let ready = (worker.database.path.clone(), worker.shared.clone(), liveness);

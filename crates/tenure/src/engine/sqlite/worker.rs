@@ -53,7 +53,7 @@ use super::options::IfMissing;
 use super::queue::Task;
 use super::shared::{Shared, notify};
 use super::transaction::{Effects, Handoff, SweepCursor, Transaction};
-use crate::base::background::Background;
+use crate::base::background::{Background, log_off_renewal_thread};
 use crate::base::error::Result;
 
 /// The number of transactions between two sweeps for expired rows.
@@ -103,7 +103,9 @@ impl Worker {
         while self.shared.queue.wait() {
             let outcome = std::panic::catch_unwind(AssertUnwindSafe(|| self.run_batch()));
             if outcome.is_err() {
-                tracing::error!("a request panicked in the SQLite worker thread; please report this");
+                log_off_renewal_thread(move || {
+                    tracing::error!("a request panicked in the SQLite worker thread; please report this");
+                });
                 self.roll_back();
             }
         }
@@ -114,7 +116,9 @@ impl Worker {
         if !self.database.connection.is_autocommit()
             && let Err(error) = self.database.connection.execute_batch("ROLLBACK")
         {
-            tracing::warn!(%error, "a transaction could not be rolled back");
+            log_off_renewal_thread(move || {
+                tracing::warn!(%error, "a transaction could not be rolled back");
+            });
         }
     }
 
@@ -199,10 +203,13 @@ impl Worker {
         if self.database.is_in_place() {
             return Ok(());
         }
-        tracing::warn!(
-            file = %self.database.path.display(),
-            "the database was deleted or replaced, so the locks that were held in it are lost"
-        );
+        let path = self.database.path.clone();
+        log_off_renewal_thread(move || {
+            tracing::warn!(
+                file = %path.display(),
+                "the database was deleted or replaced, so the locks that were held in it are lost"
+            );
+        });
         let mut database =
             Database::open(&self.database.path, self.database.if_missing, &self.database.boot)?;
         database.initialize(&self.shared.me)?;

@@ -20,6 +20,7 @@ use tokio_postgres::types::Type;
 use super::backend::{Backend, backend_of, pooler_detected};
 use super::worker::{Command, Request};
 use super::{Shared, Value, dispatch};
+use crate::base::background::log_off_renewal_thread;
 use crate::base::error::Result;
 use crate::engine::postgres::connection::{Connection, check_server, dial, drive, drive_while};
 use crate::engine_common::sql::timeouts::lock_timeout;
@@ -124,9 +125,9 @@ async fn reopen(shared: &Shared) -> Control {
         shared.set_reopen_error(opened.as_ref().err().cloned());
         match opened {
             Ok(control) => return control,
-            Err(error) => {
-                tracing::warn!(%error, "the session that listens for notifications could not be reopened; waiters poll until it is")
-            }
+            Err(error) => log_off_renewal_thread(move || {
+                tracing::warn!(%error, "the session that listens for notifications could not be reopened; waiters poll until it is");
+            }),
         }
         background.sleep_until(background.now() + background.jitter(RECONNECT_DELAY)).await;
     }

@@ -16,7 +16,7 @@
 //! | [`worker`] | One task per session, which owns the session and the state of its locks. |
 //! | [`control`] | One task for notifications, queries and the termination of abandoned sessions. |
 //!
-//! The tasks run on the client's request runtime. They communicate through channels and the fields of [`Shared`], and
+//! The tasks run on the client's renewal runtime. They communicate through channels and the fields of [`Shared`], and
 //! use no mutex.
 
 mod backend;
@@ -39,7 +39,7 @@ use self::shared::Shared;
 use self::worker::{Command, MIN_IDLE_TIMEOUT, Request, Worker};
 use super::connection::dial;
 use super::{revision, schema};
-use crate::base::background::Background;
+use crate::base::background::{Background, log_off_renewal_thread};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::{Ends, Guarantees, Wakes};
 use crate::base::key::{Key, Owner};
@@ -130,8 +130,9 @@ pub(super) async fn open(options: super::Options, background: &Background) -> Re
     let (abandoned, to_terminate) = mpsc::unbounded_channel();
     let shared = Arc::new(Shared::new(options, background, abandoned));
     // Renewals cannot have a separate connection, because only a lock's own session can prove that it is held.
-    let requests = background.requests();
-    let (connections, control) = run_on(requests, open_all(shared.clone())).await?;
+    // The sessions therefore run on the renewal thread, which neither a log writer nor the program can block.
+    let renewals = background.renewals();
+    let (connections, control) = run_on(renewals, open_all(shared.clone())).await?;
     let mut workers = Vec::new();
     let mut stalls = Vec::new();
     for connection in connections {
@@ -139,9 +140,9 @@ pub(super) async fn open(options: super::Options, background: &Background) -> Re
         let worker = Worker::new(shared.clone(), commands, Some(connection));
         workers.push(sender);
         stalls.push(worker.stalls());
-        requests.spawn(worker.run());
+        renewals.spawn(worker.run());
     }
-    requests.spawn(control::run(shared.clone(), to_terminate, workers.clone(), control));
+    renewals.spawn(control::run(shared.clone(), to_terminate, workers.clone(), control));
     // The engine is built before the check, so that dropping it ends the workers if the caller is cancelled.
     let sessions = Sessions {
         shared,
@@ -180,7 +181,11 @@ fn worker_index(lock: i64, workers: usize) -> usize {
 
 /// Logs and counts a release for which the server reported that the session did not hold the lock.
 fn report_missing_lock() {
-    tracing::warn!("the server had no lock to release, because something else unlocked it in this session");
+    log_off_renewal_thread(move || {
+        tracing::warn!(
+            "the server had no lock to release, because something else unlocked it in this session"
+        );
+    });
     crate::base::observe::Counter::new("tenure_session_unlocks_refused_total", &[("engine", NAME)])
         .increment(1);
 }

@@ -24,7 +24,7 @@
 //!
 //! # Threads and locks
 //!
-//! The worker is a single task on the client's request runtime, and it alone accesses its state, so it needs no mutex.
+//! The worker is a single task on the client's renewal runtime, and it alone accesses its state, so it needs no mutex.
 //! Callers and the control session send it [`Command`]s. Callers also watch whether it is stalled.
 //!
 //! # Invariants
@@ -64,6 +64,7 @@ use self::lock_state::{Held, LockState, Waiter};
 use self::renewals::answer_all;
 use super::backend::{Session, SessionConnection};
 use super::{Shared, reply_overdue};
+use crate::base::background::log_off_renewal_thread;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::{Key, Owner};
 use crate::base::time::{Moment, refresh_interval};
@@ -336,11 +337,15 @@ impl Worker {
             entry.scheduled_check = None;
             !entry.waiting.is_empty()
         });
-        if !lost.is_empty() {
-            tracing::warn!(%error, holds = lost.len(), "a session ended, and its locks are lost");
-        }
+        let holds = lost.len();
         for owner in lost {
             self.shared.events.send_loss_hint(owner);
+        }
+        if holds > 0 {
+            let error = error.clone();
+            log_off_renewal_thread(move || {
+                tracing::warn!(%error, holds, "a session ended, and its locks are lost");
+            });
         }
         self.wake_all();
         if let Some(backend) = backend {

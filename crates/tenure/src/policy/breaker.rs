@@ -91,6 +91,7 @@ impl Breaker {
         state.last_reply_at = now;
         if state.open.take().is_some() {
             self.is_open.decrement(1.0);
+            drop(state);
             tracing::info!("the store replies again; the circuit breaker is closed");
         }
     }
@@ -115,6 +116,7 @@ impl Breaker {
         state.open = Some(Open { since: now, last_error: error.clone() });
         if !was_open {
             self.is_open.increment(1.0);
+            drop(state);
             tracing::warn!(pause = ?self.settings.open_for, %error, "the store is unavailable; the circuit breaker is open");
         }
     }

@@ -23,12 +23,14 @@ pub(super) async fn run<T>(leases: &[Lease], work: Pin<Box<impl Future<Output = 
     const OPERATION: &str = "run";
     // The guards are declared first, so that they outlive the work and its destructors. A single lease needs no
     // allocation.
-    let _first_guard = leases.first().map(Lease::guard_work);
-    let _other_guards: Vec<_> = leases.iter().skip(1).map(Lease::guard_work).collect();
+    let first_guard = leases.first().map(Lease::guard_work);
+    let other_guards: Vec<_> = leases.iter().skip(1).map(Lease::guard_work).collect();
     check_before_work(leases, OPERATION)?;
     let result = tokio::select! {
         biased;
         (lease, cause) = first_loss(leases) => {
+            // The work has been dropped, so a closing client need not wait for the log.
+            drop((first_guard, other_guards));
             // The renewer logs the loss too, but outside the caller's span.
             tracing::info!(target: LOG_TARGET, key = %lease.key(), %cause, "the work was cancelled");
             return Err(lost(lease, cause, OPERATION).maybe().advice("the work was stopped"));

@@ -93,17 +93,26 @@ impl Role {
             }
         }
     }
+}
 
-    fn log_end(self, turn: &Turn, now: Moment) {
-        let Turn { token, hold, .. } = turn;
-        let loss = || loss_at(hold, now).map(tracing::field::display);
-        match self {
-            _ if hold.degraded => {}
-            Role::Holder => {
-                tracing::debug!(target: LOG_TARGET, key = %turn.key(), %token, loss = loss(), "the lease was released");
-            }
+/// Logs the end of a lease when it is dropped. It must outlive the turn, so that the release does not wait for the log.
+pub(crate) struct EndEvent {
+    role: Role,
+    key: Key,
+    token: Token,
+    loss: Option<LossCause>,
+    is_degraded: bool,
+}
+
+impl Drop for EndEvent {
+    fn drop(&mut self) {
+        let EndEvent { key, token, .. } = &*self;
+        let loss = self.loss.map(tracing::field::display);
+        match self.role {
+            _ if self.is_degraded => {}
+            Role::Holder => tracing::debug!(target: LOG_TARGET, %key, %token, loss, "the lease was released"),
             Role::Leader => {
-                tracing::info!(target: LOG_TARGET, key = %turn.key(), %token, loss = loss(), "this leader has resigned");
+                tracing::info!(target: LOG_TARGET, %key, %token, loss, "this leader has resigned")
             }
         }
     }
@@ -139,7 +148,7 @@ impl Lease {
     /// Gives up this lease's share of the turn. If it was the last one, returns the turn, which the caller must end.
     ///
     /// The watches are notified here, so none of them reports the lock as held once the next holder has it.
-    pub(crate) fn take_turn(&mut self) -> Option<Turn> {
+    pub(crate) fn take_turn(&mut self) -> Option<(Turn, EndEvent)> {
         let shared = self.shared.take()?;
         if self.user == User::Caller {
             shared.callers.fetch_sub(1, Ordering::Relaxed);
@@ -152,8 +161,14 @@ impl Lease {
         if let Some(end_signal) = end_signal.into_inner() {
             end_signal.send(&turn.hold, now);
         }
-        role.log_end(&turn, now);
-        Some(turn)
+        let event = EndEvent {
+            role,
+            key: turn.key().clone(),
+            token: turn.token,
+            loss: loss_at(&turn.hold, now),
+            is_degraded: turn.hold.degraded,
+        };
+        Some((turn, event))
     }
 
     /// Returns the fencing token, which is greater than that of every earlier lease of the key. It is 0 if the lease is
@@ -439,7 +454,7 @@ impl Lease {
             Err(error) => Err(error),
             Ok(()) => match self.take_turn() {
                 None => Err(Error::new(ErrorKind::Invalid, "a reentered lease cannot be downgraded")),
-                Some(turn) => turn.convert(Mode::Shared).await,
+                Some((turn, _event)) => turn.convert(Mode::Shared).await,
             },
         };
         let engine = tenure.core().guarantees.engine;
@@ -488,17 +503,16 @@ impl Lease {
     /// The release continues in the background.
     #[doc(alias = "unlock")]
     pub async fn release(mut self) -> Result<Released> {
-        let key = self.key().clone();
         let was_lost = self.is_degraded() || self.turn().hold.loss().is_some();
-        let Some(turn) = self.take_turn() else {
+        let Some((turn, event)) = self.take_turn() else {
             return Ok(if was_lost { Released::WasLost } else { Released::Released });
         };
-        let span = self.span("release", &key);
+        let span = self.span("release", &event.key);
         let answer = turn.end().instrument(span).await;
         let engine = self.tenure.core().guarantees.engine;
         match answer {
             Ok(_) if was_lost => Ok(Released::WasLost),
-            other => other.map_err(|error| error.operation("release").key(&key).engine(engine)),
+            other => other.map_err(|error| error.operation("release").key(&event.key).engine(engine)),
         }
     }
 

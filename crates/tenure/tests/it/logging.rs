@@ -18,10 +18,14 @@ use crate::scripted::{Call, Fault, Scripted};
 const KEY: &str = "blocks-the-log";
 static WRITER: Mutex<()> = Mutex::new(());
 static HAS_WARNED: AtomicBool = AtomicBool::new(false);
+const ENDING_KEY: &str = "blocks-the-log-at-its-end";
+static END_WRITER: Mutex<()> = Mutex::new(());
+static HAS_ENDED: AtomicBool = AtomicBool::new(false);
 /// The level of each event, and the values of its fields.
 static EVENTS: Mutex<Vec<(Level, Vec<String>)>> = Mutex::new(Vec::new());
 
-/// Keeps every event, and waits for [`WRITER`] on each warning about [`KEY`].
+/// Keeps every event, and waits for [`WRITER`] on each warning about [`KEY`]. It waits for [`END_WRITER`] when a
+/// lease or a job of [`ENDING_KEY`] ends.
 struct Blocking;
 
 /// The warnings about one key, which no other test may use.
@@ -64,6 +68,11 @@ impl Subscriber for Blocking {
             HAS_WARNED.store(true, Ordering::SeqCst);
             drop(WRITER.lock());
         }
+        let is_end = ["released", "resigned", "ended"].iter().any(|word| values[0].ends_with(word));
+        if is_end && values.iter().any(|value| value == ENDING_KEY) {
+            HAS_ENDED.store(true, Ordering::SeqCst);
+            drop(END_WRITER.lock());
+        }
         EVENTS.lock().unwrap().push((level, values));
     }
 
@@ -102,4 +111,30 @@ fn a_blocked_log_writer_stops_no_renewal() {
     let is_retried = becomes_true(|| engine.count(Call::Renew) > 1);
     drop(writer);
     assert!(is_retried);
+}
+
+#[test]
+fn a_blocked_log_writer_keeps_no_lock() {
+    fn assert_releases(name: &str, work: impl AsyncFnOnce(&Tenure) + Send) {
+        let background = Background::threads().unwrap();
+        let engine = Scripted::new(Memory::new(&background));
+        let tenure = Tenure::with_background(engine.clone(), background);
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        HAS_ENDED.store(false, Ordering::SeqCst);
+        std::thread::scope(|scope| {
+            let _writer = END_WRITER.lock().unwrap();
+            scope.spawn(|| runtime.block_on(work(&tenure)));
+            assert!(becomes_true(|| HAS_ENDED.load(Ordering::SeqCst)), "{name} is logged");
+            assert!(becomes_true(|| engine.count(Call::Release) > 0), "{name} waits for the log");
+        });
+    }
+
+    subscribe();
+    assert_releases("a drop", async |tenure| drop(tenure.mutex(ENDING_KEY).acquire().await.unwrap()));
+    assert_releases("a resignation", async |tenure| {
+        tenure.election(ENDING_KEY).run("", async |_| ()).await.unwrap();
+    });
+    assert_releases("the end of a job", async |tenure| {
+        let _ = tenure.once(ENDING_KEY).tick("1").run(async |_| Ok::<(), String>(())).await.unwrap();
+    });
 }

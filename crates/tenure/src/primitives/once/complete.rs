@@ -96,7 +96,7 @@ impl Run {
             return self.write_end(RunState::Failed, operation).await;
         }
         // The store is probably unreachable or has no lock, so a write would only delay the error.
-        self.log_end(RunState::Failed, false);
+        self.log_end_after_release(RunState::Failed, false);
         Ok(())
     }
 }

@@ -7,6 +7,7 @@ use super::recorder::{Previous, Recorder};
 use super::withdrawal::Unstarted;
 use super::{LOG_TARGET, ScheduledTime};
 use crate::base::error::Result;
+use crate::base::key::{Key, Token};
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
 use crate::contract::Released;
@@ -78,11 +79,37 @@ pub struct Run {
     began: Moment,
     /// What the store had recorded before the run began.
     pub(super) previous: Box<Previous>,
+    /// This field is dropped after the lease, so that the release does not wait for the log.
+    end_event: Box<Mutex<Option<EndEvent>>>,
+}
+
+/// Logs the end of a job when it is dropped.
+#[derive(Debug)]
+struct EndEvent {
+    key: Key,
+    token: Token,
+    state: RunState,
+    cause: Option<String>,
+    recorded: bool,
+}
+
+impl Drop for EndEvent {
+    fn drop(&mut self) {
+        let EndEvent { key, token, state, cause, recorded } = &*self;
+        let outcome = if *state == RunState::Done { "succeeded" } else { "failed" };
+        tracing::info!(target: LOG_TARGET, %key, %token, outcome, cause, recorded, "the job has ended");
+    }
 }
 
 impl Run {
     pub(super) fn new(recorder: Recorder, record: RunRecord, began: Moment, previous: Previous) -> Run {
-        Run { recorder, record: Box::new(Mutex::new(record)), began, previous: Box::new(previous) }
+        Run {
+            recorder,
+            record: Box::new(Mutex::new(record)),
+            began,
+            previous: Box::new(previous),
+            end_event: Box::default(),
+        }
     }
 
     /// Returns the lease that is held during the run. It provides the fencing token and reports a loss.
@@ -201,15 +228,15 @@ impl Run {
             latest.clone()
         };
         let written = self.recorder.write(&record).await;
-        self.log_end(state, written.is_ok());
+        self.log_end_after_release(state, written.is_ok());
         written.map(drop).map_err(|error| error.called(operation))
     }
 
-    pub(super) fn log_end(&self, state: RunState, recorded: bool) {
+    pub(super) fn log_end_after_release(&self, state: RunState, recorded: bool) {
         let lease = self.lease();
-        let outcome = if state == RunState::Done { "succeeded" } else { "failed" };
         let cause = self.record.lock().details.cause.clone();
-        tracing::info!(target: LOG_TARGET, key = %lease.key(), token = %lease.token(), outcome, cause, recorded, "the job has ended");
+        let event = EndEvent { key: lease.key().clone(), token: lease.token(), state, cause, recorded };
+        *self.end_event.lock() = Some(event);
     }
 
     pub(crate) async fn finish(self, state: RunState, operation: &'static str) -> Result<Released> {

@@ -87,13 +87,14 @@ impl Drop for Unstarted {
         let number = run.recorder.next_number();
         // The task gets only the lease's turn. With a handle of the client, it would keep the program's last handle
         // from waiting for it.
-        let Some(turn) = run.recorder.lease.take_turn() else { return drop(guard) };
+        let Some((turn, event)) = run.recorder.lease.take_turn() else { return drop(guard) };
         background.spawn(async move {
             if let Err(error) = recorder::write(&turn, number, &record).await {
                 tracing::warn!(target: LOG_TARGET, key = %turn.key(), %error, "a run that never started could not be withdrawn, so other clients may see a failed run");
             }
             drop(turn);
             drop(guard);
+            drop(event);
         });
     }
 }

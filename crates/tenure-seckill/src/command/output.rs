@@ -1,5 +1,6 @@
 //! Everything that the command writes to standard error. None of it shows the secrets of a URL.
 
+use std::io::{self, Write as _};
 use std::sync::LazyLock;
 
 use clap::Parser;
@@ -28,12 +29,14 @@ pub(crate) fn start_log() {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| "info,sqlx=error".into());
     let muted = MUTED.into_iter().filter_map(|directive| directive.parse::<Directive>().ok());
     let filter = muted.fold(filter, EnvFilter::add_directive);
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| REDACTOR.stderr()).init();
+    let format = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| REDACTOR.stderr());
+    // The subscriber would report a failed write on standard error, and panic when that fails too.
+    format.log_internal_errors(false).init();
 }
 
 /// Prints the error that ends the command.
 pub(crate) fn report(error: &dyn std::error::Error) {
-    eprintln!("seckill: {}", REDACTOR.text(&error.to_string()));
+    let _ = writeln!(io::stderr(), "seckill: {}", REDACTOR.text(&error.to_string()));
 }
 
 /// Parses the command line, or exits with a message that quotes only its harmless parts.

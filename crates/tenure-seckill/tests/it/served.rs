@@ -194,3 +194,15 @@ fn a_node_sells_even_if_it_cannot_fill_its_connection_pool() {
     served.open(1);
     assert_eq!(served.buy("ann").unwrap().0, 201);
 }
+
+#[test]
+fn a_log_on_a_full_disk_changes_no_outcome() {
+    let full = || std::fs::File::options().write(true).open("/dev/full").unwrap();
+    assert_eq!(serve("unknown:", "memory").arg("--dev").stderr(full()).status().unwrap().code(), Some(69));
+    let database = Database::sqlite();
+    let mut command = serve(&database.url(), "memory");
+    let served =
+        Served::ready(command.args(["--dev", "--patience", "60"]).env("RUST_LOG", "info").stderr(full()));
+    served.open(1);
+    assert_eq!(served.buy("ann").unwrap().0, 201);
+}

@@ -182,7 +182,8 @@ impl SqlDriver for MysqlDriver {
     }
 
     async fn count_running_calls(&self, pooled: &mut PooledConnection) -> usize {
-        // Every user may list its own sessions.
+        // A user needs no privilege to list its own sessions. However, MariaDB lists a call under the definer while it
+        // is inside a definer's procedure, so a call that stalls before its commit may not be counted.
         let Ok(rows) = pooled.connection.fetch_all("show processlist").await else { return 0 };
         let running = |row: &MySqlRow| {
             let thread = row.try_get_unchecked("Id").ok()?;

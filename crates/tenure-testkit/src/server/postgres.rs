@@ -156,11 +156,15 @@ impl Dialect for Postgres {
     fn empty(database: &PostgresServer) {
         until("all clients have disconnected", || database.kill_and_count() == 0)
             .expect("failed to empty the database");
+        // Without the crash marker, each reuse would move the session tokens further ahead of the clock.
         database.sql(
             "do $$ declare name text; begin
                for name in select format('%I.%I', schemaname, tablename) from pg_tables
                            where tablename ~ '^(session_)?(holds|places|notes|keys)$' order by tablename = 'keys'
-               loop execute 'delete from ' || name; end loop;
+               loop
+                 execute 'delete from ' || name
+                   || case when name ~ 'session_places' then ' where lock <> 0' else '' end;
+               end loop;
              end $$",
         );
     }

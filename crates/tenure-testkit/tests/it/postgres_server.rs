@@ -1,6 +1,7 @@
 //! The PostgreSQL test servers, and the engine's behavior with particular deployments.
 
 mod commits;
+mod crashes;
 mod demotion;
 mod sessions;
 

@@ -28,7 +28,7 @@ create unlogged table if not exists @SCHEMA@.session_holds (
 create index if not exists session_holds_key on @SCHEMA@.session_holds (key);
 
 -- The queue entries, in order of `seq`. `life` is the ID of the advisory lock that their client holds while
--- it is alive.
+-- it is alive. One expired entry belongs to no key: it is the crash marker of `session_raise`.
 create unlogged table if not exists @SCHEMA@.session_places (
     lock bigint not null,
     seq bigint generated always as identity,

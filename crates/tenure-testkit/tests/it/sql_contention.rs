@@ -6,10 +6,10 @@ use futures_util::future::join_all;
 use sqlx::{Connection as _, Executor as _, MySqlConnection, PgConnection};
 use tenure::engine::{Claim, Mode, Renewed, Stake};
 use tenure::{ErrorKind, Key, Outage, Owner, Policy};
-use tenure_testkit::harness::{MysqlHarness, PostgresHarness};
+use tenure_testkit::harness::{Harness, MysqlHarness, PostgresHarness};
 use tenure_testkit::patience::{HANG, check_bound, until};
 
-use crate::support::{acquiring, assert_refused, connect, grant_of, in_time, take_a_turn};
+use crate::support::{acquiring, assert_refused, busy_of, connect, grant_of, in_time, take_a_turn};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -139,6 +139,21 @@ async fn the_timeout_decides_how_long_postgres_and_mysql_wait_for_a_table() {
     assert!(results.iter().all(Result::is_ok), "{results:#?}");
 }
 
+fn is_row_awaited_on_postgres(postgres: &PostgresHarness) -> bool {
+    let waiting =
+        "select 1 from pg_stat_activity where wait_event_type = 'Lock' and datname = current_database()";
+    !postgres.sql(waiting).is_empty()
+}
+
+fn is_row_awaited_on_mysql(mysql: &MysqlHarness) -> bool {
+    let database = mysql.server().value("select database()");
+    // On MySQL 9, `information_schema.processlist` fails while a statement contains binary data.
+    mysql.server().sql("show full processlist").iter().any(|session| {
+        let statement = session[7].as_deref().unwrap_or_default();
+        session[3] == database && statement.contains("name = ") && statement.ends_with("for update")
+    })
+}
+
 /// `lock` locks the rows of the keys that begin with `blocked`, and `is_row_awaited` asks the server whether a call
 /// waits for a row.
 async fn a_renewal_waits_for_its_row(url: String, lock: &'static str, is_row_awaited: impl Fn() -> bool) {
@@ -189,27 +204,78 @@ async fn r27_a_renewal_on_postgres_or_mysql_queues_for_its_row_and_delays_no_oth
     let postgres = PostgresHarness::plain();
     let mysql = MysqlHarness::plain();
     for parameters in ["?timeout=60s", "?timeout=60s&connections=1"] {
-        let waiting =
-            "select 1 from pg_stat_activity where wait_event_type = 'Lock' and datname = current_database()";
         a_renewal_waits_for_its_row(
             postgres.server().url() + parameters,
             "begin; select from tenure.keys where key >= 'blocked' for update",
-            || !postgres.sql(waiting).is_empty(),
+            || is_row_awaited_on_postgres(&postgres),
         )
         .await;
-        // On MySQL 9, `information_schema.processlist` fails while a statement contains binary data.
-        let database = mysql.server().value("select database()");
-        let is_waiting = |session: &Vec<Option<String>>| {
-            let statement = session[7].as_deref().unwrap_or_default();
-            session[3] == database && statement.contains("name = ") && statement.ends_with("for update")
-        };
         a_renewal_waits_for_its_row(
             mysql.server().url() + parameters,
             "begin; select 1 from tenure_keys where name >= 'blocked' for update",
-            || mysql.server().sql("show full processlist").iter().any(is_waiting),
+            || is_row_awaited_on_mysql(&mysql),
         )
         .await;
     }
+}
+
+/// `lock` locks the row of the key `blocked` in the session `other`.
+async fn a_refresh_waits_for_its_row(
+    h: &dyn Harness,
+    mut other: Session,
+    lock: &'static str,
+    is_row_awaited: impl Fn() -> bool,
+) {
+    let url = h.client_url().unwrap() + "&timeout=60s&connections=1";
+    let holder = connect(&url).await;
+    let _held = holder.mutex("blocked").ttl(HOUR).acquire().await.unwrap();
+    let tenure = connect(&url).await;
+    let engine = tenure.engine();
+    let proxy = h.faults().unwrap().line();
+    let mut connections_opened_by_a_refresh = async |id: u128| {
+        let claim = Claim {
+            key: Key::new("blocked").unwrap(),
+            owner: Owner::from_id(id),
+            mode: Mode::Exclusive,
+            term: HOUR,
+            value: Vec::new(),
+            join: true,
+        };
+        let _queued = busy_of(engine.claim(&claim).await);
+        let before = proxy.connections();
+        other.execute(lock).await;
+        let refreshed =
+            async { while matches!(engine.renew(&[claim.stake()]).await[..], [Renewed::Unknown(_)]) {} };
+        let unblocked = async {
+            until("the refresh waits for its row", HANG, async || is_row_awaited()).await;
+            other.execute("commit").await;
+        };
+        in_time(async { tokio::join!(refreshed, unblocked) }).await;
+        let _ = engine.release(&claim.stake()).await.unwrap();
+        proxy.connections() - before
+    };
+
+    take_a_turn(tenure.mutex("available").ttl(HOUR)).await;
+    assert!(tenure.mutex("blocked").ttl(HOUR).try_acquire().await.unwrap().is_none());
+    assert_eq!(connections_opened_by_a_refresh(1).await, 0, "the client has nothing else to renew");
+    let _lease = tenure.mutex("available").ttl(HOUR).acquire().await.unwrap();
+    assert_eq!(connections_opened_by_a_refresh(2).await, 1, "the first connection stays free for the lease");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r27_a_waiter_with_one_connection_to_postgres_queues_for_its_row() {
+    let h = PostgresHarness::plain();
+    let other = Session::open(&h.server().url()).await;
+    let lock = "begin; select from tenure.keys where key = 'blocked' for update";
+    a_refresh_waits_for_its_row(&h, other, lock, || is_row_awaited_on_postgres(&h)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r27_a_waiter_with_one_connection_to_mysql_queues_for_its_row() {
+    let h = MysqlHarness::plain();
+    let other = Session::open(&h.server().url()).await;
+    let lock = "begin; select 1 from tenure_keys where name = 'blocked' for update";
+    a_refresh_waits_for_its_row(&h, other, lock, || is_row_awaited_on_mysql(&h)).await;
 }
 
 /// The wait for the row outlasts the client's timeout.

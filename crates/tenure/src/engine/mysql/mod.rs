@@ -128,7 +128,7 @@ impl Options {
             let statement = match role {
                 Role::Requests | Role::Both => BATCH,
                 Role::Renewals => RENEW,
-                Role::RowWaits => RENEW_ALONE,
+                Role::RowWaits | Role::EntryWaits => RENEW_ALONE,
             };
             MysqlDriver {
                 options: self.clone(),

@@ -16,7 +16,8 @@ use crate::contract::{
     Claim, Cursor, Doubt, Mode, Page, PrunePage, RateReply, RateRequest, Record, RecordPage, Stake,
 };
 use crate::engine_common::batch::{
-    Capacity, Database, OptionalRoutine, RenewReply, Reply, Request, Snapshot, cannot_poll, optional,
+    ActiveOwners, Capacity, Database, OptionalRoutine, RenewReply, Reply, Request, Snapshot, cannot_poll,
+    optional,
 };
 use crate::engine_common::rate;
 use crate::engine_common::renewal_check::RenewalCheck;
@@ -180,6 +181,10 @@ impl Database for Tables {
         let call = Call { sql: RENEW_ALONE, ..self.renewal(stakes) };
         let rows = self.pools.renew_alone(call, stakes).await?;
         codec::renew_replies(&lines(&rows)?, stakes.len())
+    }
+
+    fn active_owners(&self) -> Option<&ActiveOwners> {
+        self.pools.owners.as_ref()
     }
 
     async fn poll(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {

@@ -30,7 +30,7 @@ fn setup(role: Role, timeout: Duration) -> String {
     // The statement timeout ends requests that the client has abandoned. A slow renewal is useful for as long as its
     // lease is valid, so only its waits for locks are limited.
     let statement_timeout = match role {
-        Role::Requests | Role::RowWaits => timeout * 3 / 2,
+        Role::Requests | Role::RowWaits | Role::EntryWaits => timeout * 3 / 2,
         Role::Renewals | Role::Both => Duration::ZERO,
     };
     format!(

@@ -163,7 +163,7 @@ impl Options {
                 // Behind a transaction pooler, the next request may run in a session that lacks the prepared statement.
                 prepared: is_notified.then(|| match role {
                     Role::Renewals => statements.renew(&[]),
-                    Role::RowWaits => statements.renew_alone(&[]),
+                    Role::RowWaits | Role::EntryWaits => statements.renew_alone(&[]),
                     Role::Requests | Role::Both => statements.empty_batch(),
                 }),
                 first: Mutex::new(if listens { first.take() } else { None }),

@@ -16,7 +16,7 @@ use crate::base::key::Key;
 use crate::contract::{
     Claim, Cursor, Doubt, Mode, Page, PrunePage, RateReply, RateRequest, Record, RecordPage, Stake,
 };
-use crate::engine_common::batch::{Capacity, Database, RenewReply, Reply, Request, Snapshot};
+use crate::engine_common::batch::{ActiveOwners, Capacity, Database, RenewReply, Reply, Request, Snapshot};
 use crate::engine_common::rate;
 use crate::engine_common::renewal_check::RenewalCheck;
 use crate::engine_common::sql::codec::{self, Listing, owner_bytes};
@@ -126,6 +126,10 @@ impl Database for Tables {
         let call = self.statements.renew_alone(stakes);
         let rows = self.pools.renew_alone(call, stakes).await?;
         codec::renew_replies(&rows, stakes.len())
+    }
+
+    fn active_owners(&self) -> Option<&ActiveOwners> {
+        self.pools.owners.as_ref()
     }
 
     async fn poll(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {

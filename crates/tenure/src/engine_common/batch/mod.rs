@@ -41,6 +41,7 @@
 
 mod batcher;
 mod optional_routine;
+mod owners;
 mod poller;
 mod refresher;
 mod renewals;
@@ -54,6 +55,7 @@ use async_trait::async_trait;
 
 use self::batcher::Batcher;
 pub(crate) use self::optional_routine::{OptionalRoutine, optional};
+pub(crate) use self::owners::ActiveOwners;
 use self::poller::Poller;
 use self::renewals::Renewals;
 use super::driver;
@@ -223,11 +225,16 @@ pub(crate) trait Database: fmt::Debug + Send + Sync + 'static {
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>>;
 
     /// Like [`renew`](Database::renew), for stakes of one key whose row was locked. It waits for that row, but never on
-    /// the connection of the other renewals.
+    /// a connection that the renewal of another owner needs.
     ///
     /// The default suits a database that skips no renewal.
     async fn renew_alone(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
         self.renew(stakes).await
+    }
+
+    /// Returns where the engine must record its owners, if the database needs them to choose a connection.
+    fn active_owners(&self) -> Option<&ActiveOwners> {
+        None
     }
 
     /// Reads the positions of queue entries, and writes nothing. The replies are only hints. `Holds` suggests that a
@@ -325,6 +332,18 @@ impl Batched {
         self.mailboxes.clone()
     }
 
+    /// Records a request of `owner`, and returns whether it has made the owner active.
+    fn activate(&self, owner: Owner, ttl: Duration) -> bool {
+        let owners = self.batcher.database.active_owners();
+        owners.is_some_and(|owners| owners.insert(owner, ttl, self.batcher.background.now()))
+    }
+
+    fn deactivate(&self, owner: Owner) {
+        if let Some(owners) = self.batcher.database.active_owners() {
+            owners.remove(owner);
+        }
+    }
+
     fn renewed(&self, stake: &Stake, reply: RenewReply) -> Renewed {
         match reply {
             RenewReply::Holds { ttl, .. } => Renewed::Kept(ttl),
@@ -336,6 +355,7 @@ impl Batched {
                 Renewed::Waiting(blocker.into_busy(stake.term, wake))
             }
             RenewReply::Lost => {
+                self.deactivate(stake.owner);
                 self.mailboxes.entry_lost(stake.owner);
                 Renewed::Lost
             }
@@ -385,7 +405,13 @@ impl driver::Driver for Batched {
         let expects_notification = claim.join && self.poller.is_none();
         // Register before sending, so that no notification is missed.
         let mailbox = expects_notification.then(|| self.mailboxes.register(&claim.key, claim.owner));
-        match self.batcher.send(Request::Claim(claim.clone())).await? {
+        let is_new = self.activate(claim.owner, claim.term);
+        let reply = self.batcher.send(Request::Claim(claim.clone())).await;
+        if is_new && !matches!(reply, Ok(Reply::Granted { .. } | Reply::Busy(Blocker { ahead: Some(_), .. })))
+        {
+            self.deactivate(claim.owner);
+        }
+        match reply? {
             Reply::Granted { raw, ttl, made } => {
                 self.mailboxes.accept(claim.owner);
                 Ok(Answer::Granted(Grant { raw, term: ttl, made }))
@@ -421,6 +447,9 @@ impl driver::Driver for Batched {
     }
 
     async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
+        for stake in stakes {
+            self.activate(stake.owner, stake.term);
+        }
         let replies = self.renewals.renew(stakes).await?;
         Ok(stakes.iter().zip(replies).map(|(stake, reply)| self.renewed(stake, reply)).collect())
     }
@@ -430,6 +459,7 @@ impl driver::Driver for Batched {
     }
 
     async fn release(&self, stake: &Stake) -> Result<Released> {
+        self.deactivate(stake.owner);
         self.mailboxes.finish(stake.owner);
         match self.batcher.send(Request::Release(stake.clone())).await? {
             Reply::Released(true) => Ok(Released::Released),

@@ -1,7 +1,7 @@
 //! A pool of database connections, each of which serves one request at a time.
 //!
 //! A client has one pool for requests and one for renewals, so that slow requests cannot delay renewals. With
-//! `connections=1`, a single pool serves both (see [`Role`]). A further pool serves the renewals that wait for a row.
+//! `connections=1`, a single pool serves both (see [`Role`]). Further pools serve the renewals that wait for a row.
 //!
 //! # States of a connection
 //!
@@ -48,14 +48,14 @@ use futures_util::future::FusedFuture as _;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
 
-use super::errors::{all_in_use, connect_timed_out, request_timed_out, still_running, unavailable};
+use super::errors::{all_in_use, connect_timed_out, request_timed_out, still_running};
 use crate::base::background::Background;
 use crate::base::error::{Error, Result, closed};
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
 use crate::contract::Stake;
 use crate::contract::interest::{AttemptKind, Interest};
-use crate::engine_common::batch::are_queue_entries;
+use crate::engine_common::batch::{ActiveOwners, are_queue_entries};
 
 /// How long a connection attempt excludes other attempts. A slower attempt has probably hit a dead route.
 const EXCLUSIVE_CONNECT_TIME: Duration = Duration::from_millis(400);
@@ -141,7 +141,10 @@ pub(crate) enum Sharing {
 pub(crate) struct Pools<D: SqlDriver> {
     pub(crate) requests: Arc<Pool<D>>,
     pub(crate) renewals: Arc<Pool<D>>,
-    pub(crate) row_waits: Arc<Pool<D>>,
+    row_waits: Arc<Pool<D>>,
+    entry_waits: Arc<Pool<D>>,
+    /// Exists only with [`Sharing::OneConnection`].
+    pub(crate) owners: Option<ActiveOwners>,
 }
 
 impl<D: SqlDriver> Pools<D> {
@@ -160,7 +163,13 @@ impl<D: SqlDriver> Pools<D> {
                 (both.clone(), both)
             }
         };
-        Pools { requests, renewals, row_waits: pool(Role::RowWaits, 1) }
+        Pools {
+            requests,
+            renewals,
+            row_waits: pool(Role::RowWaits, 1),
+            entry_waits: pool(Role::EntryWaits, 1),
+            owners: (sharing == Sharing::OneConnection).then(ActiveOwners::default),
+        }
     }
 
     pub(crate) fn is_one_connection(&self) -> bool {
@@ -168,15 +177,18 @@ impl<D: SqlDriver> Pools<D> {
     }
 
     /// Executes the renewal of `stakes` that waits for their row. A queue entry waits where its acquire request would,
-    /// so that a crowd of waiting clients opens no further connections.
+    /// so that a crowd of waiting clients opens no further connections. However, a client's only connection must stay
+    /// free if another owner may need it for a renewal.
     pub(crate) async fn renew_alone(&self, call: D::Call, stakes: &[Stake]) -> Rows<D> {
-        if !are_queue_entries(stakes) {
-            self.row_waits.call(call, OnConflict::Fail).await
-        } else if !self.is_one_connection() {
-            self.requests.call(call, OnConflict::Fail).await
+        let now = self.requests.background.now();
+        let pool = if !are_queue_entries(stakes) {
+            &self.row_waits
+        } else if self.owners.as_ref().is_none_or(|owners| owners.are_all_in(stakes, now)) {
+            &self.requests
         } else {
-            Err(CallError::Conflict(unavailable("the only connection must stay free for renewals")))
-        }
+            &self.entry_waits
+        };
+        pool.call(call, OnConflict::Fail).await
     }
 }
 
@@ -200,6 +212,8 @@ pub(crate) enum Role {
     Both,
     /// The renewals of locks that wait for a row. Most clients never open this connection.
     RowWaits,
+    /// The refreshes of queue entries that wait for a row, if they may not occupy the client's only connection.
+    EntryWaits,
 }
 
 impl Role {

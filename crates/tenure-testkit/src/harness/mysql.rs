@@ -28,6 +28,8 @@ pub struct MysqlHarness {
     proxy: Proxy,
     server: MariadbServer,
     prefix: &'static str,
+    /// The end of the clients' URL.
+    parameters: &'static str,
 }
 
 impl MysqlHarness {
@@ -48,7 +50,7 @@ impl MysqlHarness {
     fn start(name: &'static str, options: MariadbOptions, prefix: &'static str) -> MysqlHarness {
         let server = MariadbServer::for_locks(options).unwrap_or_else(|error| panic!("{error}"));
         let proxy = proxy_to(&server);
-        let harness = MysqlHarness { name, proxy, server, prefix };
+        let harness = MysqlHarness { name, proxy, server, prefix, parameters: "" };
         if harness.server.sql("show tables").is_empty() {
             harness.init();
         }
@@ -67,6 +69,13 @@ impl MysqlHarness {
         });
     }
 
+    /// Gives each client one connection, as the command does.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_one_connection(self) -> MysqlHarness {
+        MysqlHarness { parameters: "&connections=1", ..self }
+    }
+
     /// The server.
     #[must_use]
     pub fn server(&self) -> &MariadbServer {
@@ -81,7 +90,7 @@ impl MysqlHarness {
     }
 
     fn url_at(&self, address: SocketAddr) -> String {
-        self.server.url_with(address, &format!("prefix={}", percent(self.prefix)))
+        self.server.url_with(address, &format!("prefix={}", percent(self.prefix))) + self.parameters
     }
 
     /// The URL by which clients connect through the proxy.

@@ -31,6 +31,8 @@ pub struct PostgresHarness {
     server: PostgresServer,
     schema: &'static str,
     prefix: &'static str,
+    /// The end of the clients' URL.
+    parameters: &'static str,
 }
 
 /// The schema, and the prefix of keys.
@@ -63,7 +65,15 @@ impl PostgresHarness {
             PostgresServer::start_with(options, &script(schema)).unwrap_or_else(|error| panic!("{error}"));
         let start = || PgBouncer::start(&server, LIFETIME).unwrap_or_else(|error| panic!("{error}"));
         let pooler = pooled.then(start);
-        PostgresHarness { name, proxy: proxy_to(&server, pooler.as_ref()), pooler, server, schema, prefix }
+        PostgresHarness {
+            name,
+            proxy: proxy_to(&server, pooler.as_ref()),
+            pooler,
+            server,
+            schema,
+            prefix,
+            parameters: "",
+        }
     }
 
     /// Creates the schema, as the user that the clients log in as.
@@ -72,6 +82,13 @@ impl PostgresHarness {
         let user = self.server.login();
         let user = user.split(':').next().unwrap_or_default();
         self.sql(&format!("set session authorization {user}; {script}; reset session authorization"));
+    }
+
+    /// Gives each client one connection, as the command does.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_one_connection(self) -> PostgresHarness {
+        PostgresHarness { parameters: "&connections=1", ..self }
     }
 
     /// The server.
@@ -114,6 +131,7 @@ impl PostgresHarness {
     fn url_through(&self, proxy: &Proxy) -> String {
         self.server
             .url_with(proxy.address(), &format!("schema={}&prefix={}", self.schema, percent(self.prefix)))
+            + self.parameters
     }
 }
 

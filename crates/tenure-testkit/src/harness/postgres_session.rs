@@ -27,6 +27,8 @@ pub struct PostgresSessionHarness {
     proxy: Proxy,
     usurpers: Mutex<Vec<PgConnection>>,
     server: PostgresServer,
+    /// The end of the clients' URL.
+    parameters: &'static str,
 }
 
 impl PostgresSessionHarness {
@@ -36,7 +38,14 @@ impl PostgresSessionHarness {
         let server = PostgresServer::start_with(PostgresOptions::default(), &script("tenure"));
         let server = server.unwrap_or_else(|error| panic!("{error}"));
         let proxy = proxy_to(&server, None);
-        PostgresSessionHarness { proxy, usurpers: Mutex::default(), server }
+        PostgresSessionHarness { proxy, usurpers: Mutex::default(), server, parameters: "" }
+    }
+
+    /// Gives each client one connection, as the command does.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_one_connection(self) -> PostgresSessionHarness {
+        PostgresSessionHarness { parameters: "&connections=1", ..self }
     }
 
     /// The server.
@@ -46,7 +55,7 @@ impl PostgresSessionHarness {
     }
 
     fn url_through(&self, proxy: &Proxy) -> String {
-        format!("{}?hold=session", self.server.url_at(proxy.address()))
+        format!("{}?hold=session{}", self.server.url_at(proxy.address()), self.parameters)
     }
 
     /// Returns the owner, the backend's process ID and the remaining microseconds of each holder of a key.

@@ -1,26 +1,29 @@
-//! A crowd on one key costs nobody a lease: a renewal gets its turn (R27), and waiters cost linear work (R28).
+//! A crowd on one key costs nobody a lease or a queue position: a renewal gets its turn (R27), and waiters cost linear
+//! work (R28).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tenure::{Key, Lock, Tenure};
+use tenure::{Key, Lease, Lock, Tenure};
 use tokio::task::JoinSet;
 
 use super::tools::assertions::assert_not_taken;
-use super::tools::clients::within;
+use super::tools::clients::{pass_on, release_all, within};
 use super::tools::keys::{LONG_TTL, key, short_ttl};
 use super::tools::polling::eventually;
 use super::tools::requests::{acquire_free, join_queue};
 use super::tools::runner::{end_after_timeout, omit};
-use super::tools::scenarios::{acquire_with_short_ttl, wait_for_waiter_count};
+use super::tools::scenarios::{acquire_with_short_ttl, holder_and_waiter, wait_for_waiter_count};
 use crate::harness::Harness;
 use crate::patience::HANG;
 
 const CLIENTS: usize = 16;
 const CALLERS: usize = 1000;
 const READS_THE_QUEUE: &str = "the store reads a key's holders only together with its waiters";
+/// Longer than a queue entry lasts without a refresh.
+const BEYOND_ENTRY_TTL: Duration = Duration::from_secs(5);
 const SHORT_WAIT: Duration = Duration::from_millis(20);
 
 cases! { crowds:
@@ -38,6 +41,28 @@ async fn r27_a_read_lock_is_renewed_on_a_saturated_key(h) needs [Processors, Sha
 /// Some requests of the other clients are granted, and others wait.
 async fn r27_a_permit_is_renewed_on_a_saturated_key(h) needs [Processors, Permits] {
     assert_renewed_among_rivals(h, |tenure, key| tenure.semaphore(key, 8).permits(1)).await;
+}
+
+/// The other clients repeat a try, and none of them is granted before the writer that waits.
+async fn r27_the_first_waiter_keeps_its_position_on_a_saturated_key(h) needs [Processors, Queue] {
+    let key = key("saturated");
+    let holder = h.tenure().await;
+    let waiter = h.tenure().await;
+    let clients = join_all((0..CLIENTS).map(|_| h.tenure())).await;
+    let writer = |tenure: &Tenure| tenure.mutex(&key).ttl(LONG_TTL);
+    let (lease, waiting) = holder_and_waiter(&holder, writer(&holder), writer(&waiter)).await;
+    let mut rivals = JoinSet::new();
+    for client in &clients {
+        let lock = if h.promises().shared { client.rw_lock(&key).read_lock() } else { client.mutex(&key) };
+        rivals.spawn(try_until_granted(lock.ttl(LONG_TTL)));
+    }
+    tokio::time::sleep(BEYOND_ENTRY_TTL).await;
+    let next = tokio::select! {
+        next = pass_on(lease, waiting) => next,
+        rival = rivals.join_next() => panic!("a later request overtook the first waiter: {rival:?}"),
+    };
+    rivals.shutdown().await;
+    release_all([next]).await;
 }
 
 /// The request that waiters and observers repeat shows the holder, and does not list the queue.
@@ -104,6 +129,18 @@ async fn assert_renewed_among_rivals(h: &dyn Harness, lock: fn(&Tenure, &Key) ->
     assert_not_taken(&lease).await;
     let _ = lease.release().await.expect("released");
     within(HANG, "the end of the rivals", rivals.join_all()).await;
+}
+
+async fn try_until_granted(lock: Lock) -> Lease {
+    loop {
+        match lock.try_acquire().await {
+            Ok(Some(lease)) => return lease,
+            Ok(None) => {}
+            Err(error) => assert!(error.is_unavailable(), "{error}"),
+        }
+        // The memory engine answers without yielding.
+        tokio::task::yield_now().await;
+    }
 }
 
 /// Acquires and releases a lock until `stop` is set, and counts the store's answers.

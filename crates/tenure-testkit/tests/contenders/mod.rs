@@ -86,6 +86,44 @@ const FULL_SUITE: Contender = Contender {
 /// The defaults for another transport to a store that another contender tests in full.
 const OTHER_TRANSPORT: Contender = Contender { guises: &[], skips: &OF_THE_STORE, ..FULL_SUITE };
 
+/// The defaults for a store to which the command connects with other settings than the library. Only the groups
+/// `queues` and `crowds` run.
+const COMMAND_SETTINGS: Contender = Contender {
+    lacks: &[],
+    guises: &[],
+    skips: &[
+        "access",
+        "admission",
+        "bursts",
+        "cancel",
+        "claims",
+        "elections",
+        "faults",
+        "jobs",
+        "leases",
+        "locks",
+        "maintenance",
+        "model",
+        "once",
+        "operators",
+        "outages",
+        "owners",
+        "permits",
+        "readers",
+        "redis",
+        "renewals",
+        "security",
+        "sets",
+        "slow_stores",
+        "startup",
+        "sweeps",
+        "totals",
+        "views",
+        "waiters",
+    ],
+    ..FULL_SUITE
+};
+
 pub(crate) const CONTENDERS: &[Contender] = &[
     Contender {
         name: "memory",
@@ -172,11 +210,23 @@ pub(crate) const CONTENDERS: &[Contender] = &[
         ..OTHER_TRANSPORT
     },
     Contender {
+        name: "postgres-command",
+        missing: PostgresServer::missing,
+        start: || Box::new(PostgresHarness::plain().with_one_connection()),
+        ..COMMAND_SETTINGS
+    },
+    Contender {
         name: "postgres-session",
         missing: PostgresServer::missing,
         start: || Box::new(PostgresSessionHarness::plain()),
         guises: &[],
         ..FULL_SUITE
+    },
+    Contender {
+        name: "postgres-session-command",
+        missing: PostgresServer::missing,
+        start: || Box::new(PostgresSessionHarness::plain().with_one_connection()),
+        ..COMMAND_SETTINGS
     },
     Contender {
         name: "mysql",
@@ -191,6 +241,12 @@ pub(crate) const CONTENDERS: &[Contender] = &[
         start: || Box::new(MysqlHarness::dressed()),
         lacks: &[ENCRYPTED, NOT_REDIS],
         ..OTHER_TRANSPORT
+    },
+    Contender {
+        name: "mysql-command",
+        missing: MariadbServer::missing,
+        start: || Box::new(MysqlHarness::plain().with_one_connection()),
+        ..COMMAND_SETTINGS
     },
     Contender {
         name: "etcd",

@@ -14,6 +14,8 @@ use tenure_testkit::sim::votes;
 
 /// No lock expires during the comparison.
 const TTL: Duration = Duration::from_secs(50);
+const SECOND: u64 = 1_000_000;
+const HOUR: Duration = Duration::from_secs(3600);
 const STEPS: usize = 1_000;
 
 /// A request, with ballots in microseconds from a moment that both servers know by their own clocks.
@@ -30,7 +32,7 @@ impl Step {
     fn random_request(random: &mut StdRng) -> Step {
         // The ballots are forgotten, old, current, ahead within the limit, or too far ahead.
         let ballot = |random: &mut StdRng| {
-            let seconds = [-4_000, -3_000, -1, -1, 0, 0, 0, 8, 40][random.random_range(0..9)];
+            let seconds = [-4_000, -3_000, -1, -1, 0, 0, 0, 8, 50][random.random_range(0..9)];
             seconds * 1_000_000 + random.random_range(0..6)
         };
         Step {
@@ -83,12 +85,29 @@ async fn clock(voter: &Arc<dyn Voter>) -> u64 {
     voter.bid(&[bid(Key::new("clock").unwrap(), Owner::from_id(9), 1)]).await.unwrap().clock
 }
 
+async fn first_voter(url: &str, background: &Background) -> Arc<dyn Voter> {
+    Redlock::options(url).unwrap().request_limit(HANG).voters(background).await.unwrap().remove(0)
+}
+
+async fn vote(voter: &Arc<dyn Voter>, ballot: u64) -> Says {
+    voter.bid(&[bid(Key::new("k").unwrap(), Owner::from_id(1), ballot)]).await.unwrap().says.remove(0)
+}
+
+async fn release(voter: &Arc<dyn Voter>, last: u64) {
+    let held = Held { key: Key::new("k").unwrap(), owner: Owner::from_id(1), ballot: None, term: TTL };
+    voter.release(&[Return { held, last }]).await.unwrap();
+}
+
+/// Reads the state of the first server under the prefix `new:`, which begins with a quarantine.
+fn quarantine_mark(harness: &RedlockHarness) -> String {
+    harness.servers()[0].raw(0).unwrap().demand(&["GET", "new:tenure:voter"]).unwrap().text().unwrap()
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_simulated_rule_is_that_of_the_server() {
     let harness = RedlockHarness::of(3);
     let background = Background::threads().unwrap();
-    let options = Redlock::options(&harness.url()).unwrap().request_limit(HANG);
-    let real = options.voters(&background).await.unwrap().remove(0);
+    let real = first_voter(&harness.url(), &background).await;
     let simulated = votes::voter(TTL);
     let here = clock(&simulated).await;
     let there = clock(&real).await;
@@ -105,4 +124,29 @@ async fn the_simulated_rule_is_that_of_the_server() {
     // Every kind of reply has occurred.
     let expected = ["Far", "None", "Some", "Yes", "held", "long forgotten", "old", "released", "renewed"];
     assert!(answers.iter().eq(expected.iter()), "{answers:?}");
+}
+
+#[tokio::test]
+async fn a_release_blocks_a_ballot_that_only_faster_clocks_accept_so_far() {
+    let harness = RedlockHarness::of(3);
+    let background = Background::threads().unwrap();
+    for voter in [first_voter(&harness.url(), &background).await, votes::voter(TTL)] {
+        let ballot = clock(&voter).await + 19 * SECOND;
+        release(&voter, ballot).await;
+        release(&voter, ballot + 3600 * SECOND).await;
+        let says = vote(&voter, ballot).await;
+        assert!(matches!(says, Says::Old { last } if last == ballot), "{voter:?}: {says:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_release_outlasts_the_shortening_of_a_quarantine() {
+    let harness = RedlockHarness::of(3);
+    let background = Background::threads().unwrap();
+    let voter = first_voter(&format!("{}&prefix=new:", harness.url()), &background).await;
+    let ballot = clock(&voter).await;
+    release(&voter, ballot).await;
+    voter.forgot(quarantine_mark(&harness).as_bytes(), HOUR * 24).await.unwrap();
+    assert!(matches!(vote(&voter, ballot).await, Says::Old { .. }));
+    assert!(matches!(vote(&voter, ballot + 1).await, Says::Yes));
 }

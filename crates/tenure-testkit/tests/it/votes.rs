@@ -46,6 +46,23 @@ simulator_tests! {
     }
 }
 
+fn assert_sound(seeds: &[u64]) {
+    for seed in seeds {
+        let report = Voting::new(*seed).run();
+        assert!(report.verdict.is_sound(), "{report}");
+    }
+}
+
+#[test]
+fn a_released_bid_arrives_after_a_slow_clock_has_caught_up() {
+    assert_sound(&[996_917_509, 881_000_334]);
+}
+
+#[test]
+fn a_released_bid_arrives_after_a_quarantine_was_shortened() {
+    assert_sound(&[881_000_453, 881_001_452, 881_001_664, 881_001_735]);
+}
+
 #[test]
 fn a_seed_determines_every_event() {
     SIMULATOR.repeats_itself(0);

@@ -197,13 +197,18 @@ impl State {
     /// Returns an upper bound of the ballots that were accepted for a key, including those whose entries have
     /// expired or were lost.
     fn last_ballot(&self, key: &Key) -> u64 {
+        self.recorded_ballot(key).max(self.ballot_floor)
+    }
+
+    /// Like `last_ballot`, but without the floor, which falls if the quarantine is shortened.
+    fn recorded_ballot(&self, key: &Key) -> u64 {
         let known = self
             .data
             .last
             .get(key)
             .filter(|(_, expires_at)| *expires_at > self.now)
             .map_or(0, |(last, _)| *last);
-        known.max(self.ballot_floor).max(self.after(AHEAD) - micros(self.ballot_retention))
+        known.max(self.after(AHEAD) - micros(self.ballot_retention))
     }
 
     fn vote(&mut self, bid: &Bid) -> Says {
@@ -268,10 +273,11 @@ impl State {
         if held.ballot.is_none() {
             self.released.insert(held.owner);
         }
+        let max_lead = if held.ballot.is_some() { AHEAD } else { AHEAD * 2 };
         if self.has_mistake(Wrong::ReleaseForgets) {
             self.data.last.remove(&held.key);
-        } else if last <= self.after(AHEAD)
-            && last > self.last_ballot(&held.key)
+        } else if last <= self.after(max_lead)
+            && last > self.recorded_ballot(&held.key)
             && !self.has_mistake(Wrong::ReleaseRaisesNothing)
         {
             self.data.last.insert(held.key.clone(), (last, self.after(self.ballot_retention)));

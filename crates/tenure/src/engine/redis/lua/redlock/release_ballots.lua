@@ -6,7 +6,9 @@
 -- Invariant: the last ballot of a key never decreases.
 local max_skew = tonumber(ARGV[1])
 local ballot_ttl = ARGV[2]
-local max_forgotten, max_accepted = ballot_range(stored_floor, max_skew, ballot_ttl)
+-- The floor is no substitute for a record, because it falls if the quarantine is shortened.
+local NO_FLOOR = 0
+local max_expired, max_accepted = ballot_range(NO_FLOOR, max_skew, ballot_ttl)
 
 -- A batch may contain a key twice, so the ballots that this loop writes take precedence over `stored`.
 local written = {}
@@ -16,8 +18,11 @@ for index = 1, lock_count do
   local last_ballot = written[ballot_key] or stored[index * 2]
   if last_ballot ~= final_ballot then
     local ballot = tonumber(final_ballot)
-    -- A bid outside the range is rejected anyway. Recording one that is too far ahead would block all owners.
-    local is_in_range = ballot > max_forgotten and ballot <= max_accepted
+    -- Servers with faster clocks may have granted a ballot that this one will accept only later. Its record
+    -- blocks the key here until then, so the lead is bounded, and a bid that has lost gets none.
+    local is_undo = ARGV[index * 3 + 1] ~= ANY_BALLOT
+    local max_recorded = is_undo and max_accepted or max_accepted + max_skew
+    local is_in_range = ballot > max_expired and ballot <= max_recorded
     if is_in_range and ballot > tonumber(last_ballot or 0) then
       -- A server that is out of memory cannot record the ballot, but it rejects a late bid too. Forcing the
       -- write would let every failed attempt add a key beyond the memory limit.

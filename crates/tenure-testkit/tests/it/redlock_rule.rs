@@ -150,3 +150,26 @@ async fn a_release_outlasts_the_shortening_of_a_quarantine() {
     assert!(matches!(vote(&voter, ballot).await, Says::Old { .. }));
     assert!(matches!(vote(&voter, ballot + 1).await, Says::Yes));
 }
+
+#[tokio::test]
+async fn a_long_uptime_admits_no_ballot_that_a_replaced_server_may_have_accepted() {
+    let background = Background::threads().unwrap();
+    for (age, is_declared_new) in [(HOUR, false), (HOUR * 24 * 400, false), (Duration::MAX, true)] {
+        let harness = RedlockHarness::of(3);
+        let before = clock(&first_voter(&harness.url(), &background).await).await;
+        let url = harness.url().replace("max_ttl=3h", "max_ttl=3s&prefix=new:");
+        let voter = first_voter(&url, &background).await;
+        voter.forgot(quarantine_mark(&harness).as_bytes(), age).await.unwrap();
+        // This ballot was 10 s ahead when a lock was granted that has just expired.
+        match vote(&voter, before + 7 * SECOND).await {
+            Says::Yes if is_declared_new => {}
+            Says::Old { last } if !is_declared_new => {
+                assert!(
+                    matches!(vote(&voter, last + 1).await, Says::Yes),
+                    "the server must vote immediately"
+                );
+            }
+            says => panic!("{age:?}: {says:?}"),
+        }
+    }
+}

@@ -64,6 +64,11 @@ fn a_released_bid_arrives_after_a_quarantine_was_shortened() {
 }
 
 #[test]
+fn all_servers_lose_a_ballot_that_is_ahead_of_their_clocks() {
+    assert_sound(&[881_001_033, 881_001_358]);
+}
+
+#[test]
 fn a_seed_determines_every_event() {
     SIMULATOR.repeats_itself(0);
 }

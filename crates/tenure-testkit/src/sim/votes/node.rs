@@ -322,12 +322,18 @@ impl Voter for Node {
 
     async fn forgot(&self, mark: &[u8], age: Duration) -> Result<()> {
         let mut state = self.begin_request()?;
-        if state.mark.is_some_and(|own| own.to_be_bytes() == mark) {
-            let since = state.now - micros(age);
-            let max_skew = 2 * micros(AHEAD);
-            let silence = micros(silence(state.max_ttl)).max(max_skew);
-            state.ballot_floor = state.ballot_floor.min(since + max_skew);
-            state.quarantine_end = state.quarantine_end.min(since + silence);
+        if state.mark.is_none_or(|own| own.to_be_bytes() != mark) {
+            return Ok(());
+        }
+        if let Some(latest_grant) = state.now.checked_sub(micros(age)) {
+            let max_lead = 2 * micros(AHEAD);
+            let quarantine = micros(silence(state.max_ttl));
+            let max_replaced_ballot = state.after(AHEAD).saturating_sub(quarantine / 2);
+            state.ballot_floor = state.ballot_floor.min(max_replaced_ballot.max(latest_grant + max_lead));
+            state.quarantine_end = state.quarantine_end.min(latest_grant + quarantine.max(max_lead));
+        } else {
+            state.ballot_floor = 0;
+            state.quarantine_end = 0;
         }
         Ok(())
     }

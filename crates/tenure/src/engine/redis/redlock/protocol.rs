@@ -250,7 +250,7 @@ pub trait Voter: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Shortens the silence that `mark` identifies. The caller asserts that any grant the voter may have lost is
-    /// older than `age`.
+    /// older than `age`, unless all its voters were replaced. [`Duration::MAX`] asserts that there never was a grant.
     async fn forgot(&self, mark: &[u8], age: Duration) -> Result<()> {
         let _ = (mark, age);
         Ok(())

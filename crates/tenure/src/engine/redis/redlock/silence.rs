@@ -6,7 +6,8 @@
 //!
 //! If all servers are silent at the same moment, however, every server that voted before has since restarted or lost
 //! its marker. Every grant is then older than the latest start, provided that each majority contains at least one
-//! server that was not replaced.
+//! server that was not replaced. A ballot can stay ahead of the clocks for longer than its lock lasts, so each server
+//! also keeps rejecting the ballots that a predecessor may have accepted until half a silence ago.
 
 use std::time::Duration;
 
@@ -33,7 +34,7 @@ impl Voters {
     pub(super) async fn are_new(&self) -> bool {
         let deadline = self.background.now() + self.timeout;
         match self.all_silent(deadline).await {
-            Some(silent) => self.report_age(silent, Duration::from_secs(365 * 86_400)).await,
+            Some(silent) => self.report_age(silent, Duration::MAX).await,
             None => false,
         }
     }

@@ -36,7 +36,7 @@ simulator_tests! {
         renewal_recreates = RenewalRecreates, 1, ["gone_is_gone"];
         renewal_overwrites = RenewalOverwrites, 0, ["gone_is_gone", "exclusion"];
         release_of_anybody = ReleaseOfAnybody, 0, ["exclusion", "tokens_grow"];
-        release_of_later_bids = ReleaseOfLaterBids, 67, ["exclusion"];
+        release_of_later_bids = ReleaseOfLaterBids, 2, ["exclusion"];
         release_forgets = ReleaseForgets, 0, ["gone_is_gone", "tokens_grow"];
         release_raises_nothing = ReleaseRaisesNothing, 33, ["gone_is_gone"];
         no_silence = NoSilence, 39, ["exclusion", "gone_is_gone", "tokens_grow"];

@@ -63,6 +63,17 @@ class HandOver(Case):
                 self.assertTrue(threads[keeper].call(lock.release))
                 self.assertFalse(self.is_locked())
 
+    def test_a_holder_outlasts_any_number_of_hand_overs_of_another_thread(self) -> None:
+        producer = self.worker()
+        for lock in (self.locks.semaphore(self.key, 2), self.locks.rw_lock(self.key).read):
+            for count in (1, 2, 5):
+                lock.acquire()
+                for _ in range(count):
+                    producer.call(lock.acquire)
+                    on_a_thread(lock.release).result(HANG)
+                lock.release()
+                self.assertFalse(self.is_locked())
+
     def test_it_is_no_loss(self) -> None:
         told = threading.Event()
         lock = self.locks.lock(self.key, on_lost=told.set)

@@ -202,9 +202,11 @@ class Ledger:
             return False
         if taken.claim.terms.mode != "exclusive" and any(entry.acquirer is not taken.acquirer for entry in leases):
             taken.is_displaced = True
-            self._newest_choice = max(self._newest_choice, *(entry.serial for entry in leases))
             displaced = self._displaced = self._displaced or weakref.WeakKeyDictionary()
             displaced[taken.acquirer] = displaced.get(taken.acquirer, 0) + 1
+        # The freed lease may also be the one that was left for a caller that an earlier hand-over has displaced.
+        if self._displaced is not None:
+            self._newest_choice = max(self._newest_choice, *(entry.serial for entry in leases))
         return True
 
     def _substitutes(self) -> list[Entry]:

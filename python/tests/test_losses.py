@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import logging
 import os
 import signal
 import threading
@@ -131,6 +132,53 @@ class Blocks(OnATestStore):
         with self.assertRaises(tenure.Lost) as raised:
             asyncio.run(main())
         self.assertTrue(raised.exception.may_have_taken_effect)
+
+
+class BlockedLog(OnATestStore):
+    def setUp(self) -> None:
+        super().setUp()
+        self.may_write = threading.Event()
+        handler = logging.Handler()
+        handler.emit = lambda record: self.may_write.wait() and self.events.append(record.getMessage())
+        logging.getLogger("tenure").addHandler(handler)
+        self.addCleanup(logging.getLogger("tenure").removeHandler, handler)
+        self.addCleanup(self.may_write.set)
+
+    def test_every_loss_is_reported_and_is_logged_later(self) -> None:
+        told = threading.Semaphore(0)
+        with tenure.Client("memory:") as client:
+            for number in range(20):
+                client.lock(f"blocked/{number}", ttl=HOUR, on_lost=told.release).acquire()
+            os.kill(helper_pid(client), signal.SIGKILL)
+            self.assertTrue(all(told.acquire(timeout=HANG) for _ in range(20)))
+        self.may_write.set()
+        until(lambda: sum("blocked/" in message for message in self.events) == 20)
+
+    def test_max_hold_cancels_a_task_and_releases_its_lock(self) -> None:
+        async def main() -> None:
+            async with self.locks.lock("k", ttl=HOUR, max_hold=0.05):
+                await asyncio.sleep(HOUR)
+
+        self.assertIsInstance(on_a_thread(lambda: asyncio.run(main())).exception(HANG), tenure.Lost)
+        until(lambda: not self.store.holders("k"))
+
+    def test_a_decorator_releases_before_it_warns(self) -> None:
+        has_run = threading.Semaphore(0)
+
+        def rows():
+            has_run.release()
+            return (row for row in ())
+
+        async def async_rows():
+            return rows()
+
+        lock = self.locks.lock("k", ttl=HOUR)
+        calls = [on_a_thread(lock(rows)), on_a_thread(lambda: asyncio.run(lock(async_rows)()))]
+        self.assertTrue(all(has_run.acquire(timeout=HANG) for _ in calls))
+        until(lambda: not self.store.holders("k"))
+        self.may_write.set()
+        for call in calls:
+            call.result(HANG)
 
 
 class Generators(OnATestStore):

@@ -10,7 +10,7 @@ Whoever is best placed reads the helper's events, and handles those of all reque
 The listener also watches the deadlines that must hold even if the helper is stalled.
 
 No caller depends on a leader, because a signal handler can keep the leader busy for any length of time. User callbacks and
-logging run on other threads, because they may block or acquire locks.
+logging run on other threads, because they may block or acquire locks. Each has its own queue, so no callback waits for a log.
 """
 
 from __future__ import annotations
@@ -64,6 +64,36 @@ def boot_clock_ms() -> float:
     return time.clock_gettime(BOOT_CLOCK) * 1000
 
 
+class _Chores:
+    """Functions that run in order on another thread, which exists only while it has work."""
+
+    def __init__(self) -> None:
+        self._queue: collections.deque[Callable[[], object]] = collections.deque()
+        self._running = threading.Lock()
+
+    def add(self, chore: Callable[[], object]) -> None:
+        self._queue.append(chore)
+        if self._is_next(chore):
+            self.start()
+
+    def _is_next(self, chore: Callable[[], object]) -> bool:
+        with contextlib.suppress(IndexError):
+            return self._queue[0] is chore
+        return False
+
+    def start(self) -> None:
+        if self._queue and not self._running.locked() and not sys.is_finalizing():
+            start_thread(self._run)
+
+    def _run(self) -> None:
+        while self._queue and self._running.acquire(blocking=False):
+            try:
+                while self._queue:
+                    self._queue.popleft()()
+            finally:
+                self._running.release()
+
+
 class Connection:
     """A helper process. It releases all of its locks when this process exits for any reason."""
 
@@ -80,7 +110,8 @@ class Connection:
         #: The final event of all requests, once the helper has exited.
         self._failure: Event | None = None
         self._exit = Request(0)
-        self._chores: collections.deque[Callable[[], object]] = collections.deque()
+        self._chores = _Chores()
+        self._log_writes = _Chores()
 
         self._leader: dict[None, Ticket] = {}
         self._leader_wakeups, self._leader_waker = self._channel.open_pipe()
@@ -154,15 +185,11 @@ class Connection:
         return list(self._requests.values())
 
     def defer(self, chore: Callable[[], object]) -> None:
-        """Runs a function on another thread, after those that were deferred before."""
-        self._chores.append(chore)
-        if len(self._chores) == 1 and not sys.is_finalizing():
-            start_thread(self._do_chores)
+        """Runs a function that does not block on another thread, after those that were deferred before."""
+        self._chores.add(chore)
 
-    def _do_chores(self) -> None:
-        with contextlib.suppress(IndexError):
-            while True:
-                self._chores.popleft()()
+    def defer_warning(self, message: str) -> None:
+        self._log_writes.add(partial(log.warning, "%s", message))
 
     def end(self) -> Request:
         """Tells the helper to release all locks and exit. The returned request finishes when it has exited."""
@@ -323,9 +350,9 @@ class Connection:
             if now >= next_watch and self.pid == os.getpid():
                 # A loop or a thread may have stopped before it wrote the lines that were left to it.
                 self._flush_for_loop()
-                # Two callers that defer at the same time each leave the start of the thread to the other.
-                if self._chores:
-                    start_thread(self._do_chores)
+                # A caller may have been interrupted before it started the thread, or a chore may have raised an exception.
+                self._chores.start()
+                self._log_writes.start()
                 interval = self._watch(now, interval)
                 next_watch = now + interval
 
@@ -397,7 +424,7 @@ class Connection:
         elif event["event"] == "fatal":
             self._fatal = self._without_origin({**event, "event": "failed"})
         elif event["event"] in ("log", "rejected"):
-            self.defer(partial(log.warning, "%s", event["message"]))
+            self.defer_warning(event["message"])
 
     def _without_origin(self, event: Event) -> Event:
         """The variable is only the way in which the client's URL reaches the helper, so errors must not blame it."""

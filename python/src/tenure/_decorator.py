@@ -71,7 +71,11 @@ def _wrap_function(function: Function, section_of: SectionOfCall) -> Function:
 
     def call(*args: object, **kwargs: object) -> object:
         with section_of(args, kwargs) as lease:
-            return None if lease is None else _run(functools.partial(function, *args, **kwargs), lease, wraps_generator)
+            if lease is None:
+                return None
+            result = _run(functools.partial(function, *args, **kwargs), lease, wraps_generator)
+        _warn_if_lazy(result, lease)
+        return result
 
     return call
 
@@ -93,14 +97,17 @@ def _run(call: Callable[[], object], lease: Lease, wraps_generator: bool) -> obj
             "the decorated function wraps a generator, which would run after the lock is released; "
             "put the lock's decorator directly above the generator's `def`"
         )
-    _warn_if_lazy(result, lease)
     return result
 
 
 def _wrap_coroutine(function: Function, section_of: SectionOfCall) -> Function:
     async def call(*args: object, **kwargs: object) -> object:
         async with section_of(args, kwargs) as lease:
-            return None if lease is None else await _run_async(functools.partial(function, *args, **kwargs), lease)
+            if lease is None:
+                return None
+            result = await _run_async(functools.partial(function, *args, **kwargs), lease)
+        _warn_if_lazy(result, lease)
+        return result
 
     return call
 
@@ -108,14 +115,13 @@ def _wrap_coroutine(function: Function, section_of: SectionOfCall) -> Function:
 async def _run_async(call: Callable[[], Awaitable[object]], lease: Lease) -> object:
     token = _current.set(lease)
     try:
-        result = await call()
+        return await call()
     finally:
         _current.reset(token)
-    _warn_if_lazy(result, lease)
-    return result
 
 
 def _warn_if_lazy(result: object, lease: Lease) -> None:
+    """Call this after the release, which must not wait for the log."""
     if isinstance(result, _GENERATOR_TYPES):
         _arguments.warn_and_continue(
             "the decorated function returned a generator, or a context manager made of one, which runs after the lock is "

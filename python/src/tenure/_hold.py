@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from . import _callers, _supervision
 from ._connection import boot_clock_ms
 from ._entry import Entry, call_on_a_thread
-from ._errors import log, quoted
+from ._errors import quoted
 from ._inspection import waiting_of
 from ._request import ANSWERED, FINISHED, STALL_TIMEOUT, STALLED, Request
 
@@ -109,7 +109,7 @@ class Hold(Request):
     def lose(self, cause: str) -> None:
         if self.loss is None:
             self.loss = cause
-            self.connection.defer(partial(log.warning, "%s", self.describe_loss(cause)))
+            self.connection.defer_warning(self.describe_loss(cause))
         for entry in self.entries[:]:
             entry.lose(self.loss)
 

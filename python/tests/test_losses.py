@@ -86,6 +86,29 @@ class Signals(Case):
             """
             self.assertEqual(self.assert_program_passes(text), "TERM")
 
+    def test_no_thread_of_the_package_takes_a_signal(self) -> None:
+        text = f"""{STUBBORN}
+            lease = locks.lock(key, ttl=3600).acquire()
+            # This stands for a main thread that has not been scheduled yet.
+            signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+            os.kill(os.getpid(), signal.SIGUSR1)
+            assert lease.release() and signal.sigwait([signal.SIGUSR1])
+        """
+        self.assert_program_passes(text)
+
+    def test_callbacks_and_log_handlers_have_the_signal_mask_of_the_program(self) -> None:
+        self.assert_program_passes("""
+            import logging, queue, signal
+            signal.pthread_sigmask(signal.SIG_SETMASK, [signal.SIGUSR2])
+            masks = queue.Queue()
+            def report(*_):
+                masks.put(signal.pthread_sigmask(signal.SIG_BLOCK, []))
+            logging.getLogger("tenure").addFilter(report)
+            tenure.Client("memory:").lock(key, max_hold=0.05, on_lost=report).acquire()
+            report()
+            assert [masks.get() for _ in range(3)] == [{signal.SIGUSR2}] * 3
+        """)
+
 
 class StalledHelper(unittest.TestCase):
     def test_calls_with_a_timeout_end_and_the_client_recovers(self) -> None:

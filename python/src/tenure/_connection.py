@@ -30,6 +30,7 @@ import weakref
 from functools import partial
 from typing import TYPE_CHECKING, Any, Callable
 
+from . import _signals
 from ._channel import Channel, Event, Ticket, wait_until_readable
 from ._errors import log
 from ._platform import BOOT_CLOCK
@@ -112,6 +113,8 @@ class Connection:
         self._exit = Request(0)
         self._chores = _Chores()
         self._log_writes = _Chores()
+        #: Calls the program's code with the program's signal mask.
+        self._call_program = partial(_signals.call_unblocked, _signals.current_mask())
 
         self._leader: dict[None, Ticket] = {}
         self._leader_wakeups, self._leader_waker = self._channel.open_pipe()
@@ -189,7 +192,11 @@ class Connection:
         self._chores.add(chore)
 
     def defer_warning(self, message: str) -> None:
-        self._log_writes.add(partial(log.warning, "%s", message))
+        self._log_writes.add(partial(self._call_program, log.warning, "%s", message))
+
+    def start_callback(self, callback: Callable[..., object], *arguments: object) -> None:
+        # A callback may wait for another lock or for another callback, so each gets its own thread.
+        threading.Thread(target=self._call_program, args=(callback, *arguments), name="tenure-callback", daemon=True).start()
 
     def end(self) -> Request:
         """Tells the helper to release all locks and exit. The returned request finishes when it has exited."""
@@ -443,7 +450,7 @@ class Connection:
 def start_thread(function: Callable[[], None]) -> int | None:
     """Returns the new thread's identifier, or ``None`` if the interpreter is about to exit and starts no more threads."""
     try:
-        return _thread.start_new_thread(function, ())
+        return _signals.call_blocked(partial(_thread.start_new_thread, function, ()))
     except RuntimeError:
         return None
 

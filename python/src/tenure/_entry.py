@@ -130,10 +130,11 @@ class Entry:
             self.hold.connection.defer(self._start_callbacks)
 
     def _start_callbacks(self) -> None:
+        assert self.hold is not None
         # Another thread may take the last callback first.
         with contextlib.suppress(IndexError):
             while True:
-                call_on_a_thread(self.callbacks.pop(0))
+                self.hold.connection.start_callback(self.callbacks.pop(0))
 
     def _cancel_task(self) -> None:
         task, self.task = self.task, None
@@ -226,8 +227,3 @@ class Entry:
                 RuntimeWarning,
                 stacklevel=2,
             )
-
-
-def call_on_a_thread(callback: Callable[..., object], *arguments: object) -> None:
-    # A callback may wait for another lock or for another callback, so each gets its own thread.
-    threading.Thread(target=callback, args=arguments, name="tenure-callback", daemon=True).start()

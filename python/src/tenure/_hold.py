@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from . import _callers, _supervision
 from ._connection import boot_clock_ms
-from ._entry import Entry, call_on_a_thread
+from ._entry import Entry
 from ._errors import quoted
 from ._inspection import waiting_of
 from ._request import ANSWERED, FINISHED, STALL_TIMEOUT, STALLED, Request
@@ -88,7 +88,7 @@ class Hold(Request):
                 self.grant = event
             self.advance(ANSWERED)
         elif name == "waiting" and self.claim.terms.wait_callback is not None:
-            self.connection.defer(partial(call_on_a_thread, self.claim.terms.wait_callback, waiting_of(event)))
+            self.connection.defer(partial(self.connection.start_callback, self.claim.terms.wait_callback, waiting_of(event)))
 
     def finish(self, event: Event) -> None:
         if self.grant is not None:

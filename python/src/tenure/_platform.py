@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import select
 import sys
+import threading
 import time
 from typing import TYPE_CHECKING, Any
 
@@ -19,6 +21,11 @@ if sys.platform == "darwin":
 else:
     BOOT_CLOCK = time.CLOCK_BOOTTIME
     UNWRITABLE_DIRECTORY = "/proc"
+
+
+def can_take_signals_of_main_thread() -> bool:
+    """Whether this is another native thread, and shares the pending signals of the process with the main thread."""
+    return sys.platform == "linux" and threading.get_native_id() != os.getpid()
 
 
 def wait_as_group(native_select: Any, descriptors: Sequence[int], timeout: float | None) -> list[int]:  # noqa: ANN401

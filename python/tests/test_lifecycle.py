@@ -213,6 +213,19 @@ class Interrupts(Case):
             gc.collect()
         until(lambda: not self.is_locked())
 
+    def test_a_thread_of_the_package_that_collects_a_block_does_not_wait_for_the_warning(self) -> None:
+        self.assert_program_passes("""
+            import gc, threading, warnings
+            meeting = threading.Barrier(3)
+            warnings.showwarning = lambda *_: meeting.wait()
+            gc.disable()
+            cycle = [locks.lock(key).__enter__()]
+            cycle.append(cycle)
+            del cycle
+            tenure._connection.start_thread(lambda: (gc.collect(), meeting.wait()))
+            meeting.wait()
+        """)
+
     def test_cancelled_tasks_leave_no_lock_and_log_nothing(self) -> None:
         async def work() -> None:
             async with self.locks.lock(self.key, ttl=HOUR):

@@ -26,6 +26,7 @@ import posix
 import sys
 import threading
 import time
+import warnings
 import weakref
 from functools import partial
 from typing import TYPE_CHECKING, Any, Callable
@@ -193,6 +194,13 @@ class Connection:
 
     def defer_warning(self, message: str) -> None:
         self._log_writes.add(partial(self._call_program, log.warning, "%s", message))
+
+    def warn_from_finalizer(self, message: str) -> None:
+        """The garbage collector can interrupt the code that reports losses, which must not wait for standard error."""
+        if _signals.are_blocked() or self._channel.is_interrupting_itself():
+            self._log_writes.add(partial(self._call_program, warnings.warn, message, RuntimeWarning))
+        else:
+            warnings.warn(message, RuntimeWarning, stacklevel=3)
 
     def start_callback(self, callback: Callable[..., object], *arguments: object) -> None:
         # A callback may wait for another lock or for another callback, so each gets its own thread.

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import sys
 import threading
-import warnings
 from typing import TYPE_CHECKING, Any, Callable
 
 from . import _callers, _generators, _nesting
@@ -220,10 +219,8 @@ class Entry:
         hold = self.hold
         was_held = self.serial and not self.has_left and hold is not None and hold.loss is None and not self.is_inherited()
         self.abandon()
-        if was_held and not sys.is_finalizing():
-            warnings.warn(
+        if hold is not None and was_held and not sys.is_finalizing():
+            hold.connection.warn_from_finalizer(
                 f"{quoted(self.claim.keys[0])} was released, because its lock object was garbage-collected inside a block; "
-                "keep a reference to it, or use acquire()",
-                RuntimeWarning,
-                stacklevel=2,
+                "keep a reference to it, or use acquire()"
             )

@@ -10,6 +10,7 @@ import os
 import signal
 import threading
 import unittest
+import weakref
 from collections.abc import Iterator
 
 from support import HANG, HOUR, Case, helper_pid, on_a_thread, until
@@ -309,6 +310,39 @@ class ClosedLoop(OnATestStore):
         until(lambda: not self.locks.held_keys())
         self.events.clear()
         gc.collect()
+
+
+class LeftToExpire(OnATestStore):
+    def expire(self) -> tenure.Lease:
+        lease = self.locks.lock("k", ttl=1, renew=False).acquire()
+        until(lambda: not lease.is_held)
+        return lease
+
+    def test_an_unreferenced_lease_is_forgotten(self) -> None:
+        def drop(*keys: str, **options) -> weakref.ref:
+            return weakref.ref(self.locks.lock(*keys, ttl=1, renew=False, **options).acquire()._entry)
+
+        def are_freed() -> bool:
+            with self.locks.lock("another"):
+                gc.collect()
+            return not any(entry() for entry in entries)
+
+        entries = [drop("a"), drop("b", "c"), drop("d", shared=True), drop("e", permits=1, of=2)]
+        entries.append(on_a_thread(lambda: drop("f")).result(HANG))
+        entries.append(weakref.ref(self.expire()._entry))
+        until(are_freed)
+        self.assertTrue(self.locks.lock("a", reentrant=True).acquire().release())
+
+    def test_a_reentrant_acquire_reports_the_loss_while_the_program_can_release(self) -> None:
+        reentrant = self.locks.lock("k", reentrant=True)
+        for dropped in ("lock", "lease"):
+            references = {"lock": self.locks.lock("k", ttl=HOUR, renew=False)}
+            references["lease"] = references["lock"].acquire()
+            del references[dropped]
+            self.store.take_away("k")
+            self.assertRaises(tenure.Lost, reentrant.acquire)
+            references.clear()
+            self.assertTrue(reentrant.acquire().release())
 
 
 class MaxHold(OnATestStore):

@@ -39,6 +39,7 @@ class Terms:
     #: The default timeout in milliseconds, or ``None`` for no limit.
     wait: float | None = None
     is_reentrant = False
+    is_renewed = True
     #: Whether a retry policy bounds the acquire.
     has_retry = False
     loss_signal: signal.Signals | None = None

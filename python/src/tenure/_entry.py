@@ -6,6 +6,8 @@ import asyncio
 import contextlib
 import sys
 import threading
+import weakref
+from functools import partial
 from typing import TYPE_CHECKING, Any, Callable
 
 from . import _callers, _generators, _nesting
@@ -31,8 +33,10 @@ class Entry:
     #: Whether the entry has left its hold.
     has_left = False
     loss: str | None = None
-    #: For a block, the weak reference whose callback abandons the entry.
+    #: The weak reference whose callback abandons a block, or discards an entry that was left to expire.
     guard: object = None
+    #: The lock object of an entry that has neither a block nor renewal. The lease keeps that object alive too.
+    expiring_lock: weakref.ref[Any] | None = None
     #: Whether the block belongs to a ``with`` statement, as opposed to an ``ExitStack`` or a call of the enter method.
     has_statement = False
     #: The task to cancel after a loss, while it is inside an ``async with`` block.
@@ -71,6 +75,7 @@ class Entry:
         """Makes the running code the owner, and returns its task."""
         task = _callers.current_task()
         self.thread = threading.current_thread()
+        self.index = _nesting.index_of(self.thread)
         self.is_of_task = task is not None
         self.owner: Caller = task or _callers.current_scope(self.thread)
         return task
@@ -123,6 +128,22 @@ class Entry:
                 with contextlib.suppress(RuntimeError):
                     loop.call_soon_threadsafe(self._cancel_task)
         self.run_callbacks()
+        self._discard_when_unreferenced()
+
+    def allow_expiry(self, lock: object) -> None:
+        """Notes that the program may never release this entry, because it ends by itself."""
+        self.expiring_lock = weakref.ref(lock)
+        if self.loss is not None:
+            self._discard_when_unreferenced()
+
+    def _discard_when_unreferenced(self) -> None:
+        if self.expiring_lock is None or self.has_left:
+            return
+        lock = self.expiring_lock()
+        if lock is None:
+            _nesting.discard(self)
+        else:
+            self.guard = weakref.ref(lock, partial(_nesting.discard, self))
 
     def run_callbacks(self) -> None:
         if self.callbacks and self.hold is not None:

@@ -104,7 +104,7 @@ def _describe_lock(terms: Terms, options: LockArguments) -> dict[str, Any]:
     if options.value:
         fields.update(_arguments.value_field(options.value))
     if not options.renew:
-        fields["renew"] = False
+        terms.is_renewed = fields["renew"] = False
     if options.retry is not None:
         terms.has_retry = True
         fields["retry"] = retry_fields(options.retry)

@@ -1,7 +1,7 @@
 """Detects an acquire that would wait for its own caller, and finds the lock that a reentrant acquire enters again.
 
 The *owner* of an entry is the task that acquired it, or else the job of a pool, or else the thread. A nested acquire runs on
-the same thread as the enclosing one, so entries are indexed by key and thread.
+the same thread as the enclosing one, so entries are indexed by thread and key.
 
 Two kinds of entries cause no deadlock, because they can end while their owner waits: permits that were taken without a block,
 and the entries of a suspended generator. A reentrant acquire enters the latter, unless the generator has been abandoned.
@@ -9,6 +9,7 @@ and the entries of a suspended generator. A reentrant acquire enters the latter,
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 from contextvars import ContextVar
 from typing import TYPE_CHECKING
@@ -23,8 +24,6 @@ if TYPE_CHECKING:
     from ._entry import Entry
     from ._hold import Hold
 
-#: The entries that hold a lock: by key and thread, and then by owner.
-_held: dict[tuple[str, threading.Thread], dict[object, list[Entry]]] = {}
 #: The serial numbers of the last entries that were granted in this context, or in the one that it was copied from.
 _latest: ContextVar[tuple[int, ...]] = ContextVar("tenure_latest_entries", default=())
 #: This bounds the cost of an acquire for a caller that holds many locks.
@@ -33,20 +32,45 @@ _open_serials: set[int] = set()
 new_serial = itertools.count(1).__next__
 
 
+class Index:
+    """The entries of one thread. It is an attribute of that thread, so that it keeps nothing alive after the thread's end."""
+
+    def __init__(self) -> None:
+        #: The entries that hold a lock: by key, and then by owner.
+        self.held: dict[str, dict[object, list[Entry]]] = {}
+        #: The entries that the thread removes at its next acquire.
+        self.discarded: list[Entry] = []
+
+
+def index_of(thread: threading.Thread) -> Index:
+    index: Index = vars(thread).get("_tenure_index") or vars(thread).setdefault("_tenure_index", Index())
+    return index
+
+
 def remember(entry: Entry) -> None:
     entry.serial = new_serial()
     _open_serials.add(entry.serial)
     earlier = filter(_open_serials.__contains__, _latest.get()[-_MAX_EARLIER_SERIALS:])
     entry.context_token = _latest.set((*earlier, entry.serial))
     for key in _indexed_keys(entry):
-        _held.setdefault((key, entry.thread), {}).setdefault(entry.owner, []).append(entry)
+        entry.index.held.setdefault(key, {}).setdefault(entry.owner, []).append(entry)
 
 
 def forget(entry: Entry) -> None:
-    if entry.serial not in _open_serials:
-        return
+    if entry.serial in _open_serials:
+        _remove(entry)
+        _open_serials.discard(entry.serial)
+
+
+def discard(entry: Entry, _guard: object = None) -> None:
+    """Forgets an entry whose owner may be acquiring the key again, so that no other thread may update the index."""
+    entry.index.discarded.append(entry)
+    _open_serials.discard(entry.serial)
+
+
+def _remove(entry: Entry) -> None:
     for key in _indexed_keys(entry):
-        by_owner = _held.get((key, entry.thread))
+        by_owner = entry.index.held.get(key)
         if by_owner is None:
             continue
         others = [other for other in by_owner.get(entry.owner, ()) if not other.has_left and other is not entry]
@@ -55,8 +79,7 @@ def forget(entry: Entry) -> None:
         else:
             by_owner.pop(entry.owner, None)
         if not by_owner:
-            _held.pop((key, entry.thread), None)
-    _open_serials.discard(entry.serial)
+            entry.index.held.pop(key, None)
 
 
 def _indexed_keys(entry: Entry) -> tuple[str, ...]:
@@ -75,8 +98,12 @@ def is_called_by(entry: Entry, caller: object) -> bool:
 
 
 def may_be_nested(entry: Entry) -> bool:
+    while entry.index.discarded:
+        # A signal handler may take the last entry first.
+        with contextlib.suppress(IndexError):
+            _remove(entry.index.discarded.pop())
     for key in entry.claim.keys:  # noqa: SIM110 - This is a hot path, where a generator would be measurable.
-        if (key, entry.thread) in _held:
+        if key in entry.index.held:
             return True
     return False
 
@@ -91,8 +118,11 @@ def entry_to_reenter(entry: Entry) -> Entry | None:
         # Each permit without a block may go to a worker of its own, so two of them never share a hold.
         if _is_bare_permit(entry) and any(_is_bare_permit(other) and not other.has_left for other in outer.hold.entries[:]):
             continue
-        outer.raise_if_lost()
-        return outer
+        loss = outer.current_loss()
+        if loss is None:
+            return outer
+        if outer.expiring_lock is None or outer.expiring_lock() is not None:
+            raise outer.loss_error(loss)
     return None
 
 
@@ -143,7 +173,7 @@ def _is_certain(outer: Entry, entry: Entry, is_unbounded: bool) -> bool:
 
 
 def _own_entries(entry: Entry, key: str) -> list[Entry]:
-    own = _on_the_same_store(entry, _held.get((key, entry.thread), {}).get(entry.owner, []))
+    own = _on_the_same_store(entry, entry.index.held.get(key, {}).get(entry.owner, []))
     return own if entry.is_of_task else [outer for outer in own if _is_in_this_context(outer)]
 
 
@@ -156,7 +186,7 @@ def _enclosing(entries: list[Entry]) -> list[Entry]:
 def _stalled_entries(entry: Entry, key: str, blocks_thread: bool) -> list[Entry]:
     """Returns the entries for a key whose owners cannot continue while the entry waits."""
     stalled = _enclosing(_own_entries(entry, key))
-    by_owner = _held.get((key, entry.thread), {})
+    by_owner = entry.index.held.get(key, {})
     if entry.is_of_task:
         # A block of the thread or the job surrounds the event loop. A blocking call stops the loop's other tasks too.
         stalled += _enclosing(_on_the_same_store(entry, by_owner.get(_callers.current_scope(entry.thread), [])))

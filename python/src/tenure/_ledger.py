@@ -6,6 +6,8 @@
    of a pool first pairs with a failed acquire of the same pool.
 4. If that was a choice among several callers' permits or read locks, the caller that was *displaced* may free another of them.
 
+These rules are frozen: they change only for safety, and ``tests/test_ownership.py`` pins their results.
+
 A job of a pool also acts for the task that awaits it. Freeing one's own lease takes no mutex, because only the caller changes
 its record, and :meth:`Release.take` is atomic. The other rules are applied under a mutex, which is never held during a wait.
 """

@@ -9,6 +9,8 @@
 //! 4. All other pairs are compared byte by byte.
 //!
 //! The order is transitive within each documented family of ticks, but not across families.
+//!
+//! The order is frozen, because any new rule reorders the ticks of some existing job. It changes only for safety.
 
 mod numbers;
 #[cfg(test)]

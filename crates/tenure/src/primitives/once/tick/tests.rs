@@ -1,9 +1,68 @@
-//! Examples of the order of ticks, and a property test of each documented family.
+//! The frozen results of the order of ticks, more examples, and a property test of each documented family.
 
 use proptest::collection::{btree_map, btree_set};
 use proptest::prelude::*;
 
 use super::*;
+
+/// Each row has two ticks, the outcome of the second after the first, and that of the first after the second. Stored
+/// records and other versions of the client rely on these results, so a row may change only for safety.
+const FROZEN: &str = "
+    9                         10                        runs   skips
+    7                         007                       same   same
+    build-9                   build-10                  runs   skips
+    V9__init                  V10__users                runs   skips
+    V1.1__users               V1__init                  runs   skips
+    20261231_c                2026123002_b              runs   skips
+
+    2026-12-17T02:00Z         2026-12-18T01:00Z         runs   skips
+    2026-12-17                2026-12-17T02:00          runs   skips
+    2026-9-30                 2026-10-1                 runs   skips
+    2026-12-17T02:00:00.25Z   2026-12-17T02:00:00.5Z    runs   skips
+    20261217.090000.25        20261217.090000.5         runs   skips
+    1797814803.25             1797814803.5              runs   skips
+    1.0                       1.05                      runs   skips
+    1.05                      1.1                       runs   skips
+
+    1.9                       v1.10.0                   runs   skips
+    1.2                       v1.2.0                    same   same
+    1.2.0                     1.2.0.Final               same   same
+    20261217.9                20261217.10               runs   skips
+    release-1.9.1             release-1.10.0            runs   skips
+    1.2.0-pre                 1.2.0                     runs   skips
+    1.2.0rc1                  1.2.0                     runs   skips
+    1.2.0.dev1                1.2.0                     runs   skips
+    1.1.1b                    1.1.1                     runs   skips
+    1.2.0                     1.2.0-hotfix1             runs   skips
+    1.2.0                     1.2.0.post1               runs   skips
+    1.2.0                     1.2.0+7                   runs   skips
+    1.2.0                     1.2.0-4-g3f2a1bc          runs   skips
+    1.0.0-alpha.2             1.0.0-beta.1              runs   fails
+    1.1.0                     1.1.1c                    runs   skips
+    1.1.1b                    1.1.1c                    runs   skips
+    1.2.0.pre                 1.2.1                     runs   skips
+
+    01MBV7H51753DP7           01MBV7KFNGKR8SW           runs   skips
+    10ffe21                   9abcdef                   runs   skips
+    alpha-2                   beta-1                    runs   fails
+    9a                        10b                       fails  fails
+    a10                       b9                        fails  fails
+    202612.9                  202612.10                 fails  fails
+";
+
+#[test]
+fn the_order_is_frozen() {
+    let outcome = |last, this| match order(last, this) {
+        Ok(Ordering::Less) => "runs",
+        Ok(Ordering::Equal) => "same",
+        Ok(Ordering::Greater) => "skips",
+        Err(_) => "fails",
+    };
+    for row in FROZEN.lines().filter(|row| !row.is_empty()) {
+        let words: Vec<&str> = row.split_whitespace().collect();
+        assert_eq!([outcome(words[0], words[1]), outcome(words[1], words[0])], words[2..], "{row}");
+    }
+}
 
 fn compare(one: &str, other: &str) -> Ordering {
     compare_values(one, other).unwrap_or_else(|| one.cmp(other))

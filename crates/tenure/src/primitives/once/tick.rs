@@ -81,11 +81,14 @@ fn are_padded(one: &str, other: &str) -> bool {
     words(one).map(<[u8]>::len).eq(words(other).map(<[u8]>::len))
 }
 
-/// Returns whether the first words in which two ticks differ contain numbers, and differ in length.
+/// Returns whether the first words in which two ticks differ contain numbers, and differ in length. Ticks of equal
+/// length are exempt, because the alphabet of a fixed-width ID may include separators.
 fn lack_padding(one: &str, other: &str) -> bool {
     let has_number = |word: &[u8]| word.iter().any(u8::is_ascii_digit);
     let difference = words(one).zip(words(other)).find(|(one, other)| one != other);
-    difference.is_some_and(|(one, other)| one.len() != other.len() && has_number(one) && has_number(other))
+    one.len() != other.len()
+        && difference
+            .is_some_and(|(one, other)| one.len() != other.len() && has_number(one) && has_number(other))
 }
 
 /// A version. The fields are in order of significance.

@@ -44,6 +44,7 @@ const FROZEN: &str = "
 
     01MBV7H51753DP7           01MBV7KFNGKR8SW           runs   skips
     10ffe21                   9abcdef                   runs   skips
+    -PCj6k-3Y1pShtiXdusU      -PCjG5iu4xlf3ugiGxkD      runs   fails
     alpha-2                   beta-1                    runs   fails
     9a                        10b                       fails  fails
     a10                       b9                        fails  fails

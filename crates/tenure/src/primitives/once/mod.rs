@@ -206,7 +206,7 @@ impl Once {
     /// Use this for exact schedules, where each machine knows which tick it starts, such as `2026-12-17T02:00`. Names
     /// must increase. Versions such as `v1.10.0` are compared as versions, and names that first differ in a number,
     /// such as `V9__init` and `V10__users`, by that number. All other pairs are compared lexicographically, and are
-    /// rejected if their numbers make the order unclear. A later tick waits for a run in progress.
+    /// rejected if a number or suffix makes the order unclear. A later tick waits for a run in progress.
     #[must_use]
     pub fn tick(self, name: impl Into<String>) -> Once {
         self.with_rule(Rule::Tick(name.into()))

@@ -36,26 +36,30 @@ const REVISION_WORDS: [&str; 8] = ["fix", "hotfix", "p", "patch", "post", "r", "
 /// Compares the tick of the last run with a requested one.
 ///
 /// # Errors
-/// If the numbers in the ticks contradict their order, and `this` would be skipped or is probably an earlier tick.
+/// If the numbers in the ticks contradict their order, and `this` would be skipped or is probably an earlier tick. Also
+/// if `this` would be skipped although `last` may be its pre-release.
 pub(super) fn order(last: &str, this: &str) -> Result<Ordering> {
     let by_value = compare_values(last, this);
     let order = by_value.unwrap_or_else(|| last.cmp(this));
     let by_numbers = numbers::compare_first_difference(last, this);
-    let (sorts, number) = match (order, by_numbers) {
+    let pad = "let ticks differ in only one number, or pad their numbers with zeros";
+    let (sorts, objection, remedy) = match (order, by_numbers) {
         _ if are_padded(last, this) => return Ok(order),
-        (Ordering::Greater | Ordering::Equal, Ordering::Less) => ("before", "larger"),
+        (Ordering::Greater | Ordering::Equal, Ordering::Less) => ("before", "has a larger number", pad),
         (Ordering::Less, Ordering::Greater) if by_value.is_none() && lack_padding(last, this) => {
-            ("after", "smaller")
+            ("after", "has a smaller number", pad)
+        }
+        (Ordering::Greater, _) if by_value.is_none() && may_be_pre_release(last, this) => {
+            ("before", "may be a later version", "put a hyphen before the suffix of a pre-release")
         }
         _ => return Ok(order),
     };
     let what = format!(
-        "the order of the ticks is unclear: {} sorts {sorts} the last tick {}, but has a {number} number",
+        "the order of the ticks is unclear: {} sorts {sorts} the last tick {}, but {objection}",
         quoted(this),
         quoted(last)
     );
-    let advice = "let ticks differ in only one number, or pad their numbers with zeros; to continue from this tick, \
-                  rewind the job once";
+    let advice = format!("{remedy}; to continue from this tick, rewind the job once");
     Err(Error::new(ErrorKind::Invalid, what).advice(advice))
 }
 
@@ -89,6 +93,17 @@ fn lack_padding(one: &str, other: &str) -> bool {
     one.len() != other.len()
         && difference
             .is_some_and(|(one, other)| one.len() != other.len() && has_number(one) && has_number(other))
+}
+
+/// Returns whether `tick` is a version apart from its suffix, and its numbers do not put it after `version`.
+fn may_be_pre_release(tick: &str, version: &str) -> bool {
+    let suffix = tick
+        .trim_start_matches(|character: char| !character.is_ascii_digit())
+        .trim_start_matches(|character: char| character.is_ascii_digit() || character == '.');
+    let release = tick[..tick.len() - suffix.len()].trim_end_matches('.');
+    Version::parse(release)
+        .zip(Version::parse(version))
+        .is_some_and(|(release, version)| release.name == version.name && release.numbers <= version.numbers)
 }
 
 /// A version. The fields are in order of significance.

@@ -41,6 +41,12 @@ const FROZEN: &str = "
     1.1.0                     1.1.1c                    runs   skips
     1.1.1b                    1.1.1c                    runs   skips
     1.2.0.pre                 1.2.1                     runs   skips
+    1.2.0.pre                 1.2.0                     fails  runs
+    1.2.0rc2.dev3+g1a2b3c4    1.2.0                     fails  runs
+    1.2.0rc2.dev3             1.2.0rc2                  fails  runs
+    api-1.2.0~rc1             api-1.2.0                 fails  runs
+    1.2.pre3                  1.2.1                     fails  runs
+    1.1.1                     1.1.1c                    runs   fails
 
     01MBV7H51753DP7           01MBV7KFNGKR8SW           runs   skips
     10ffe21                   9abcdef                   runs   skips

@@ -270,7 +270,11 @@ async fn acquire(
     args.lock.check_wait(tenure).await?;
     if let Some(caller) = once {
         let beginning = retries.retry(|remaining| caller.begin(args.lock.wait_limit().map(|_| remaining)));
-        return match waiting::reporting(tenure, key, None, beginning).await {
+        let begun = waiting::reporting(tenure, key, None, beginning).await;
+        if let Ok(begun) = &begun {
+            args.once.warn_of_missing_zone(begun, args.command.verbosity());
+        }
+        return match begun {
             Ok(Begun::Now(run)) => Ok(Some(Held::Run(run))),
             Ok(Begun::Already(last)) => {
                 args.once.report_skip(key, &last, caller, args.command.verbosity()).map(|()| None)

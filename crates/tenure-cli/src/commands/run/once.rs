@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use jiff::tz::TimeZone;
-use tenure::{LastRun, Once, RunState, Tenure};
+use tenure::{Begun, LastRun, Once, RunState, Tenure};
 
 use super::caller::Caller;
 use crate::args::{duration, heading};
@@ -178,19 +178,30 @@ impl OnceArgs {
         }))
     }
 
-    /// Warns of a schedule that is probably meant in local time, and lets a run report the times that it has missed.
+    /// Lets a run report the times that it has missed.
     pub(crate) fn prepare_messages(&self) {
-        if self.lacks_zone() {
-            let offset = TimeZone::system().to_offset(jiff::Timestamp::now());
-            if !offset.is_zero() {
-                log::notice(&format!(
-                    "warning: the schedule is in UTC, but this machine's time zone is UTC{offset}; pass --tz with the \
-                     zone that your scheduler uses, or --tz UTC"
-                ));
-            }
-        }
         if self.catch_up.is_some() && !log::is_quiet() {
             log::enable_job_warnings();
+        }
+    }
+
+    /// Warns of a schedule that is probably meant in local time. Cron mails every message, so it gets this one only at
+    /// the job's first run.
+    pub(super) fn warn_of_missing_zone(&self, begun: &Begun, verbosity: Verbosity) {
+        if !self.lacks_zone() {
+            return;
+        }
+        let offset = TimeZone::system().to_offset(jiff::Timestamp::now());
+        if offset.is_zero() {
+            return;
+        }
+        let warning = format!(
+            "warning: the schedule is in UTC, but this machine's time zone is UTC{offset}; pass --tz with the zone \
+             that your scheduler uses, or --tz UTC"
+        );
+        match begun {
+            Begun::Now(run) if run.is_first() => log::notice(&warning),
+            _ => log::expected(verbosity, &warning),
         }
     }
 

@@ -60,9 +60,12 @@ fn a_schedule_without_a_zone_gets_a_warning_outside_utc() {
     };
     run("America/Los_Angeles", "a", &["--schedule=0 9-17 * * 1-5"]).says("--tz");
     run("Asia/Kolkata", "b", &["--daily-at=02:00"]).says("UTC+05:30");
-    run("UTC", "b", &["--daily-at=02:00"]).is_silent();
+    run("Asia/Kolkata", "b", &["--daily-at=02:00"]).is_silent();
+    run("Asia/Kolkata", "b", &["--daily-at=02:00", "--force"]).is_silent();
+    run("Asia/Kolkata", "b", &["--daily-at=02:00", "-v"]).says("UTC+05:30");
+    run("UTC", "new", &["--daily-at=02:00"]).is_silent();
     for words in [&["--daily-at=02:00", "--tz=UTC"][..], &["--schedule=@daily UTC"], &["--once-per=1h"]] {
-        run("Asia/Kolkata", "c", words).is_silent();
+        run("Asia/Kolkata", &format!("c{}", words[0]), words).is_silent();
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::future::Future;
 
-use super::record::{LastRun, RunRecord, RunState};
+use super::record::{LastRun, RunRecord, RunState, StoredRun};
 use super::recorder::{Previous, Recorder};
 use super::withdrawal::Unstarted;
 use super::{LOG_TARGET, ScheduledTime};
@@ -121,6 +121,13 @@ impl Run {
     #[must_use]
     pub fn scheduled_at(&self) -> Option<&ScheduledTime> {
         self.lease().scheduled_at()
+    }
+
+    /// Returns whether the store had no record of an earlier run.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_first(&self) -> bool {
+        self.previous.stored.as_ref().and_then(StoredRun::as_run).is_none()
     }
 
     /// Sets the exit status that is recorded with the end of the run, for a job that is a program.

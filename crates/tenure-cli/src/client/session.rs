@@ -11,6 +11,7 @@ use crate::client::retry::RetryBudget;
 use crate::cloud;
 use crate::exit::{Exit, Failure};
 use crate::output::log::{self, Verbosity};
+use crate::output::names::quoted;
 use crate::signals::Signals;
 
 /// The timeout for closing the client, after the exit status has been decided.
@@ -91,6 +92,20 @@ impl Session {
     pub(crate) async fn close(self, outcome: Result<Exit, Failure>) -> Exit {
         let exit = outcome.unwrap_or_else(log::report);
         let _ = time::timeout(CLOSE_TIMEOUT, self.tenure.close()).await;
+        exit
+    }
+
+    /// Like [`close`](Session::close), for a command that has not started. Also reports a run that may count anyway.
+    pub(crate) async fn close_unstarted(self, key: &str, outcome: Result<Exit, Failure>) -> Exit {
+        let tenure = self.tenure.clone();
+        let exit = self.close(outcome).await;
+        if tenure.has_unconfirmed_withdrawal() {
+            log::message(&format!(
+                "the run of {} never started, but the store has not confirmed its withdrawal, so other callers may \
+                 skip the job; if `tenure jobs` shows that run, repeat it with --force",
+                quoted(key)
+            ));
+        }
         exit
     }
 }

@@ -145,6 +145,13 @@ impl Tenure {
         &self.core().guarantees
     }
 
+    /// Returns whether a call that was cancelled or has failed may have left the record of a run that never started.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_unconfirmed_withdrawal(&self) -> bool {
+        self.withdrawn_runs().has_unconfirmed()
+    }
+
     /// Closes the client and all its clones. Waiting tasks fail with `Closed`. Holders are notified of the loss, and
     /// then their locks are released.
     ///

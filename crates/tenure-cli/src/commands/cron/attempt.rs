@@ -166,7 +166,11 @@ impl Attempt<'_> {
         );
         let mut session = unless_cancelled(&mut self.orders, opening).await?;
         let exit = self.begin_and_run(&mut session, variables).await;
-        session.close(Ok(Exit::OK)).await;
+        if exit.is_ok() {
+            session.close(Ok(Exit::OK)).await;
+        } else {
+            session.close_unstarted(&run.lock.key, Ok(Exit::OK)).await;
+        }
         exit
     }
 

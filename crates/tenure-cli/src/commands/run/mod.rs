@@ -205,7 +205,11 @@ async fn connect_and_run(args: &Run, metrics: &RunMetrics) -> Result<Exit, Failu
         outcome => outcome,
     };
     // The exit status is decided, but closing the session still removes any remaining lock entries from the store.
-    Ok(session.close(outcome).await)
+    if metrics.was_granted() {
+        Ok(session.close(outcome).await)
+    } else {
+        Ok(session.close_unstarted(&args.lock.key, outcome).await)
+    }
 }
 
 /// Acquires the locks, runs the command, and releases them. Fails only before the command has started.

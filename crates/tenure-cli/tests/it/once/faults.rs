@@ -44,6 +44,17 @@ fn a_signal_withdraws_a_run_whose_command_has_not_started() {
 }
 
 #[test]
+fn a_run_that_cannot_be_withdrawn_is_reported_at_exit() {
+    let bench = Bench::new();
+    let (proxy, url) = muting_proxy(&bench);
+    let run = bench.sh_on(&url, &["--ttl=1h", "--quiet", "--tick=2", "job"], "echo ran");
+    until_recorded(&bench);
+    proxy.refuse(true);
+    proxy.cut();
+    run.end_by(Signal::TERM).exits(143).prints("").says("has not confirmed its withdrawal");
+}
+
+#[test]
 fn a_cancelled_request_withdraws_its_run() {
     let bench = Bench::new();
     let (_proxy, url) = muting_proxy(&bench);
@@ -74,7 +85,7 @@ fn a_retry_after_an_outage_runs_the_job_that_it_had_recorded() {
     run.until_stderr_has("retrying");
     bench.until_held("job", false);
     proxy.heal();
-    run.exits(0).prints("ran\n");
+    run.exits(0).prints("ran\n").omits("withdrawal");
 }
 
 #[test]

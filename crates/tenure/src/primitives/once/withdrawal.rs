@@ -5,6 +5,8 @@
 //! that a caller that tries again does not skip a job that never ran. No other lock is taken under this module's mutex.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::LOG_TARGET;
 use super::record::StoredRun;
@@ -19,15 +21,23 @@ use crate::core::work::WorkGuard;
 /// How many withdrawn runs a client remembers.
 const MAX_REMEMBERED: usize = 4096;
 
-/// The owners of a client's withdrawn runs, each with the record before its run, oldest first.
-///
-/// An entry stays after the store has confirmed the withdrawal, because the reply to an earlier read may still arrive.
+/// The runs that a client has withdrawn.
 #[derive(Default)]
-pub(crate) struct WithdrawnRuns(Mutex<VecDeque<(Owner, Box<Previous>)>>);
+pub(crate) struct WithdrawnRuns {
+    /// Their owners, each with the record before its run, oldest first. An entry stays after the store has confirmed
+    /// the withdrawal, because the reply to an earlier read may still arrive.
+    runs: Mutex<VecDeque<(Owner, Box<Previous>)>>,
+    /// How many withdrawals in the background have failed or are in progress.
+    unconfirmed: Arc<AtomicUsize>,
+}
 
 impl WithdrawnRuns {
+    pub(crate) fn has_unconfirmed(&self) -> bool {
+        self.unconfirmed.load(Ordering::SeqCst) > 0
+    }
+
     fn remember(&self, owner: Owner, previous: &Previous) {
-        let mut runs = self.0.lock();
+        let mut runs = self.runs.lock();
         if runs.len() == MAX_REMEMBERED {
             runs.pop_front();
         }
@@ -37,7 +47,7 @@ impl WithdrawnRuns {
     /// Returns the record before a stored run, if this client has withdrawn that run.
     pub(super) fn before(&self, stored: &StoredRun) -> Option<Previous> {
         let owner = stored.unfinished_owner()?;
-        self.0
+        self.runs
             .lock()
             .iter()
             .find(|(withdrawn, _)| *withdrawn == owner)
@@ -83,6 +93,8 @@ impl Drop for Unstarted {
         let Some((guard, mut run)) = self.guarded.take() else { return };
         remember(&run);
         let background = run.lease().tenure().core().background.clone();
+        let unconfirmed = run.lease().tenure().withdrawn_runs().unconfirmed.clone();
+        unconfirmed.fetch_add(1, Ordering::SeqCst);
         let record = run.previous.record(background.now());
         let number = run.recorder.next_number();
         // The task gets only the lease's turn. With a handle of the client, it would keep the program's last handle
@@ -91,6 +103,8 @@ impl Drop for Unstarted {
         background.spawn(async move {
             if let Err(error) = recorder::write(&turn, number, &record).await {
                 tracing::warn!(target: LOG_TARGET, key = %turn.key(), %error, "a run that never started could not be withdrawn, so other clients may see a failed run");
+            } else {
+                unconfirmed.fetch_sub(1, Ordering::SeqCst);
             }
             drop(turn);
             drop(guard);

@@ -1,6 +1,7 @@
 //! The findings of `tenure doctor` on correctly and incorrectly configured servers.
 
 mod redis_full;
+mod redis_managed;
 
 use rustix::process::Signal;
 use serde_json::json;

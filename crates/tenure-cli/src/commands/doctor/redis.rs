@@ -249,28 +249,33 @@ fn check_version(node: &Node<'_>, topology: Topology) -> Finding {
 }
 
 fn check_eviction(node: &Node<'_>) -> Finding {
-    let limit = node.info.number("maxmemory");
-    let used = node.info.number("used_memory");
+    let limit = node.info.get::<f64>("maxmemory");
     let policy = node.info.text("maxmemory_policy");
-    if limit == 0.0 {
-        return Finding::ok(Check::Eviction, "memory has no limit, so nothing is evicted");
-    }
-    if policy != "noeviction" {
-        return Level::Error.finding(
+    let advice = "Set maxmemory-policy noeviction, or use a dedicated server for locks.";
+    let unknown = |found: &str| {
+        let why =
+            "When memory is full, the server may evict held locks, and other clients can then acquire them.";
+        Level::Warning.finding(Check::Eviction, found, why, advice)
+    };
+    match (policy, limit) {
+        (_, Some(0.0)) => Finding::ok(Check::Eviction, "memory has no limit, so nothing is evicted"),
+        ("noeviction", _) => match limit.map(|limit| node.info.number("used_memory") / limit) {
+            Some(used @ NEAR_LIMIT..) => Level::Warning.finding(
+                Check::Eviction,
+                format!("{:.0}% of maxmemory is used", used * 100.0),
+                "When memory is full, no lock is granted.",
+                "Raise maxmemory, or use a dedicated server for locks.",
+            ),
+            _ => Finding::ok(Check::Eviction, "noeviction"),
+        },
+        ("", _) => unknown("the server does not report its maxmemory-policy"),
+        (_, None) => unknown(&format!("maxmemory-policy is {policy}, and the memory limit is unknown")),
+        (_, Some(_)) => Level::Error.finding(
             Check::Eviction,
             format!("maxmemory-policy is {policy}"),
             "When memory is full, the server evicts held locks, and other clients can then acquire them.",
-            "Set maxmemory-policy noeviction, or use a dedicated server for locks.",
-        );
-    }
-    match used / limit {
-        NEAR_LIMIT.. => Level::Warning.finding(
-            Check::Eviction,
-            format!("{:.0}% of maxmemory is used", used / limit * 100.0),
-            "When memory is full, no lock is granted.",
-            "Raise maxmemory, or use a dedicated server for locks.",
+            advice,
         ),
-        _ => Finding::ok(Check::Eviction, "noeviction"),
     }
 }
 

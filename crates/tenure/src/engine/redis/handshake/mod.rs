@@ -252,10 +252,11 @@ fn mode_in(info: &str) -> Option<&str> {
     field(info, "redis_mode").or_else(|| field(info, "server_mode"))
 }
 
-/// Warns if the server evicts keys when it runs out of memory, because it would lose locks silently.
+/// Warns if the server may evict keys when it runs out of memory, because it would lose locks silently. A managed
+/// service can have a limit that it does not report.
 fn warn_of_eviction(options: &Options, info: &str) {
-    let policy = field(info, "maxmemory_policy").unwrap_or("noeviction");
-    if policy != "noeviction" && field(info, "maxmemory").is_some_and(|limit| limit != "0") {
+    let policy = field(info, "maxmemory_policy").unwrap_or("unknown");
+    if policy != "noeviction" && field(info, "maxmemory") != Some("0") {
         let server = options.address();
         tracing::warn!(
             server,

@@ -36,6 +36,16 @@ fn redis_eviction_and_missing_persistence_are_reported() {
     assert!(end.out.ends_with("\n1 error, 1 warning\n"), "{}", end.out);
 }
 
+#[test]
+fn a_redis_with_too_few_replicas_is_reported() {
+    let primary = redis(&[]);
+    let _replica = redis(&["--replicaof", "127.0.0.1", &primary.address().port().to_string()]);
+    let ask = |words: &[&str]| primary.raw(0).unwrap().demand(words).unwrap().text().unwrap_or_default();
+    until("the replica is connected", || ask(&["INFO"]).contains("connected_slaves:1"));
+    let (json, _) = examined(&[&format!("redis://{}?min_replicas=2&timeout=5s", primary.address())]);
+    assert_levels(&json, &[("replicas", "warning")]);
+}
+
 /// The primary that is ahead has no slots yet, like a node that was just added.
 #[test]
 fn cluster_primaries_whose_clocks_differ_are_reported() {

@@ -107,6 +107,16 @@ impl Finding {
             .unless(count / limit < NEAR_LIMIT)
     }
 
+    /// Reports that writes wait for more replicas than can acknowledge them.
+    pub(super) fn missing_replicas(connected: f64, required: f64) -> Finding {
+        Level::Warning.finding(
+            Check::Replicas,
+            format!("too few synchronous replicas are connected: {connected} of {required}"),
+            "No lock can be acquired.",
+            "Start the missing replicas, and check that the server counts them as synchronous.",
+        )
+    }
+
     /// Reports a URL that points to a replica instead of its primary.
     pub(super) fn replica(advice: &'static str) -> Finding {
         Level::Error.finding(Check::Role, "this server is a replica", "A replica accepts no writes.", advice)

@@ -48,7 +48,7 @@ pub(super) async fn measure(
                     Check::Locking,
                     error,
                     "The store serves reads but grants no lock, for example because its memory or quota \
-                     is exhausted.",
+                     is exhausted, or a replica is missing.",
                     "Fix the cause that the message and the other findings name.",
                 ));
                 break;

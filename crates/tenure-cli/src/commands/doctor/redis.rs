@@ -343,8 +343,9 @@ fn check_writes(node: &Node<'_>) -> Vec<Finding> {
 /// Checks whether a failover can lose locks, or is impossible for lack of replicas.
 fn check_replicas(node: &Node<'_>, topology: Topology, url: &Url) -> Option<Finding> {
     let count = node.info.number("connected_slaves");
-    let waits_for_replicas = url.parameter("min_replicas").is_some_and(|count| count != "0");
-    let requires_replicas = !matches!(node.config.text("min-replicas-to-write"), "" | "0");
+    let awaited = url.parameter("min_replicas").and_then(|count| count.parse().ok()).unwrap_or(0.0);
+    let required = node.config.number("min-replicas-to-write").max(awaited);
+    let is_count_known = !node.info.text("connected_slaves").is_empty();
     let has_replicas = count > 0.0;
     match topology {
         Topology::Redlock if has_replicas => Some(Level::Warning.finding(
@@ -353,7 +354,8 @@ fn check_replicas(node: &Node<'_>, topology: Topology, url: &Url) -> Option<Find
             "A promoted replica may vote again without knowing which locks were granted.",
             "Run Redlock servers without replicas.",
         )),
-        _ if has_replicas && waits_for_replicas => {
+        _ if is_count_known && count < required => Some(Finding::missing_replicas(count, required)),
+        _ if has_replicas && awaited > 0.0 => {
             Some(Finding::ok(Check::Replicas, format!("{count}; acquisitions wait for replication")))
         }
         _ if has_replicas => Some(Level::Warning.finding(
@@ -364,7 +366,7 @@ fn check_replicas(node: &Node<'_>, topology: Topology, url: &Url) -> Option<Find
         )),
         Topology::Sentinel | Topology::Cluster => Some(Level::Warning.finding(
             Check::Replicas,
-            if requires_replicas { "none, so the server rejects writes" } else { "none" },
+            "none",
             "No replica can take over if this server fails.",
             "Add a replica.",
         )),

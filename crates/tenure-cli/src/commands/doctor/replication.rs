@@ -11,10 +11,13 @@ const MIN_SEMI_SYNC_TIMEOUT_MS: f64 = 86_400_000.0;
 
 /// Returns `None` if the server neither has nor expects a standby.
 pub(super) fn of_postgres(settings: &Settings, are_functions_current: bool) -> Option<Finding> {
-    let has_standby = settings.number("replicas") > 0.0;
-    if settings.text("synchronous_standby_names").is_empty() {
-        return has_standby.then(asynchronous);
+    let names = settings.text("synchronous_standby_names");
+    if names.is_empty() {
+        return (settings.number("replicas") > 0.0).then(asynchronous);
     }
+    let required = required_standbys(names);
+    let confirmed = settings.number("synchronous_replicas");
+    let possible = confirmed + settings.number("hidden_replicas");
     let commit = settings.text("synchronous_commit");
     // The functions raise `off`. They keep `local`, whose users must not start to hang on an absent standby.
     Some(if commit == "local" || (commit == "off" && !are_functions_current) {
@@ -23,16 +26,22 @@ pub(super) fn of_postgres(settings: &Settings, are_functions_current: bool) -> O
             "Check that the standby is connected, because commits will wait for it. Then set synchronous_commit \
              on for Tenure's user (ALTER ROLE … SET synchronous_commit = on).",
         )
-    } else if has_standby {
-        synchronous()
-    } else {
-        Level::Warning.finding(
+    } else if confirmed < required && possible >= required {
+        Level::Note.finding(
             Check::Replicas,
-            "commits wait for a synchronous standby, but none is connected",
-            "No lock can be acquired or renewed.",
-            "Start the standby.",
+            "commits wait for replication, but this user may not see which standbys are synchronous",
+            "No lock is granted while too few of the standbys in synchronous_standby_names are connected.",
+            "Run doctor as a member of pg_read_all_stats.",
         )
+    } else {
+        synchronous(possible, required)
     })
+}
+
+/// Returns the number in `ANY 2 (a, b, c)`, `FIRST 2 (…)` or `2 (…)`. A plain list requires one standby.
+fn required_standbys(names: &str) -> f64 {
+    let number = names.split_once('(').and_then(|(method, _)| method.split_whitespace().next_back());
+    number.and_then(|number| number.parse().ok()).unwrap_or(1.0)
 }
 
 /// Returns `None` if the server neither has nor expects a replica.
@@ -87,11 +96,17 @@ fn semi_synchronous(settings: &Settings) -> Option<Finding> {
             "Turn that setting on. Locks are then unavailable while no replica is connected.",
         )
     } else {
-        synchronous()
+        // MariaDB always waits for one replica.
+        let required =
+            settings.get(&format!("rpl_semi_sync_{primary}_wait_for_{replica}_count")).unwrap_or(1.0);
+        synchronous(settings.number(&format!("Rpl_semi_sync_{primary}_clients")), required)
     })
 }
 
-fn synchronous() -> Finding {
+fn synchronous(connected: f64, required: f64) -> Finding {
+    if connected < required {
+        return Finding::missing_replicas(connected, required);
+    }
     Finding::ok(Check::Replicas, "commits wait for replication")
 }
 
@@ -105,4 +120,44 @@ fn asynchronous() -> Finding {
 fn unsafe_failover(found: impl ToString, advice: &'static str) -> Finding {
     let why = "A promoted replica may lack the latest acquisitions, so two clients may hold the same lock.";
     Level::Warning.finding(Check::Replicas, found, why, advice)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn postgres_needs_as_many_synchronous_standbys_as_it_waits_for() {
+        for (names, synchronous, hidden, level) in [
+            ("a, b", 1, 0, Level::Ok),
+            ("a, b", 0, 0, Level::Warning),
+            ("a, b", 0, 2, Level::Note),
+            ("2", 1, 0, Level::Ok),
+            ("ANY 2 (a, b, c)", 2, 0, Level::Ok),
+            ("first 2(a, b)", 1, 0, Level::Warning),
+            ("3 (*)", 0, 2, Level::Warning),
+        ] {
+            let text = format!(
+                "synchronous_commit=on\nsynchronous_standby_names={names}\nreplicas=2\n\
+                 synchronous_replicas={synchronous}\nhidden_replicas={hidden}"
+            );
+            assert_eq!(of_postgres(&Settings::parse(&text, '='), true).unwrap().level, level, "{text}");
+        }
+    }
+
+    #[test]
+    fn mysql_needs_as_many_semi_synchronous_replicas_as_it_waits_for() {
+        for (clients, required, level) in
+            [(0, "", Level::Warning), (1, "2", Level::Warning), (2, "2", Level::Ok)]
+        {
+            let text = format!(
+                "rpl_semi_sync_source_enabled=ON\nRpl_semi_sync_source_status=ON\n\
+                 rpl_semi_sync_source_timeout=86400000\nrpl_semi_sync_source_wait_no_replica=ON\n\
+                 Rpl_semi_sync_source_clients={clients}\nrpl_semi_sync_source_wait_for_replica_count={required}"
+            );
+            for text in [text.replace("source", "master").replace("replica", "slave"), text] {
+                assert_eq!(semi_synchronous(&Settings::parse(&text, '=')).unwrap().level, level, "{text}");
+            }
+        }
+    }
 }

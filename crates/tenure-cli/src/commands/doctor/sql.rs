@@ -21,7 +21,10 @@ const POSTGRES: &str =
         'idle_session_timeout', 'statement_timeout', 'lock_timeout', 'default_transaction_isolation')
     union all select 'in_recovery', pg_is_in_recovery()::text
     union all select 'clients', count(*)::text from pg_stat_activity where backend_type = 'client backend'
-    union all select 'replicas', count(*)::text from pg_stat_replication";
+    union all select 'replicas', count(*)::text from pg_stat_replication
+    union all select 'synchronous_replicas', count(*)::text from pg_stat_replication
+        where sync_state in ('sync', 'quorum')
+    union all select 'hidden_replicas', count(*)::text from pg_stat_replication where sync_state is null";
 
 /// The query for the settings of MySQL and MariaDB. Neither has all of them.
 const MYSQL: &str =

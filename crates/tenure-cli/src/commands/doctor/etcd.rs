@@ -108,11 +108,7 @@ impl<'a> Member<'a> {
         if let Some(token) = &self.token {
             request = request.header("Authorization", token);
         }
-        let reply: Value = serde_json::from_str(&self.send(request)?.body)?;
-        match reply["error"].as_str() {
-            Some(error) => Err(error.to_owned().into()),
-            None => Ok(reply),
-        }
+        parse_reply(&self.send(request)?)
     }
 
     fn get(&self, path: &str) -> Result<Reply> {
@@ -129,6 +125,15 @@ impl<'a> Member<'a> {
     fn send(&self, request: Request) -> Result<Reply> {
         let request = request.header("Host", &self.server).max_reply_bytes(MAX_REPLY_BYTES);
         Ok(request.send(self.server.connect()?)?)
+    }
+}
+
+/// The gateway omits empty fields, so an error that passed for a result would look like a cluster without alarms.
+fn parse_reply(reply: &Reply) -> Result<Value> {
+    let body: Value = serde_json::from_str(&reply.body)?;
+    match reply.status {
+        200 => Ok(body),
+        _ => Err(body["message"].as_str().unwrap_or(&reply.body).into()),
     }
 }
 
@@ -235,20 +240,30 @@ fn check_version(version: &str) -> Finding {
     }
 }
 
+fn check_quota(metrics: &Settings, status: &Value) -> Finding {
+    let why = "When the quota is exhausted, no lock is granted.";
+    let quota = metrics.get::<f64>("etcd_server_quota_backend_bytes");
+    let size = status["dbSize"].as_str().and_then(|size| size.parse::<f64>().ok());
+    let used = size.unwrap_or(0.0) / quota.filter(|quota| *quota > 0.0).unwrap_or(DEFAULT_QUOTA);
+    let has_room = used < QUOTA_WARNING_FRACTION;
+    if has_room && (quota.is_none() || size.is_none()) {
+        let advice = "Compare the size in `etcdctl endpoint status` with --quota-backend-bytes.";
+        return Level::Note.finding(
+            Check::Quota,
+            "the member does not report its quota or its size",
+            why,
+            advice,
+        );
+    }
+    let advice = "Set --auto-compaction-retention, defragment, or raise --quota-backend-bytes.";
+    Level::Warning
+        .finding(Check::Quota, format!("{:.0}% of the quota is used", used * 100.0), why, advice)
+        .unless(has_room)
+}
+
 /// Findings from a member's Prometheus metrics. The endpoint may be disabled.
 fn check_metrics(metrics: &Settings, status: &Value) -> Vec<Finding> {
-    let quota = metrics
-        .get::<f64>("etcd_server_quota_backend_bytes")
-        .filter(|quota| *quota > 0.0)
-        .unwrap_or(DEFAULT_QUOTA);
-    let used = status["dbSize"].as_str().and_then(|size| size.parse::<f64>().ok()).unwrap_or(0.0);
-    let space = Level::Warning.finding(
-        Check::Quota,
-        format!("{:.0}% of the quota is used", used / quota * 100.0),
-        "When the quota is exhausted, no lock is granted.",
-        "Set --auto-compaction-retention, defragment, or raise --quota-backend-bytes.",
-    );
-    let mut found = vec![space.unless(used / quota < QUOTA_WARNING_FRACTION)];
+    let mut found = vec![check_quota(metrics, status)];
     let syncs = |part| metrics.get::<f64>(&format!("etcd_disk_wal_fsync_duration_seconds_{part}"));
     if let (Some(sum), Some(count)) = (syncs("sum"), syncs("count")) {
         let mean = Duration::try_from_secs_f64(sum / count.max(1.0)).unwrap_or_default();
@@ -285,6 +300,26 @@ mod tests {
         ] {
             assert_eq!(check_clocks(&[sample(100, 0, 0), second]).unwrap().level, level);
         }
+    }
+
+    #[test]
+    fn an_unknown_quota_is_not_approved() {
+        for (metrics, size, level) in [
+            ("etcd_server_quota_backend_bytes 1e+06", "1000", Level::Ok),
+            ("etcd_server_quota_backend_bytes 1e+06", "", Level::Note),
+            ("", "1000", Level::Note),
+            ("", "2000000000", Level::Warning),
+        ] {
+            let found = check_metrics(&Settings::parse(metrics, ' '), &json!({ "dbSize": size }));
+            assert_eq!(found[0].level, level, "{metrics}, {size}");
+        }
+    }
+
+    #[test]
+    fn a_rejected_request_is_not_an_empty_result() {
+        let body = json!({ "code": 7, "message": "permission denied" }).to_string();
+        let error = parse_reply(&Reply { status: 403, head: String::new(), body }).unwrap_err();
+        assert_eq!(error.to_string(), "permission denied");
     }
 
     #[test]

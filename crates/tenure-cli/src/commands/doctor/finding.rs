@@ -99,9 +99,13 @@ impl Finding {
     }
 
     /// Reports how close the server is to its connection limit.
-    pub(super) fn connections(count: f64, limit: f64, advice: &'static str) -> Finding {
+    pub(super) fn connections(count: Option<f64>, limit: Option<f64>, advice: &'static str) -> Finding {
         let why = "At the connection limit, no client can connect, and holders that must reconnect lose their \
              locks.";
+        let (Some(count), Some(limit)) = (count, limit) else {
+            let found = "the server does not report its connections or their limit";
+            return Level::Note.finding(Check::Connections, found, why, "Ask the server's administrator.");
+        };
         Level::Warning
             .finding(Check::Connections, format!("{count} of {limit}"), why, advice)
             .unless(count / limit < NEAR_LIMIT)

@@ -187,8 +187,8 @@ fn check_nodes(mut nodes: Vec<Node<'_>>, topology: Topology, url: &Url) -> Vec<F
             check_eviction(node),
             check_persistence(node, topology),
             Finding::connections(
-                node.info.number("connected_clients"),
-                node.info.number("maxclients"),
+                node.info.get("connected_clients"),
+                node.info.get("maxclients").or_else(|| node.config.get("maxclients")),
                 "Raise maxclients, or find out which client leaves connections open.",
             ),
         ];

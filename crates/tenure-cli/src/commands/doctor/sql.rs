@@ -14,13 +14,15 @@ use super::settings::Settings;
 use super::{REQUEST_TIMEOUT, Result, replication};
 use crate::client::database::{Database, DatabaseConnection};
 
-/// The query for PostgreSQL's settings and state.
+/// The query for PostgreSQL's settings and state. An ordinary user sees neither the `backend_type` of other users'
+/// sessions nor a standby's `sync_state`.
 const POSTGRES: &str =
     "select name, setting from pg_settings where name in ('server_version', 'server_version_num',
         'fsync', 'synchronous_commit', 'synchronous_standby_names', 'full_page_writes', 'max_connections',
         'idle_session_timeout', 'statement_timeout', 'lock_timeout', 'default_transaction_isolation')
     union all select 'in_recovery', pg_is_in_recovery()::text
-    union all select 'clients', count(*)::text from pg_stat_activity where backend_type = 'client backend'
+    union all select 'clients', count(*)::text from pg_stat_activity
+        where coalesce(backend_type = 'client backend', datid is not null and usesysid is not null)
     union all select 'replicas', count(*)::text from pg_stat_replication
     union all select 'synchronous_replicas', count(*)::text from pg_stat_replication
         where sync_state in ('sync', 'quorum')
@@ -101,11 +103,7 @@ async fn postgres(connection: &mut PgConnection, url: &str, guarantees: &Guarant
         postgres_commits(&settings),
         postgres_limits(&settings),
         isolation(settings.text("default_transaction_isolation")),
-        Finding::connections(
-            settings.number("clients"),
-            settings.number("max_connections"),
-            CONNECTIONS_ADVICE,
-        ),
+        Finding::connections(settings.get("clients"), settings.get("max_connections"), CONNECTIONS_ADVICE),
     ];
     if settings.text("in_recovery") == "true" {
         findings.push(Finding::replica("Connect to the primary."));
@@ -182,8 +180,8 @@ async fn mysql(connection: &mut MySqlConnection) -> Result<Vec<Finding>> {
         mysql_commits(&settings),
         isolation(settings.text("transaction_isolation").max(settings.text("tx_isolation"))),
         Finding::connections(
-            settings.number("Threads_connected"),
-            settings.number("max_connections"),
+            settings.get("Threads_connected"),
+            settings.get("max_connections"),
             CONNECTIONS_ADVICE,
         ),
     ];

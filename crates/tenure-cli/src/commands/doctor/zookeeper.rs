@@ -153,7 +153,9 @@ fn check_directories(server: &Server<'_>, path: &str) -> Result<Vec<Finding>> {
         ),
         _ => Finding::ok(
             Check::SequenceNumbers,
-            format!("at most {most} of two billion sequence numbers are used"),
+            format!(
+                "at most {most} of two billion sequence numbers are used in {seen} inspected directories"
+            ),
         ),
     };
     let removed = Level::Warning.finding(

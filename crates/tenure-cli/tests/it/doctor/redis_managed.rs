@@ -45,8 +45,8 @@ fn relay(from: &TcpStream, to: &TcpStream, fields: &'static [&'static str]) {
 #[test]
 fn doctor_approves_nothing_that_the_server_hides() {
     let server = redis(&["--maxmemory", "100mb", "--maxmemory-policy", "volatile-lru"]);
-    let (json, _) = examined(&[&hiding(&server, &["maxmemory"])]);
-    assert_levels(&json, &[("eviction", "warning")]);
+    let (json, _) = examined(&[&hiding(&server, &["maxmemory", "connected_clients"])]);
+    assert_levels(&json, &[("eviction", "warning"), ("connections", "note")]);
 }
 
 #[test]

@@ -24,6 +24,7 @@ use super::options::{Deployment, Options};
 use super::resp::{Encoder, Value, command, field};
 use super::sentinel::Primary;
 use super::server_error::{is_no_script, is_unknown_command};
+use crate::base::background::log_off_renewal_thread;
 use crate::base::error::{Error, ErrorKind, Result};
 
 /// The minimum versions of a single server, a Redlock voter and a cluster node.
@@ -258,10 +259,13 @@ fn warn_of_eviction(options: &Options, info: &str) {
     let policy = field(info, "maxmemory_policy").unwrap_or("unknown");
     if policy != "noeviction" && field(info, "maxmemory") != Some("0") {
         let server = options.address();
-        tracing::warn!(
-            server,
-            policy,
-            "the server can evict held locks when it runs out of memory: set maxmemory-policy to noeviction"
-        );
+        let policy = policy.to_owned();
+        log_off_renewal_thread(move || {
+            tracing::warn!(
+                server,
+                policy,
+                "the server can evict held locks when it runs out of memory: set maxmemory-policy to noeviction"
+            );
+        });
     }
 }

@@ -101,14 +101,18 @@ impl Drop for Unstarted {
         // from waiting for it.
         let Some((turn, event)) = run.recorder.lease.take_turn() else { return drop(guard) };
         background.spawn(async move {
-            if let Err(error) = recorder::write(&turn, number, &record).await {
-                tracing::warn!(target: LOG_TARGET, key = %turn.key(), %error, "a run that never started could not be withdrawn, so other clients may see a failed run");
-            } else {
+            let written = recorder::write(&turn, number, &record).await;
+            if written.is_ok() {
                 unconfirmed.fetch_sub(1, Ordering::SeqCst);
             }
-            drop(turn);
+            let key = turn.key().clone();
+            // The release needs this thread, which the log may block. If it fails, it is retried in the background.
+            let _ = turn.end().await;
             drop(guard);
             drop(event);
+            if let Err(error) = written {
+                tracing::warn!(target: LOG_TARGET, %key, %error, "a run that never started could not be withdrawn, so other clients may see a failed run");
+            }
         });
     }
 }

@@ -138,3 +138,17 @@ fn a_blocked_log_writer_keeps_no_lock() {
         let _ = tenure.once(ENDING_KEY).tick("1").run(async |_| Ok::<(), String>(())).await.unwrap();
     });
 }
+
+#[test]
+fn a_dropped_lease_expires_while_the_request_thread_is_blocked() {
+    let background = Background::threads().unwrap();
+    let other_background = Background::threads().unwrap();
+    let store = Memory::new(&other_background);
+    let tenure = Tenure::with_background(Scripted::new(store.client(&background)), background.clone());
+    let other = Tenure::with_background(Scripted::new(store), other_background);
+    let lease = tenure.mutex("dropped").ttl(Duration::from_secs(1)).blocking_acquire().unwrap();
+    let (_unblock, blocked) = std::sync::mpsc::channel::<()>();
+    background.requests().spawn(async move { blocked.recv() });
+    drop(lease);
+    assert!(tenure::blocking::wait(other.mutex("dropped").acquire_within(Duration::from_secs(30))).is_ok());
+}

@@ -295,6 +295,8 @@ impl LocalQueue {
         state.phase = Phase::Working;
         state.cleanup = Some(core.releases.begin(self));
         drop(state);
+        // The job may have to wait for a blocked request thread. The lock must then expire.
+        core.renewer.forget(held.ticket);
         Some(queue_job(core, self, release_and_serve(core.clone(), self.clone(), held, result)))
     }
 

@@ -120,7 +120,6 @@ pub(super) async fn release_and_serve(
     held: ActiveHold,
     result: oneshot::Sender<Result<Released>>,
 ) {
-    core.renewer.forget(held.ticket);
     let answer = if result.is_closed() {
         // The lease was dropped, perhaps together with very many others.
         core.release_limit.run(held.hold.valid_until(), || release(&core, &held.hold)).await

@@ -9,6 +9,7 @@ use std::pin::Pin;
 use futures_util::future::select_all;
 
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::Key;
 use crate::core::hold::LossCause;
 use crate::primitives::lease::Lease;
 use crate::primitives::nesting;
@@ -16,30 +17,51 @@ use crate::primitives::nesting;
 /// Users filter logs by target, so it does not follow the module path.
 const LOG_TARGET: &str = "tenure::lease";
 
+/// Logs, when it is dropped, that a loss has cost a result. The renewer logs the loss too, but outside the caller's
+/// span.
+pub(super) enum LossEvent {
+    Cancelled(Key, LossCause),
+    /// The result may be an error that the caller will never see.
+    Discarded(Key, LossCause),
+}
+
+impl Drop for LossEvent {
+    fn drop(&mut self) {
+        match self {
+            LossEvent::Cancelled(key, cause) => {
+                tracing::info!(target: LOG_TARGET, %key, %cause, "the work was cancelled");
+            }
+            LossEvent::Discarded(key, cause) => {
+                tracing::warn!(target: LOG_TARGET, %key, %cause, "the work ended after its lease was lost, so its result is discarded");
+            }
+        }
+    }
+}
+
+/// A caller that owns the leases keeps the event until it has dropped them, so that no release waits for the log.
+pub(super) type Outcome<T> = (Result<T>, Option<LossEvent>);
+
 /// Runs `work`, and cancels it if one of the leases is lost.
 ///
 /// The work is boxed, because each async layer would store it again, and nested runs would multiply its size.
-pub(super) async fn run<T>(leases: &[Lease], work: Pin<Box<impl Future<Output = T>>>) -> Result<T> {
+pub(super) async fn run<T>(leases: &[Lease], work: Pin<Box<impl Future<Output = T>>>) -> Outcome<T> {
     const OPERATION: &str = "run";
     // The guards are declared first, so that they outlive the work and its destructors. A single lease needs no
     // allocation.
-    let first_guard = leases.first().map(Lease::guard_work);
-    let other_guards: Vec<_> = leases.iter().skip(1).map(Lease::guard_work).collect();
-    check_before_work(leases, OPERATION)?;
-    let result = tokio::select! {
+    let _first_guard = leases.first().map(Lease::guard_work);
+    let _other_guards: Vec<_> = leases.iter().skip(1).map(Lease::guard_work).collect();
+    if let Err(error) = check_before_work(leases, OPERATION) {
+        return (Err(error), None);
+    }
+    tokio::select! {
         biased;
         (lease, cause) = first_loss(leases) => {
-            // The work has been dropped, so a closing client need not wait for the log.
-            drop((first_guard, other_guards));
-            // The renewer logs the loss too, but outside the caller's span.
-            tracing::info!(target: LOG_TARGET, key = %lease.key(), %cause, "the work was cancelled");
-            return Err(lost(lease, cause, OPERATION).maybe().advice("the work was stopped"));
+            let error = lost(lease, cause, OPERATION).maybe().advice("the work was stopped");
+            (Err(error), Some(LossEvent::Cancelled(lease.key().clone(), cause)))
         }
-        result = nesting::under(leases, work) => result,
-    };
-    // The last step of the work may have outlasted the lease without yielding.
-    check_after_work(leases, OPERATION)?;
-    Ok(result)
+        // The last step of the work may have outlasted the lease without yielding.
+        result = nesting::under(leases, work) => check_after_work(leases, OPERATION, result),
+    }
 }
 
 /// Runs `work` on this thread, unless one of the leases is lost. The caller must already guard the leases.
@@ -47,11 +69,11 @@ pub(super) fn run_blocking<T>(
     leases: &[Lease],
     operation: &'static str,
     work: impl FnOnce() -> T,
-) -> Result<T> {
-    check_before_work(leases, operation)?;
-    let result = nesting::blocking_under(leases, work);
-    check_after_work(leases, operation)?;
-    Ok(result)
+) -> Outcome<T> {
+    if let Err(error) = check_before_work(leases, operation) {
+        return (Err(error), None);
+    }
+    check_after_work(leases, operation, nesting::blocking_under(leases, work))
 }
 
 /// Resolves when one of the leases is lost.
@@ -70,10 +92,8 @@ fn check_before_work(leases: &[Lease], operation: &'static str) -> Result<()> {
     Err(lost(lease, cause, operation).advice("the work was not started"))
 }
 
-fn check_after_work(leases: &[Lease], operation: &'static str) -> Result<()> {
-    let Some((lease, cause)) = known_loss(leases) else { return Ok(()) };
-    // The result may be an error that the caller will never see.
-    tracing::warn!(target: LOG_TARGET, key = %lease.key(), %cause, "the work ended after its lease was lost, so its result is discarded");
+fn check_after_work<T>(leases: &[Lease], operation: &'static str, result: T) -> Outcome<T> {
+    let Some((lease, cause)) = known_loss(leases) else { return (Ok(result), None) };
     let advice = match cause {
         // A closing client keeps the lock for its work.
         LossCause::Closed => "the work ran to its end",
@@ -81,7 +101,8 @@ fn check_after_work(leases: &[Lease], operation: &'static str) -> Result<()> {
             "the work ran to its end, and may have overlapped with another holder's"
         }
     };
-    Err(lost(lease, cause, operation).maybe().advice(advice))
+    let error = lost(lease, cause, operation).maybe().advice(advice);
+    (Err(error), Some(LossEvent::Discarded(lease.key().clone(), cause)))
 }
 
 fn known_loss(leases: &[Lease]) -> Option<(&Lease, LossCause)> {

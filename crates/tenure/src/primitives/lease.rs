@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt as _;
 use tracing::Instrument as _;
 
 use crate::base::error::{Error, ErrorKind, Result};
@@ -339,7 +340,7 @@ impl Lease {
     /// # Cancel safety
     /// Dropping the future drops the work. The lease stays held.
     pub fn run<T>(&self, work: impl Future<Output = T>) -> impl Future<Output = Result<T>> {
-        guarded::run(std::slice::from_ref(self), Box::pin(work))
+        guarded::run(std::slice::from_ref(self), Box::pin(work)).map(|(result, _event)| result)
     }
 
     /// Keeps a closing client from releasing the lock until the guard is dropped. Check for a loss after this call.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 
 use crate::base::error::{Error, ErrorKind, Result};
@@ -365,7 +366,7 @@ impl LeaseSet {
     /// # Cancel safety
     /// Dropping the future drops the work; the leases stay held.
     pub fn run<T>(&self, work: impl Future<Output = T>) -> impl Future<Output = Result<T>> {
-        guarded::run(&self.leases, Box::pin(work))
+        guarded::run(&self.leases, Box::pin(work)).map(|(result, _event)| result)
     }
 
     /// Releases all locks. Returns `WasLost` if one of them had already been lost.
@@ -392,6 +393,15 @@ impl LeaseSet {
     /// Releases a partly acquired set. A lock whose release fails expires after its TTL.
     async fn release_partial(self) {
         let _ = self.release().await;
+    }
+}
+
+impl Drop for LeaseSet {
+    fn drop(&mut self) {
+        // Every turn ends before the first end is logged.
+        let (turns, events): (Vec<_>, Vec<_>) = self.leases.iter_mut().filter_map(Lease::take_turn).unzip();
+        drop(turns);
+        drop(events);
     }
 }
 

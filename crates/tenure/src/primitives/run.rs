@@ -11,6 +11,7 @@ use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::contract::Released;
 use crate::primitives::election::{Election, Leadership};
+use crate::primitives::guarded;
 use crate::primitives::lease::Lease;
 use crate::primitives::lock::Lock;
 use crate::primitives::lock_set::{LeaseSet, LockSet};
@@ -326,7 +327,15 @@ impl Lease {
 
 impl LeaseSet {
     async fn run_and_release<T>(self, work: Box<impl AsyncFnOnce(&LeaseSet) -> T>) -> Result<T> {
-        let done = self.run(async { (*work)(&self).await }).await?;
+        let outcome = guarded::run(self.leases(), Box::pin(async { (*work)(&self).await })).await;
+        let done = match outcome {
+            (Ok(done), _) => done,
+            // The other leases are still held.
+            (Err(error), _event) => {
+                drop(self);
+                return Err(error);
+            }
+        };
         let key = self.leases()[0].key().clone();
         log_release(&key, self.release().await);
         Ok(done)

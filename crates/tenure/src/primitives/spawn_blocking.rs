@@ -145,6 +145,9 @@ impl<H: Send + 'static> Kept<H> {
     /// Runs the work. The leases are given up before the result is delivered, so that the caller's next release frees
     /// the lock.
     fn run<T>(self, work: impl FnOnce(&H) -> T) -> Result<T> {
-        guarded::run_blocking((self.leases_of)(&self.held), OPERATION, || work(&self.held))
+        let (result, _event) =
+            guarded::run_blocking((self.leases_of)(&self.held), OPERATION, || work(&self.held));
+        drop(self);
+        result
     }
 }

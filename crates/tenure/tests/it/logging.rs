@@ -68,7 +68,8 @@ impl Subscriber for Blocking {
             HAS_WARNED.store(true, Ordering::SeqCst);
             drop(WRITER.lock());
         }
-        let is_end = ["released", "resigned", "ended"].iter().any(|word| values[0].ends_with(word));
+        let is_end =
+            ["released", "resigned", "ended", "cancelled"].iter().any(|word| values[0].ends_with(word));
         if is_end && values.iter().any(|value| value == ENDING_KEY) {
             HAS_ENDED.store(true, Ordering::SeqCst);
             drop(END_WRITER.lock());
@@ -115,7 +116,7 @@ fn a_blocked_log_writer_stops_no_renewal() {
 
 #[test]
 fn a_blocked_log_writer_keeps_no_lock() {
-    fn assert_releases(name: &str, work: impl AsyncFnOnce(&Tenure) + Send) {
+    fn assert_releases(name: &str, locks: usize, work: impl AsyncFnOnce(&Tenure) + Send) {
         let background = Background::threads().unwrap();
         let engine = Scripted::new(Memory::new(&background));
         let tenure = Tenure::with_background(engine.clone(), background);
@@ -125,16 +126,24 @@ fn a_blocked_log_writer_keeps_no_lock() {
             let _writer = END_WRITER.lock().unwrap();
             scope.spawn(|| runtime.block_on(work(&tenure)));
             assert!(becomes_true(|| HAS_ENDED.load(Ordering::SeqCst)), "{name} is logged");
-            assert!(becomes_true(|| engine.count(Call::Release) > 0), "{name} waits for the log");
+            assert!(becomes_true(|| engine.count(Call::Release) >= locks), "{name} waits for the log");
         });
     }
 
     subscribe();
-    assert_releases("a drop", async |tenure| drop(tenure.mutex(ENDING_KEY).acquire().await.unwrap()));
-    assert_releases("a resignation", async |tenure| {
+    assert_releases("a drop", 1, async |tenure| drop(tenure.mutex(ENDING_KEY).acquire().await.unwrap()));
+    assert_releases("a resignation", 1, async |tenure| {
         tenure.election(ENDING_KEY).run("", async |_| ()).await.unwrap();
     });
-    assert_releases("the end of a job", async |tenure| {
+    assert_releases("the drop of a set", 2, async |tenure| {
+        drop(tenure.lock_set([ENDING_KEY, "other"].map(|key| tenure.mutex(key))).acquire().await.unwrap());
+    });
+    assert_releases("the loss of a part of a set", 2, async |tenure| {
+        let expiring = tenure.mutex(ENDING_KEY).ttl(Duration::from_secs(3)).renewal(false);
+        let set = tenure.lock_set([expiring, tenure.mutex("other")]);
+        assert!(set.run(async |_| std::future::pending::<()>().await).await.unwrap_err().is_lost());
+    });
+    assert_releases("the end of a job", 1, async |tenure| {
         let _ = tenure.once(ENDING_KEY).tick("1").run(async |_| Ok::<(), String>(())).await.unwrap();
     });
 }

@@ -15,6 +15,7 @@ use super::withdrawal::Unstarted;
 use crate::base::error::{Error, Result};
 use crate::core::hold::LossCause;
 use crate::core::work::WorkGuard;
+use crate::primitives::guarded;
 use crate::primitives::lease::Lease;
 
 /// The state in which a job has ended, if it did so without being asked to stop.
@@ -39,7 +40,8 @@ impl Run {
         let lease = self.lease();
         let guard = lease.guard_work();
         let end = OwnEnd::default();
-        let result = lease.run(async { end.note(lease, (*job)(lease).await) }).await;
+        let work = Box::pin(async { end.note(lease, (*job)(lease).await) });
+        let (result, _event) = guarded::run(std::slice::from_ref(lease), work).await;
         self.conclude("run", guard, end, result).await
     }
 

@@ -80,7 +80,7 @@ pub struct Run {
     /// What the store had recorded before the run began.
     pub(super) previous: Box<Previous>,
     /// This field is dropped after the lease, so that the release does not wait for the log.
-    end_event: Box<Mutex<Option<EndEvent>>>,
+    end_events: Box<Mutex<Vec<EndEvent>>>,
 }
 
 /// Logs the end of a job when it is dropped.
@@ -108,7 +108,7 @@ impl Run {
             record: Box::new(Mutex::new(record)),
             began,
             previous: Box::new(previous),
-            end_event: Box::default(),
+            end_events: Box::default(),
         }
     }
 
@@ -243,7 +243,7 @@ impl Run {
         let lease = self.lease();
         let cause = self.record.lock().details.cause.clone();
         let event = EndEvent { key: lease.key().clone(), token: lease.token(), state, cause, recorded };
-        *self.end_event.lock() = Some(event);
+        self.end_events.lock().push(event);
     }
 
     pub(crate) async fn finish(self, state: RunState, operation: &'static str) -> Result<Released> {

@@ -22,6 +22,7 @@ use super::handshake::{Dialog, NotResp, check_permitted};
 use super::options::Options;
 use super::resp::{Value, command};
 use super::server_error::is_unknown_command;
+use crate::base::background::log_off_renewal_thread;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::unpoisoned::Mutex;
 use crate::base::url::parse::Url;
@@ -249,7 +250,9 @@ impl Sentinels {
         };
         while group.strong_count() > 0 {
             if let Err(error) = self.poll_sentinel(sentinel, group, &record).await {
-                tracing::debug!(%error, "listening to a Sentinel failed");
+                log_off_renewal_thread(move || {
+                    tracing::debug!(%error, "listening to a Sentinel failed");
+                });
             }
             record(None);
             tokio::time::sleep(POLL_INTERVAL).await;

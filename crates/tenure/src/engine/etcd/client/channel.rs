@@ -15,6 +15,7 @@ use super::LOG_TARGET;
 use super::failure::{Failure, UNKNOWN};
 use super::framing::{Frames, encode};
 use super::proto::{KeepAliveRequest, Rpc};
+use crate::base::background::log_off_renewal_thread;
 use crate::base::time::Moment;
 
 /// The HTTP/2 flow control window: how much the server may send before it must wait for the client.
@@ -70,7 +71,9 @@ impl Channel {
         }
         let task = tokio::spawn(async move {
             if let Err(error) = connection.await {
-                tracing::debug!(target: LOG_TARGET, %error, "a connection to etcd failed");
+                log_off_renewal_thread(move || {
+                    tracing::debug!(target: LOG_TARGET, %error, "a connection to etcd failed");
+                });
             }
         });
         Ok(Channel {

@@ -14,6 +14,7 @@ use futures_util::stream::FuturesUnordered;
 
 use super::node::Node;
 use super::nodes::Nodes;
+use crate::base::background::log_off_renewal_thread;
 use crate::base::error::Result;
 use crate::contract::{Renewed, Stake};
 use crate::engine::redis::connection::Request;
@@ -44,7 +45,9 @@ pub(super) async fn renew_rejected(nodes: &Nodes, stakes: &[Stake], answers: &mu
         match next {
             Some((index, Ok(Some(remaining)))) => answers[index] = Renewed::Kept(remaining),
             Some((_, Ok(None))) => {}
-            Some((_, Err(error))) => tracing::debug!(%error, "a renewal in a migrating slot failed"),
+            Some((_, Err(error))) => log_off_renewal_thread(move || {
+                tracing::debug!(%error, "a renewal in a migrating slot failed");
+            }),
             None => return,
         }
     }

@@ -34,7 +34,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 
 use super::node::Node;
 use super::slot_map::{Address, SlotMap};
-use crate::base::background::Background;
+use crate::base::background::{Background, log_off_renewal_thread};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::{Key, Owner};
 use crate::base::time::Moment;
@@ -300,7 +300,9 @@ impl Nodes {
                 answer = &mut answer => return answer,
                 () = self.sleep(SLOW_REPLY) => {}
             }
-            tracing::debug!(slot, "a node is slow to reply; refreshing the slot map");
+            log_off_renewal_thread(move || {
+                tracing::debug!(slot, "a node is slow to reply; refreshing the slot map");
+            });
             tokio::select! {
                 biased;
                 answer = &mut answer => return answer,
@@ -319,7 +321,9 @@ impl Nodes {
         *last_refresh = now;
         match self.fetch_map().await {
             Ok(map) => self.install_map(map),
-            Err(error) => tracing::debug!(%error, "could not fetch the slot map from any node"),
+            Err(error) => log_off_renewal_thread(move || {
+                tracing::debug!(%error, "could not fetch the slot map from any node");
+            }),
         }
     }
 

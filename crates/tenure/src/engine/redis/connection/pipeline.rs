@@ -41,6 +41,7 @@ use super::LOG_TARGET;
 use super::meters::Meters;
 use super::request::{Completion, Request};
 use super::socket::Writer;
+use crate::base::background::log_off_renewal_thread;
 use crate::base::error::{Error, ErrorKind, Result, closed};
 use crate::engine::redis::identity::{self, Check, Identity, Server};
 use crate::engine::redis::lock::merge::{Kind, Mergeable, Merged, Merger};
@@ -379,7 +380,9 @@ impl Pipeline {
             && is_no_script(&reply)
             && may_resend
         {
-            tracing::debug!(target: LOG_TARGET, script = script.name, "resending an uncached script");
+            log_off_renewal_thread(move || {
+                tracing::debug!(target: LOG_TARGET, script = script.name, "resending an uncached script");
+            });
             request.bytes = script.with_source(&request.bytes);
             if request.interest.is_active() {
                 request.deadline = Some(now + self.timeout);

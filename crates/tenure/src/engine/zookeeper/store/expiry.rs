@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::{LOG_TARGET, Store};
-use crate::base::background::Background;
+use crate::base::background::{Background, log_off_renewal_thread};
 use crate::engine::zookeeper::nodes::Node;
 
 /// The longest interval between two checks for expired entries.
@@ -39,7 +39,10 @@ impl Store {
             return;
         }
         if let Err(error) = self.delete_node(node).await {
-            tracing::debug!(target: LOG_TARGET, key = %node.key, %error, "failed to delete an expired lock entry");
+            let key = node.key.clone();
+            log_off_renewal_thread(move || {
+                tracing::debug!(target: LOG_TARGET, %key, %error, "failed to delete an expired lock entry");
+            });
             self.nodes.retry_expiry(node, self.now() + RETRY_DELAY);
         }
     }

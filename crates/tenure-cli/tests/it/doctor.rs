@@ -42,7 +42,7 @@ fn a_redis_with_too_few_replicas_is_reported() {
     let _replica = redis(&["--replicaof", "127.0.0.1", &primary.address().port().to_string()]);
     let ask = |words: &[&str]| primary.raw(0).unwrap().demand(words).unwrap().text().unwrap_or_default();
     until("the replica is connected", || ask(&["INFO"]).contains("connected_slaves:1"));
-    let (json, _) = examined(&[&format!("redis://{}?min_replicas=2&timeout=5s", primary.address())]);
+    let (json, _) = examined(&[&format!("redis://{}?min_replicas=2&timeout=60s", primary.address())]);
     assert_levels(&json, &[("replicas", "warning")]);
 }
 

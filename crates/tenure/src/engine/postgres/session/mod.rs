@@ -16,8 +16,8 @@
 //! | [`worker`] | One task per session, which owns the session and the state of its locks. |
 //! | [`control`] | One task for notifications, queries and the termination of abandoned sessions. |
 //!
-//! The tasks run on the client's renewal runtime. They communicate through channels and the fields of [`Shared`], and
-//! use no mutex.
+//! The tasks run on the client's renewal thread, or on the caller's runtime if requests use that. They communicate
+//! through channels and the fields of [`Shared`], and use no mutex.
 
 mod backend;
 mod control;
@@ -130,9 +130,11 @@ pub(super) async fn open(options: super::Options, background: &Background) -> Re
     let (abandoned, to_terminate) = mpsc::unbounded_channel();
     let shared = Arc::new(Shared::new(options, background, abandoned));
     // Renewals cannot have a separate connection, because only a lock's own session can prove that it is held.
-    // The sessions therefore run on the renewal thread, which neither a log writer nor the program can block.
-    let renewals = background.renewals();
-    let (connections, control) = run_on(renewals, open_all(shared.clone())).await?;
+    // The sessions therefore run on the renewal thread, which no log writer blocks. A program that has chosen its own
+    // runtime for requests keeps them there, because its sessions must end with that runtime and not before.
+    let runtime =
+        if background.callers_runtime().is_some() { background.requests() } else { background.renewals() };
+    let (connections, control) = run_on(runtime, open_all(shared.clone())).await?;
     let mut workers = Vec::new();
     let mut stalls = Vec::new();
     for connection in connections {
@@ -140,9 +142,9 @@ pub(super) async fn open(options: super::Options, background: &Background) -> Re
         let worker = Worker::new(shared.clone(), commands, Some(connection));
         workers.push(sender);
         stalls.push(worker.stalls());
-        renewals.spawn(worker.run());
+        runtime.spawn(worker.run());
     }
-    renewals.spawn(control::run(shared.clone(), to_terminate, workers.clone(), control));
+    runtime.spawn(control::run(shared.clone(), to_terminate, workers.clone(), control));
     // The engine is built before the check, so that dropping it ends the workers if the caller is cancelled.
     let sessions = Sessions {
         shared,

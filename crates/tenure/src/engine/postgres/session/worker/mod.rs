@@ -24,7 +24,7 @@
 //!
 //! # Threads and locks
 //!
-//! The worker is a single task on the client's renewal runtime, and it alone accesses its state, so it needs no mutex.
+//! The worker is a single task, and it alone accesses its state, so it needs no mutex.
 //! Callers and the control session send it [`Command`]s. Callers also watch whether it is stalled.
 //!
 //! # Invariants
@@ -64,7 +64,6 @@ use self::lock_state::{Held, LockState, Waiter};
 use self::renewals::answer_all;
 use super::backend::{Session, SessionConnection};
 use super::{Shared, reply_overdue};
-use crate::base::background::log_off_renewal_thread;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::{Key, Owner};
 use crate::base::time::{Moment, refresh_interval};
@@ -343,7 +342,8 @@ impl Worker {
         }
         if holds > 0 {
             let error = error.clone();
-            log_off_renewal_thread(move || {
+            // The renewer now asks this worker about each hint, so another task must write the log.
+            self.shared.background.spawn(async move {
                 tracing::warn!(%error, holds, "a session ended, and its locks are lost");
             });
         }

@@ -27,10 +27,10 @@ simulator_tests! {
         waiter_not_woken = WaiterNotWoken, 0;
         everyone_woken = EveryoneWoken, 0;
         head_is_skipped = HeadIsSkipped, 3;
-        no_allowance = NoAllowance, 34;
+        no_allowance = NoAllowance, 43;
         pushed_grant_without_short_term = PushedGrantWithoutShortTerm, 0;
-        push_counted_twice = PushCountedTwice, 0;
-        token_minted_before_the_grant = TokenMintedBeforeTheGrant, 5;
+        push_counted_twice = PushCountedTwice, 1;
+        token_minted_before_the_grant = TokenMintedBeforeTheGrant, 0;
         readers_pass_writer = ReadersPassWriter, 16;
         permits_without_weight = PermitsWithoutWeight, 1;
         one_reader_frees_all = OneReaderFreesAll, 0;

@@ -18,12 +18,12 @@ fn run(seed: u64, mistake: Option<Mistake>) -> Run {
 simulator_tests! {
     sound_0 = 0, sound_1 = 1;
     mod broken: Mistake {
-        renewal_keeps_heartbeat = RenewalKeepsHeartbeat, 1, super::TWO_HOLDERS;
+        renewal_keeps_heartbeat = RenewalKeepsHeartbeat, 0, super::TWO_HOLDERS;
         waiter_uses_own_ttl = WaiterUsesOwnTtl, 0, super::TWO_HOLDERS;
         renewal_shortens_ttl = RenewalShortensTtl, 0, super::TWO_HOLDERS;
         no_skew = NoSkew, 0, super::TWO_HOLDERS;
         earlier_heartbeat_counts = EarlierHeartbeatCounts, 2, super::TWO_HOLDERS;
-        watch_starts_before_read = WatchStartsBeforeRead, 73, super::TWO_HOLDERS;
+        watch_starts_before_read = WatchStartsBeforeRead, 0, super::TWO_HOLDERS;
         reads_go_back = ReadsGoBack, 10, ["run_once"];
         no_dated_expiry = NoDatedExpiry, 0, ["dead_holder_freed"];
         token_is_counter = TokenIsCounter, 0, ["tokens_grow"];

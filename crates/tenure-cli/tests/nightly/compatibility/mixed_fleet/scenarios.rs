@@ -233,15 +233,18 @@ fn once_per_day(first: &Client, second: &Client) {
     first.run(&[&["--retry-failed"], &job[..]].concat(), "echo ran").exits(0).prints("");
 }
 
-/// A release knows nothing of `--catch-up`, and must run or skip as if no schedule were registered.
+/// A caller without `--catch-up` must run or skip as if no schedule were registered.
 fn registered_schedules(released: &Client, current: &Client) {
     let key = &current.key("registered");
     let hour = (std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() / 3600 + 6) % 24;
     let daily_at = &format!("--daily-at={hour:02}:00");
     current.run(&[daily_at, "--catch-up=1h", key], "echo ran").exits(0).prints("");
     released.run(&[daily_at, key], "echo ran").exits(0).prints("ran\n");
-    for edited in [daily_at, &format!("--schedule=30 {hour} * * *")] {
-        current.run(&[edited, "--catch-up=1d", key], "echo ran").exits(0).prints("");
+    // A time that an edit adds is due. However, a release without `--catch-up` does not record the time that it has
+    // served, so its run covers every time up to its start.
+    let at_added_time = if released.has_run_option("--catch-up") { "ran\n" } else { "" };
+    for (edited, output) in [(daily_at, ""), (&format!("--schedule=30 {hour} * * *"), at_added_time)] {
+        current.run(&[edited, "--catch-up=1d", key], "echo ran").exits(0).prints(output);
         released.run(&[daily_at, key], "echo ran").exits(0).prints("");
     }
     current.run(&["--force", key], "echo ran").exits(0).prints("ran\n");

@@ -33,7 +33,7 @@ use std::time::Duration;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use tokio::runtime::{Handle, RuntimeFlavor};
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 
 use super::error::{Error, ErrorKind, Result};
 use super::key::Owner;
@@ -47,6 +47,9 @@ const OWN_THREADS: usize = 2;
 /// How long to wait for a thread to end. The thread only has to finish the poll in progress.
 const STOP_TIMEOUT: Duration = Duration::from_millis(100);
 
+/// The number of log events that may wait for the request runtime. Further ones are dropped.
+const MAX_QUEUED_EVENTS: usize = 10_000;
+
 thread_local! {
     /// Set only on a renewal thread, to the client that owns it.
     static RENEWS_FOR: RefCell<Weak<Inner>> = const { RefCell::new(Weak::new()) };
@@ -55,9 +58,12 @@ thread_local! {
 /// Runs `log` here, or on the request runtime if this is a renewal thread. The program's subscriber may block, and that
 /// thread must keep renewing leases and reporting losses.
 pub fn log_off_renewal_thread(log: impl FnOnce() + Send + 'static) {
-    match RENEWS_FOR.try_with(|client| client.borrow().upgrade()).ok().flatten() {
-        Some(client) => Background(client).spawn(async move { log() }),
-        None => log(),
+    let Ok(Some(client)) = RENEWS_FOR.try_with(|client| client.borrow().upgrade()) else { return log() };
+    if let Ok(slot) = client.event_slots.clone().try_acquire_owned() {
+        Background(client).spawn(async move {
+            log();
+            drop(slot);
+        });
     }
 }
 
@@ -115,6 +121,7 @@ struct Inner {
     clock: Arc<dyn Clock>,
     random: Mutex<SmallRng>,
     pending: Pending,
+    event_slots: Arc<Semaphore>,
     threads: Mutex<Vec<Thread>>,
 }
 
@@ -213,6 +220,7 @@ impl Background {
             clock,
             random: Mutex::new(random),
             pending: Pending::default(),
+            event_slots: Arc::new(Semaphore::new(MAX_QUEUED_EVENTS)),
             threads: Mutex::new(threads),
         }));
         if has_renewal_thread {
@@ -424,6 +432,27 @@ impl Drop for Owed {
         if pending.count.fetch_sub(1, Ordering::SeqCst) == 1 && pending.has_waiter.load(Ordering::SeqCst) {
             let _guard = pending.waiting.lock();
             pending.changed.notify_all();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_bounded_number_of_events_waits_for_a_blocked_request_thread() {
+        let background = Background::on_this_runtime(1);
+        background.mark_renewal_thread();
+        for _ in 0..2 {
+            let (log, logged) = mpsc::channel();
+            for log in vec![log; MAX_QUEUED_EVENTS + 1] {
+                log_off_renewal_thread(move || log.send(()).unwrap());
+            }
+            while !background.is_idle() {
+                tokio::task::yield_now().await;
+            }
+            assert_eq!(logged.try_iter().count(), MAX_QUEUED_EVENTS);
         }
     }
 }

@@ -197,7 +197,10 @@ impl<'a> Job<'a> {
         let Some(before) = &self.before else { return Ok(()) };
         let prepared = match before.run(self, held, LeasePolicy::Required, session).await {
             None => self.flush_log(held, session).await,
-            Some(signal) => Err(Abort::Signal(signal)),
+            Some(signal) => {
+                let _ = require_held(held).await;
+                Err(Abort::Signal(signal))
+            }
         };
         let Err(abort) = prepared else { return Ok(()) };
         // The `before` hook may have taken effect, so the `after` hook must get the chance to undo it.
@@ -212,12 +215,7 @@ impl<'a> Job<'a> {
         // With a short TTL, a longer wait could reach into the grace period.
         let flushing = time::timeout(self.ttl / 20, stderr::flush());
         let _ = session.signals.interrupt(flushing).await.map_err(Abort::Signal)?;
-        if held.remaining().is_zero() {
-            let (key, cause) = held.lost().await;
-            report_loss_before_start(held, key, cause);
-            return Err(Abort::Lost);
-        }
-        Ok(())
+        require_held(held).await
     }
 
     /// Runs the `after` hook, and returns the stop signal that arrived meanwhile, if any.
@@ -425,6 +423,16 @@ fn without_arguments(program: &str) -> String {
 fn liveness_file(tenure: &Tenure) -> Option<BorrowedFd<'_>> {
     let engine: &dyn Any = &**tenure.engine();
     engine.downcast_ref::<Sqlite>().map(Sqlite::liveness)
+}
+
+/// Reports a loss that prevents the start of the command.
+async fn require_held(held: &Held) -> Result<(), Abort> {
+    if held.remaining().is_zero() {
+        let (key, cause) = held.lost().await;
+        report_loss_before_start(held, key, cause);
+        return Err(Abort::Lost);
+    }
+    Ok(())
 }
 
 fn report_loss_before_start(held: &Held, key: &Key, cause: LossCause) {

@@ -180,6 +180,17 @@ fn a_hanging_hook_is_stopped_by_a_signal_or_its_timeout() {
     until("the line is ended", || !runs(&pid));
 }
 
+#[test]
+fn a_loss_during_the_first_hook_is_reported_despite_a_signal() {
+    let bench = Bench::new();
+    let hook = "trap 'echo > asked' TERM; echo > started; while :; do sleep 0.2; done";
+    let run = elect(&bench, &bench.url(), &["--ttl=9s", "--grace=3s", "--on-gain", hook, "k", "--", "true"]);
+    bench.until_written("started");
+    bench.redis(&["DEL", "k"]);
+    bench.until_written("asked");
+    run.end_by(Signal::TERM).exits(143).says("lost \"k\"");
+}
+
 /// Runs the manual's example in a separate network namespace.
 #[test]
 fn the_documented_hooks_move_an_ip_address() {

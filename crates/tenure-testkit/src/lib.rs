@@ -46,6 +46,8 @@ pub mod room;
 pub mod seeds;
 pub mod server;
 pub mod sim;
+#[doc(hidden)]
+pub mod stalls;
 pub mod suite;
 #[doc(hidden)]
 pub mod wire;

@@ -34,6 +34,16 @@ pub enum Annotation {
         /// How late.
         allowed: Duration,
     },
+    /// A client's runtime was measured not to run, although no pause was injected.
+    #[doc(hidden)]
+    Stalled {
+        /// The client.
+        client: u32,
+        /// When one of its timers was due.
+        from: Moment,
+        /// When that timer fired.
+        until: Moment,
+    },
     /// A replica of the store no longer applies the primary's writes.
     ReplicationStopped {
         /// When this was noticed.

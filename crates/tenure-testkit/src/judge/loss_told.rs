@@ -35,12 +35,14 @@ pub fn check(history: &History, _: &Expectations) -> Result<(), Violation> {
         if is_in_time(known.unwrap_or(last.at)) {
             continue;
         }
+        let holder = match (lease.told, lease.given_back) {
+            (Some(told), _) => format!("was notified at {told:?}"),
+            (None, Some(released)) => format!("released it at {released:?}, without a notification"),
+            (None, None) => "was never notified".to_owned(),
+        };
         let what = format!(
-            "lease {} of {:?} was valid until {:?}, and its holder was {}",
-            lease.id,
-            lease.key,
-            lease.valid_until,
-            lease.told.map_or("never notified".to_owned(), |told| format!("notified at {told:?}")),
+            "lease {} of {:?} was valid until {:?}, and its holder {holder}",
+            lease.id, lease.key, lease.valid_until,
         );
         return Err(Violation::new(violation_index(history, &lease), what));
     }
@@ -57,7 +59,7 @@ fn slack(history: &History) -> Duration {
 }
 
 /// Returns the intervals in which a client could report nothing, because its process was paused or dead.
-fn pauses(history: &History) -> Vec<(u32, Moment, Option<Moment>)> {
+pub(super) fn pauses(history: &History) -> Vec<(u32, Moment, Option<Moment>)> {
     let mut pauses = Vec::new();
     for event in history.events() {
         if matches!(event.what, What::StandsStill | What::Died) {

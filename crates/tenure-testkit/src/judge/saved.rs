@@ -38,6 +38,9 @@ pub fn annotation_line(annotation: &Annotation) -> String {
         Annotation::Slack { allowed } => {
             json!({"v": 1, "what": "slack", "allowed_ms": u64::try_from(allowed.as_millis()).unwrap_or(u64::MAX)})
         }
+        Annotation::Stalled { client, from, until } => {
+            json!({"v": 1, "what": "stalled", "client": client, "at_ns": from.as_nanos(), "until_ns": until.as_nanos()})
+        }
         Annotation::ReplicationStopped { at, why } => {
             json!({"v": 1, "what": "replication stopped", "at_ns": at.as_nanos(), "why": why})
         }
@@ -156,6 +159,11 @@ fn annotation(fields: &Value) -> Option<Annotation> {
         "job succeeded" => Annotation::JobSucceeded { attempt: number("attempt")? },
         "permanent error" => Annotation::PermanentError { attempt: number("attempt")? },
         "slack" => Annotation::Slack { allowed: Duration::from_millis(number("allowed_ms")?) },
+        "stalled" => Annotation::Stalled {
+            client: number("client")?.try_into().ok()?,
+            from: Moment::from_nanos(number("at_ns")?),
+            until: Moment::from_nanos(number("until_ns")?),
+        },
         "replication stopped" => Annotation::ReplicationStopped {
             at: Moment::from_nanos(number("at_ns")?),
             why: fields["why"].as_str()?.to_owned(),

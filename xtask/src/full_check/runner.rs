@@ -128,6 +128,7 @@ impl<'a> Runner<'a> {
         command.env("TENURE_FIRST_SEED", &first_seed).env("TENURE_LATE_SEED", &first_seed);
         // Each run samples other delivery steps, so one for each message is enough.
         command.env("TENURE_LATE_SAMPLES", std::env::var_os("TENURE_LATE_SAMPLES").unwrap_or("1".into()));
+        command.envs(log.parent().map(|folder| ("TENURE_HISTORIES", folder)));
         if attempt == Attempt::First {
             let misses = log.with_extension("late");
             File::create(&misses)?;

@@ -11,6 +11,7 @@ use tenure::engine::Engine;
 use tenure::engine::memory::Census;
 use tenure::engine::redis::Redis;
 use tenure::{Background, Key, Owner, Result, refresh_interval};
+use tokio::task::JoinSet;
 
 use super::clock::SimClock;
 use super::phases::run;
@@ -20,6 +21,7 @@ use crate::broken::Broken;
 use crate::chaos::{Connection, Faults};
 use crate::judge::{Expectations, judge, judge_only};
 use crate::patience::HANG;
+use crate::stalls;
 
 /// The durations are shorter than in virtual time, where waiting costs nothing.
 const TTL: Duration = Duration::from_secs(1);
@@ -133,6 +135,11 @@ pub async fn on_redis(url: &str, seed: u64, setup: Setup, broken: Option<Broken>
     // On a busy machine, a request can time out without any fault. That breaks `served`, and would pass for a mistake.
     let patient_clients = if broken.is_some() { &world.clients[..] } else { &[] };
     let patient_connections = patient_clients.iter().flat_map(|client| client.connections.clone()).collect();
+    // Dropping the set ends the measurement.
+    let mut probe = JoinSet::new();
+    if broken.is_none() {
+        probe.spawn(stalls::record(world.recorder.clone(), 0..setup.clients));
+    }
     let history = run(world, Arc::new(Server { redis, prefix, patient_connections })).await;
     // A notification that is lost, or that arrives after its grant has expired, acts like one without a
     // listener. The client releases the grant and the next waiter receives it, so FIFO order cannot be

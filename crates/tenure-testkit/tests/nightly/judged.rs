@@ -17,6 +17,7 @@ use tenure_testkit::server::etcd::{bytes, number};
 use tenure_testkit::server::{
     Data, EtcdServer, RedisServer, Server, Store, WatchedRedis, ZookeeperOptions, ZookeeperServer,
 };
+use tenure_testkit::stalls;
 use tenure_testkit::work::{Protected, Worker, longest_term};
 use tokio::task::JoinSet;
 
@@ -49,6 +50,7 @@ impl Clients {
     /// Starts another client, with a task for each key.
     async fn begin(&mut self, url: &str, keys: &[&str]) {
         let number = self.count();
+        tokio::spawn(stalls::record(self.recorder.clone(), number..number + 1));
         let background = Background::threads().unwrap();
         let engine = match url.split("://").next() {
             Some("etcd") => etcd::open(url, &background).await,

@@ -1,11 +1,17 @@
 //! Tells a missed time bound from any other violation in a history that was recorded in real time.
 
-use tenure_testkit::judge::{Annotation, Expectations, History, Verdict, judge};
+use tenure_testkit::judge::{Annotation, Expectations, History, Verdict, judge, late_holders, saved};
 use tenure_testkit::patience::{MAX_DELAY, miss_bound};
+use tenure_testkit::stalls::keep_history;
 
-/// A history has missed only a time bound if it is sound once short delays are allowed.
+/// A history has missed only a time bound if it is sound once short delays are allowed, and has no two holders.
 #[track_caller]
 pub(crate) fn assert_sound(verdict: &Verdict, history: History, expectations: &Expectations) {
+    let late_holders = late_holders::check(&history);
+    if !verdict.is_sound() || !matches!(late_holders, Ok(0)) {
+        keep_history(&Vec::from_iter(saved::lines(&history)).join("\n"));
+    }
+    late_holders.unwrap();
     if verdict.is_sound() {
         return;
     }

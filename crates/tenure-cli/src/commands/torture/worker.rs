@@ -17,6 +17,7 @@ use tenure_testkit::judge::{Recorder, saved};
 use tenure_testkit::proxy::{Opaque, Proxy, through};
 use tenure_testkit::register::{Counter, Journal, Register};
 use tenure_testkit::work::{FailedRuns, Pace, Protected, Worker, longest_term};
+use tenure_testkit::{patience, stalls};
 use tokio::task::JoinSet;
 
 use super::kind::Kind;
@@ -100,6 +101,10 @@ async fn work_on(folder: &Path, number: u32) -> Result<()> {
     let job: Job = serde_json::from_slice(&std::fs::read(folder.join(JOB))?)?;
     let ttl = Duration::from_millis(job.ttl_ms);
     let recorder = recorder(&job, folder, number)?;
+    // Only the nightly run reads the stalls, and released versions cannot load a history that has them.
+    if patience::figures_count() {
+        tokio::spawn(stalls::record(recorder.clone(), number..number + 1));
+    }
     let worker = Worker { client: number, longest_term: longest_term(ttl), recorder };
     if let Some(flag) = job.disk_full_flag.clone() {
         tokio::spawn(full_disk::follow(flag));

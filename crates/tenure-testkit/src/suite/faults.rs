@@ -11,17 +11,18 @@ use std::time::{Duration, Instant};
 use tenure::{Ends, ErrorKind, LossCause, Moment, Outage, Policy, Released, Retry, Tenure};
 
 use super::tools::assertions::{
-    assert_first_request_unanswered, assert_free, assert_loss_reported_in_time, assert_no_leftovers,
-    assert_stays_empty, assert_unknown, assert_validity_ends_before_expiry, release_and_assert_empty,
+    assert_first_request_unanswered, assert_free, assert_no_leftovers, assert_stays_empty, assert_unknown,
+    assert_validity_ends_before_expiry, release_and_assert_empty,
 };
 use super::tools::clients::{acquiring, grows, within};
 use super::tools::keys::{LONG_TTL, SHORT_TTL, at_least_min_ttl, key, short_ttl};
+use super::tools::losses::{Notification, assert_loss_reported_in_time};
 use super::tools::network::{client_for_slow_server, intercept_reply, proxy};
 use super::tools::polling::{eventually, settle};
 use super::tools::runner::end_after_timeout;
 use super::tools::scenarios::{acquire_with_short_ttl, holder_and_waiter};
 use crate::harness::Harness;
-use crate::patience::{HANG, check_bound, figures_count, miss_bound, rounds};
+use crate::patience::{HANG, check_bound, figures_count, rounds};
 use crate::proxy::{Direction, Verdict};
 use crate::server::Data;
 
@@ -543,7 +544,8 @@ async fn check_restart(h: &dyn Harness, name: &str, data: Data) {
     let other = h.tenure().await;
     let key = key(name);
     // A server that has just started replies late at first, so the TTL must not be shorter.
-    let lock = |client: &Tenure| client.mutex(&key).ttl(at_least_min_ttl(client.guarantees(), SHORT_TTL * 2));
+    let ttl = at_least_min_ttl(tenure.guarantees(), SHORT_TTL * 2);
+    let lock = |client: &Tenure| client.mutex(&key).ttl(ttl);
     let mut last = None;
     for round in 0..2 {
         let lease = within(HANG, "the lock", lock(&tenure).acquire()).await.expect("acquired");
@@ -551,13 +553,10 @@ async fn check_restart(h: &dyn Harness, name: &str, data: Data) {
         // Some servers take longer than the TTL to start, so a separate task waits for the loss.
         let lease = Arc::new(lease);
         let watched = lease.clone();
-        let watch = tokio::spawn(async move { (watched.lost().await, Moment::now()).1 });
+        let watch = tokio::spawn(async move { Notification::receive(&watched).await });
         faults.restart(data).await;
         if watch.is_finished() || h.truth(&key).await.is_empty() {
-            let loss = within(HANG, "the loss", watch).await.expect("no panic");
-            if loss > lease.valid_until() {
-                miss_bound("the loss was reported after the validity ended");
-            }
+            within(HANG, "the loss", watch).await.expect("no panic").assert_in_time(ttl);
         } else {
             watch.abort();
             let _ = watch.await;

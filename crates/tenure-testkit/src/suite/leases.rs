@@ -12,11 +12,12 @@ use tenure::{Ends, ErrorKind, Key, Lease, LossCause, Moment, Released, Tenure};
 use tokio::sync::oneshot;
 
 use super::tools::assertions::{
-    assert_free, assert_no_leftovers, assert_not_taken, assert_still_valid,
-    assert_validity_ends_before_expiry, release_and_assert_empty,
+    assert_free, assert_no_leftovers, assert_not_taken, assert_validity_ends_before_expiry,
+    release_and_assert_empty,
 };
 use super::tools::clients::{pass_on, within};
 use super::tools::keys::{LONG_TTL, SHORT_TTL, at_least_min_ttl, key, short_ttl};
+use super::tools::losses::assert_loss_reported_in_time;
 use super::tools::network::proxy;
 use super::tools::polling::eventually;
 use super::tools::runner::{end_after_miss, end_after_timeout, omit};
@@ -152,9 +153,8 @@ async fn r1_expiry_without_renewal_is_reported_in_time(h) {
     let key = key("unrenewed");
     let lease = acquire_with_short_ttl(h.lock(&tenure, &key).renewal(false), h.ttl()).await;
     let valid_until = lease.valid_until();
-    assert_eq!(within(HANG, "the loss", lease.lost()).await, LossCause::Expired);
-    assert_still_valid(valid_until);
-    assert!(!lease.is_held());
+    assert_eq!(assert_loss_reported_in_time(&lease).await, LossCause::Expired);
+    assert_eq!(lease.valid_until(), valid_until);
     assert_eq!(lease.remaining(), Duration::ZERO);
     assert_eq!(lease.release().await.expect("a reply"), Released::WasLost);
 }

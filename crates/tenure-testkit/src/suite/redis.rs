@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use tenure::{ErrorKind, Released};
 
 use super::tools::assertions::{
-    assert_loss_reported_in_time, assert_no_leftovers, assert_validity_ends_before_expiry,
-    release_and_assert_empty,
+    assert_no_leftovers, assert_validity_ends_before_expiry, release_and_assert_empty,
 };
 use super::tools::clients::{acquiring, assert_error, assert_refused, grows, pass_on, release_all, within};
 use super::tools::keys::{LONG_TTL, SHORT_TTL, key};
+use super::tools::losses::assert_loss_reported_in_time;
 use super::tools::polling::{eventually, settle};
 use super::tools::requests::waiting_request;
 use super::tools::scenarios::{acquire_with_short_ttl, expect_timeout, holder_and_waiter, wait_until_queued};

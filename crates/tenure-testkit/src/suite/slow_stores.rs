@@ -8,9 +8,9 @@ use futures_util::future::join_all;
 use tenure::unpoisoned::Mutex;
 use tenure::{Ends, ErrorKind, Lease, Moment, Retry, Tenure};
 
-use super::tools::assertions::assert_loss_reported_in_time;
 use super::tools::clients::{assert_error, within};
 use super::tools::keys::{LONG_TTL, SHORT_TTL, at_least_min_ttl, key};
+use super::tools::losses::assert_loss_reported_in_time;
 use super::tools::network::proxy;
 use super::tools::polling::{eventually, settle};
 use super::tools::runner::omit;
@@ -70,7 +70,8 @@ async fn r22_hung_connections_are_replaced_before_their_timeout(h) needs [Faults
     are_renewed(&leases).await;
     proxy(h).half_open();
     if tenure.guarantees().ends == Ends::Connection {
-        return assert_loss_reported_in_time(&leases[0]).await;
+        assert_loss_reported_in_time(&leases[0]).await;
+        return;
     }
     for _ in 0..2 {
         are_renewed(&leases).await;

@@ -4,6 +4,7 @@ pub(super) mod assertions;
 pub(super) mod cancellation;
 pub(super) mod clients;
 pub(super) mod keys;
+pub(super) mod losses;
 pub(super) mod network;
 pub(super) mod polling;
 pub(super) mod requests;

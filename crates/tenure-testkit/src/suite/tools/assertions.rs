@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use tenure::engine::Stake;
 use tenure::{Error, ErrorKind, Key, Lease, LossCause, Moment};
 
-use super::clients::{assert_refused, within};
+use super::clients::assert_refused;
 use super::polling::eventually;
 use super::runner::end_after_miss;
 use crate::harness::Harness;
-use crate::patience::{HANG, miss_bound};
+use crate::patience::HANG;
 
 /// Asserts that an error leaves the outcome of its request unknown.
 #[track_caller]
@@ -76,22 +76,6 @@ pub(crate) async fn assert_only_run_records(h: &dyn Harness) {
     eventually(HANG, "the leftovers", Vec::new(), left).await;
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert_eq!(left().await, [""; 0]);
-}
-
-/// Asserts that a loss that was just reported came within the lease's validity. A busy machine reports late,
-/// so this applies only if timing guarantees are enforced. The simulator always checks it, in virtual time.
-#[track_caller]
-pub(crate) fn assert_still_valid(valid_until: Moment) {
-    if Moment::now() > valid_until {
-        miss_bound("the loss was reported after the validity ended");
-    }
-}
-
-/// Asserts that the loss is reported while the lease is still valid.
-pub(crate) async fn assert_loss_reported_in_time(lease: &Lease) {
-    within(HANG, "the loss", lease.lost()).await;
-    assert_still_valid(lease.valid_until());
-    assert!(!lease.is_held());
 }
 
 /// Asserts that the lease's validity ends before the store expires the lock.

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use tenure_testkit::patience::{check_bound, pause, promised};
 
-use crate::support::{Bench, runs};
+use crate::support::{Bench, runs, until};
 
 #[test]
 fn deleting_the_key_stops_the_command_with_status_76() {
@@ -41,11 +41,15 @@ fn a_paused_server_stops_the_command_within_the_ttl() {
 #[test]
 fn the_lock_survives_a_short_pause_of_the_server() {
     let bench = Bench::new();
-    let run = bench.sh_on(&bench.bare_url(), &["--ttl", "6s", "k"], "echo $$ > pid; sleep 2; exit 4");
+    let script = "echo $$ > pid; until [ -e go ]; do sleep 0.2; done; exit 4";
+    let run = bench.sh_on(&bench.bare_url(), &["--ttl", "12s", "--grace", "1s", "k"], script);
     bench.until_written("pid");
     bench.server.pause().unwrap();
-    std::thread::sleep(Duration::from_millis(1200));
+    // A renewal is due within 4 s.
+    std::thread::sleep(Duration::from_secs(5));
     bench.server.resume().unwrap();
+    until("the lock is renewed", || bench.redis(&["PTTL", "k"]).int() > Some(8000));
+    bench.write("go", "");
     run.exits(4);
 }
 

@@ -146,11 +146,16 @@ fn the_job_of_a_suspended_tenure_is_killed_before_the_lease_expires() {
 #[test]
 fn a_pause_shorter_than_the_ttl_is_harmless() {
     let bench = Bench::new();
-    let run = bench.sh(&["--ttl", "6s", "k"], "echo $$ > leader; sleep 2; exit 3");
+    let script = "echo $$ > leader; until [ -e go ]; do sleep 0.2; done; exit 3";
+    let run = bench.sh(&["--ttl", "12s", "--grace", "1s", "k"], script);
+    let remaining_millis = || bench.redis(&["PTTL", "k"]).int().unwrap();
     bench.until_written("leader");
     run.signal(Signal::STOP);
-    std::thread::sleep(Duration::from_secs(1));
-    run.end_by(Signal::CONT).exits(3);
+    until("a renewal is overdue", || remaining_millis() < 7000);
+    run.signal(Signal::CONT);
+    until("the lock is renewed", || remaining_millis() > 8000);
+    bench.write("go", "");
+    run.exits(3);
 }
 
 #[test]

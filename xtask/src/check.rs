@@ -141,10 +141,11 @@ fn lint_for(target: &str, features: &[&str]) -> Step {
 }
 
 fn posix_tests() -> [Step; 2] {
-    // The time bounds are those of the backend for Linux, so only order and outcome are judged.
-    let test =
-        ["env", "-u", "TENURE_FIGURES", "-u", "TENURE_MISSED_BOUNDS", "scripts/test.sh", "--workspace"];
-    let test = || Step::new("scripts/posix.sh", &test);
+    // The time bounds are those of the backend for Linux, so only the deadlines of safety are enforced.
+    let test = || {
+        let test = Step::new("scripts/posix.sh", &["scripts/test.sh", "--workspace"]);
+        test.env("TENURE_FIGURES", "safety")
+    };
     [
         test().args(&["--lib", "--bins", "--test=it"]),
         test().args(&["--test=suite", "--test=suite_nightly", "--", "sqlite"]),

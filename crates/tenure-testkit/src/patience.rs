@@ -20,11 +20,16 @@ pub fn figures_count() -> bool {
     std::env::var_os("TENURE_FIGURES").is_some_and(|value| value == "1")
 }
 
+/// Returns whether the deadlines on which safety depends are enforced. `TENURE_FIGURES=safety` enforces only those.
+pub(crate) fn deadlines_count() -> bool {
+    figures_count() || std::env::var_os("TENURE_FIGURES").is_some_and(|value| value == "safety")
+}
+
 /// Returns the timeout for a timing guarantee: `figure` itself if such guarantees are enforced, and otherwise at least
 /// [`HANG`].
 #[must_use]
 pub fn promised(figure: Duration) -> Duration {
-    if figures_count() { figure } else { HANG.max(figure) }
+    if deadlines_count() { figure } else { HANG.max(figure) }
 }
 
 /// Checks a timing guarantee: something that `took` this long must stay below `bound`. See [`miss_bound`].

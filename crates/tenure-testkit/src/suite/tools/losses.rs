@@ -6,7 +6,7 @@ use std::time::Duration;
 use tenure::{Lease, LossCause, Moment};
 
 use super::clients::within;
-use crate::patience::{HANG, figures_count, miss_bound};
+use crate::patience::{HANG, deadlines_count, miss_bound};
 use crate::stalls;
 
 /// When a holder learned of its loss, and when it could not run.
@@ -35,7 +35,7 @@ impl Notification {
     /// then, and no stall explains that.
     #[track_caller]
     pub(crate) fn assert_in_time(&self, ttl: Duration) {
-        if self.received <= self.valid_until || !figures_count() {
+        if self.received <= self.valid_until || !deadlines_count() {
             return;
         }
         stalls::keep_history(&format!("{self:#?}"));

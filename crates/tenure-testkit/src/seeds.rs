@@ -25,6 +25,15 @@ pub fn range(count: u64) -> Range<u64> {
     seeds
 }
 
+/// Returns the seed that `variable` names for a replay, or else a [`range`].
+///
+/// # Panics
+/// As for [`range`].
+#[must_use]
+pub fn replayed_or_range(variable: &str, count: u64) -> Range<u64> {
+    number_from_env(variable).map_or_else(|| range(count), |seed: u64| seed..seed + 1)
+}
+
 /// Returns the number in a variable, if it is set.
 ///
 /// # Panics

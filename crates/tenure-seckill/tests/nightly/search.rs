@@ -15,8 +15,7 @@ const CONCURRENT_RUNS: usize = 2;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_seed_gives_a_buyer_a_false_answer() {
-    let replayed = seeds::number_from_env("TENURE_SALE_SEED");
-    let seeds = replayed.map_or_else(|| seeds::range(SEEDS), |seed: u64| seed..seed + 1);
+    let seeds = seeds::replayed_or_range("TENURE_SALE_SEED", SEEDS);
     let runs = stream::iter(seeds).map(|seed| async move { (seed, search::run(seed, FAULTS_FOR).await) });
     let mut reports = runs.buffer_unordered(CONCURRENT_RUNS);
     let mut failed = Vec::new();

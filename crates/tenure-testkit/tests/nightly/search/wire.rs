@@ -1,5 +1,6 @@
 //! The wire simulator's search on each deployment. `TENURE_WIRE_SEED` replays a seed.
 
+use tenure_testkit::seeds;
 use tenure_testkit::wire::{Deployment, Search, Simulator};
 
 fn search(deployment: Deployment, seeds: u64) {
@@ -31,18 +32,24 @@ fn postgres() {
 
 #[test]
 fn rate_limits() {
-    for (deployment, seeds) in
+    let mut failed = Vec::new();
+    for (deployment, count) in
         [(Deployment::Redis, 100), (Deployment::Cluster, 100), (Deployment::Postgres, 30)]
     {
         let mut simulator = Simulator::start(deployment).unwrap();
         let (mut faults, mut grants) = (0, 0);
-        for seed in 1..=seeds {
+        let seeds = seeds::replayed_or_range("TENURE_WIRE_SEED", count);
+        let runs = seeds.end - seeds.start;
+        for seed in seeds {
             let report = simulator.run_rate_limit(seed, false);
-            assert_eq!(report.findings, [], "{deployment:?}, seed {seed}");
+            failed.extend(
+                report.findings.iter().map(|finding| format!("{deployment:?}, seed {seed}: {finding:?}")),
+            );
             faults += report.faults;
             grants += report.leases;
         }
-        println!("{deployment:?}: {seeds} runs with {faults} faults and {grants} grants");
-        assert!(faults > 100 && grants > 100);
+        println!("{deployment:?}: {runs} runs with {faults} faults and {grants} grants");
+        assert!(runs < count || (faults > 100 && grants > 100));
     }
+    assert!(failed.is_empty(), "{}", failed.join("\n"));
 }

@@ -46,7 +46,7 @@ impl Program {
             ("peers" | "languages", _) => Kind::Compatibility,
             _ if self.is_quick => Kind::Quick,
             (_, "load") => Kind::Load,
-            (_, "search") => Kind::Search,
+            ("simulators", _) | (_, "search") => Kind::Search,
             (_, "compatibility") => Kind::Compatibility,
             (_, "other_servers") => Kind::OtherServers,
             (_, "release") => Kind::Release,

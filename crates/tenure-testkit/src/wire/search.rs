@@ -9,7 +9,7 @@ use super::{Deployment, Report, Simulator};
 use crate::seeds;
 
 /// How many findings of each kind a search prints.
-const PRINTED_PER_KIND: u64 = 5;
+const PRINTED_PER_KIND: usize = 5;
 
 /// Which seeds to run.
 #[derive(Clone, Debug)]
@@ -17,15 +17,6 @@ pub struct Search {
     seeds: Range<u64>,
     /// The only seed to run. Its trace is printed.
     replayed: Option<u64>,
-}
-
-/// How often a kind of finding occurred.
-#[derive(Clone, Copy, Debug)]
-struct Tally {
-    runs: u64,
-    /// The number of the first run that had it, counted from 1.
-    first_run: u64,
-    first_seed: u64,
 }
 
 /// The result of a search.
@@ -37,7 +28,8 @@ pub struct Summary {
     faults: usize,
     leases: usize,
     elapsed: Duration,
-    tallies: BTreeMap<&'static str, Tally>,
+    /// The seeds of each kind of finding.
+    failed: BTreeMap<&'static str, Vec<u64>>,
 }
 
 impl Search {
@@ -72,14 +64,14 @@ impl Search {
 
 impl Summary {
     fn new(deployment: Deployment) -> Summary {
-        let tallies = BTreeMap::new();
-        Summary { deployment, runs: 0, requests: 0, faults: 0, leases: 0, elapsed: Duration::ZERO, tallies }
+        let failed = BTreeMap::new();
+        Summary { deployment, runs: 0, requests: 0, faults: 0, leases: 0, elapsed: Duration::ZERO, failed }
     }
 
     /// Returns whether no run had a finding.
     #[must_use]
     pub fn is_clean(&self) -> bool {
-        self.tallies.is_empty()
+        self.failed.is_empty()
     }
 
     fn add(&mut self, report: &Report) {
@@ -89,10 +81,9 @@ impl Summary {
         self.leases += report.leases;
         let mut is_printed = false;
         for finding in &report.findings {
-            let first = Tally { runs: 0, first_run: self.runs, first_seed: report.seed };
-            let tally = self.tallies.entry(finding.kind).or_insert(first);
-            tally.runs += 1;
-            is_printed |= tally.runs <= PRINTED_PER_KIND;
+            let seeds = self.failed.entry(finding.kind).or_default();
+            seeds.push(report.seed);
+            is_printed |= seeds.len() <= PRINTED_PER_KIND;
         }
         if is_printed {
             println!("{report}");
@@ -108,8 +99,8 @@ impl fmt::Display for Summary {
             f,
             "{name}: {runs} runs in {elapsed:.0?}, with {requests} requests, {faults} faults and {leases} leases"
         )?;
-        for (kind, Tally { runs, first_run, first_seed }) in &self.tallies {
-            write!(f, "\n  {kind}: in {runs} runs, first in run {first_run} (seed {first_seed})")?;
+        for (kind, seeds) in &self.failed {
+            write!(f, "\n  {kind}: in {} runs, with the seeds {seeds:?}", seeds.len())?;
         }
         Ok(())
     }

@@ -40,6 +40,5 @@ mod other_servers {
 }
 
 mod search {
-    mod simulators;
     mod wire;
 }

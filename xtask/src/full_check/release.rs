@@ -16,6 +16,11 @@ pub(crate) const CHECK: Check = Check {
             plan: variants,
         },
         Stage {
+            name: "search",
+            summary: "10,000 new seeds for each simulator without a server",
+            plan: search,
+        },
+        Stage {
             name: "versions",
             summary: "The middle server versions, and mixed fleets with every release",
             plan: versions,
@@ -40,6 +45,12 @@ pub(crate) const CHECK: Check = Check {
 
 fn variants(workspace: &Workspace) -> Vec<Group<'_>> {
     vec![suite_group(workspace.tests(Kind::Variants))]
+}
+
+fn search(_: &Workspace) -> Vec<Group<'_>> {
+    let test =
+        Step::cargo(&["test", "--locked", "--profile=search", "-p", "tenure-testkit", "--test=simulators"]);
+    vec![Group::new(1, [Job::script(test.env("TENURE_SEEDS", "10000"))])]
 }
 
 fn versions(workspace: &Workspace) -> Vec<Group<'_>> {

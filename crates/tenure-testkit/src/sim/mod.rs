@@ -113,7 +113,7 @@ impl Simulation {
     pub fn replay(&self) -> String {
         let broken = self.broken.map(|broken| format!("TENURE_SIM_BROKEN={} ", broken.name()));
         format!(
-            "TENURE_SIM_SEED={} {}cargo test -p tenure-testkit --test it sim::replay -- --nocapture",
+            "TENURE_SIM_SEED={} {}cargo test -p tenure-testkit --test serverless sim::replay -- --nocapture",
             self.seed,
             broken.unwrap_or_default()
         )

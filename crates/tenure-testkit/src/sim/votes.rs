@@ -84,7 +84,7 @@ impl fmt::Display for Report {
         let wrong = wrong.map(|wrong| format!("TENURE_SIM_BROKEN={wrong:?} ")).unwrap_or_default();
         write!(
             f,
-            "replay: TENURE_SIM_SEED={seed} {wrong}cargo test -p tenure-testkit --test it votes::replay -- --nocapture"
+            "replay: TENURE_SIM_SEED={seed} {wrong}cargo test -p tenure-testkit --test serverless votes::replay -- --nocapture"
         )
     }
 }

@@ -33,7 +33,7 @@ async fn random_operations_follow_the_model(h) needs [Queue, Processors] {
 
 }
 
-/// The number of runs on a real store. `tests/it/model.rs` makes far more on the memory engine.
+/// The number of runs on a real store. `tests/serverless/model.rs` makes far more on the memory engine.
 const SEEDS: u64 = 2;
 const STEPS: u32 = 80;
 
@@ -63,7 +63,7 @@ struct ReportSeedOnPanic(u64);
 impl Drop for ReportSeedOnPanic {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let replay = "cargo test -p tenure-testkit --test it model::replay";
+            let replay = "cargo test -p tenure-testkit --test serverless model::replay";
             eprintln!(
                 "seed {0} failed; to replay it on the memory engine: TENURE_MODEL_SEED={0} {replay}",
                 self.0

@@ -3,9 +3,7 @@
 mod axum_service;
 mod blocking_work;
 mod builder;
-mod cas;
 mod changed_servers;
-mod chaos;
 #[path = "../contenders/mod.rs"]
 mod contenders;
 mod conversions;
@@ -14,11 +12,9 @@ mod etcd;
 mod fence_sql;
 mod hidden_items;
 mod http_guard;
-mod judge;
 mod late;
 mod mariadb;
 mod matrix;
-mod model;
 mod outages;
 #[path = "../support/pairs.rs"]
 mod pairs;
@@ -27,20 +23,17 @@ mod postgres_server;
 mod proxy;
 mod rate_limits;
 mod redis;
+mod redlock_hints;
 mod redlock_rule;
 mod released;
 mod requests;
 mod servers;
-mod sim;
-mod simulator;
 mod sql_contention;
 mod sql_pruning;
 mod sql_sessions;
-mod sqlite;
 mod stale_handoff;
 #[path = "../support/mod.rs"]
 mod support;
 mod versions;
-mod votes;
 mod wire;
 mod zookeeper;

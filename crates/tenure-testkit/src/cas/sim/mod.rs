@@ -159,6 +159,6 @@ impl fmt::Display for Report {
         if let Some(mistake) = mistake {
             write!(f, "TENURE_SIM_BROKEN={mistake:?} ")?;
         }
-        write!(f, "cargo test -p tenure-testkit --test it cas::sim::replay -- --nocapture")
+        write!(f, "cargo test -p tenure-testkit --test serverless cas::sim::replay -- --nocapture")
     }
 }

@@ -3,7 +3,6 @@
 mod contention;
 mod disagreement;
 mod distance;
-mod hints;
 
 use tenure_testkit::sim::votes::{Voting, Wrong};
 

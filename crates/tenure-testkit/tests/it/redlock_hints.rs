@@ -18,7 +18,7 @@ const RULE_WITHOUT_HINTS: &str = "~orders/* ~tenure:* +hello +select +info +eval
 
 /// Returns the rule that the manual gives.
 fn documented_rule() -> String {
-    let page = include_str!("../../../../../docs/engines/redlock.md");
+    let page = include_str!("../../../../docs/engines/redlock.md");
     let rule = page.split_once("reset on >password").and_then(|(_, rest)| rest.split_once("```")).unwrap().0;
     rule.split_whitespace().collect::<Vec<_>>().join(" ")
 }

@@ -51,7 +51,7 @@ fn a_failure_names_its_seed_and_the_command_that_replays_it() {
     let text = report.to_string();
     assert!(text.contains("tokens_grow does not hold"), "{text}");
     let replay =
-        "TENURE_SIM_SEED=0 TENURE_SIM_BROKEN=counter_restarts cargo test -p tenure-testkit --test it";
+        "TENURE_SIM_SEED=0 TENURE_SIM_BROKEN=counter_restarts cargo test -p tenure-testkit --test serverless";
     assert!(text.contains(replay), "{text}");
 }
 

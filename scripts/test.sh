@@ -47,7 +47,7 @@ check_results() {
 # The tests of the command and of the servers read /proc, and start Debian's builds of the servers.
 explain_other_tests() {
     cat >&2 <<'END'
-test.sh: these tests need no server, and also run on macOS and Windows:
+test.sh: on Linux, plain `cargo test` runs the tests that need no server. These also run on macOS and Windows:
     cargo test -p tenure --no-default-features --test it
 test.sh: the others need Linux and the servers. With Docker, this runs all of them in Debian:
     docker run --rm --privileged --init --shm-size 8g -v "$PWD:/clone:ro" rust:1.95-bookworm \
@@ -79,24 +79,32 @@ while [ $# -gt 0 ] && [ "$1" != -- ]; do
     shift
 done
 # All features, with one TLS provider. A test in xtask/src/check.rs keeps the linted ones equal.
-features=tenure/full,tenure/tls-ring,tenure-cli/lab
+features=tenure/full,tenure/tls-ring,tenure-cli/lab,tenure-cli/_server-tests
 exclusions=()
 if [ -n "${TENURE_CLOUD:-}" ]; then
     features+=,tenure-cli/kubernetes,tenure-cli/s3,tenure-testkit/s3
 elif [ ${#cargo_arguments[@]} -eq 0 ] || [[ " ${cargo_arguments[*]} " = *" --workspace "* ]]; then
     exclusions=(--exclude tenure-kubernetes)
 fi
-test=(cargo test --locked --no-default-features --features "$features" --no-fail-fast "${exclusions[@]}")
+options=(--locked --no-default-features --features "$features" "${exclusions[@]}")
+test=(cargo test "${options[@]}" --no-fail-fast)
 suite_arguments=()
 if [ ${#cargo_arguments[@]} -eq 0 ]; then
     cargo_arguments=(--workspace)
     suite_arguments=(--workspace --test suite)
 fi
+# Cargo's default targets lack those that need servers, and `--tests` would override each `--test`.
+names_a_target=' --(all-targets|bin|doc|example|lib|test)'
+[[ " ${cargo_arguments[*]}" =~ $names_a_target ]] || cargo_arguments+=(--lib --bins --test 'it*' --test serverless)
 
 begun=$SECONDS
-# Cargo cannot build doctests without running them.
-[[ " ${cargo_arguments[*]} " = *" --doc "* ]] || "${test[@]}" "${cargo_arguments[@]}" --no-run </dev/null
-[ ${#suite_arguments[@]} -eq 0 ] || "${test[@]}" "${suite_arguments[@]}" --no-run </dev/null
+if [ ${#suite_arguments[@]} -gt 0 ]; then
+    "${test[@]}" "${cargo_arguments[@]}" --test suite --no-run </dev/null
+    cargo build "${options[@]}" --profile test --workspace --examples </dev/null
+elif [[ " ${cargo_arguments[*]} " != *" --doc "* ]]; then
+    # Cargo cannot build doctests without running them.
+    "${test[@]}" "${cargo_arguments[@]}" --no-run </dev/null
+fi
 building=$((SECONDS - begun))
 if [ "$run" = no ]; then
     say "packages ${packages} s, building ${building} s"
@@ -111,7 +119,7 @@ if [ ${#suite_arguments[@]} -gt 0 ]; then
     mkdir "$log.taken"
     export TENURE_TAKEN=$log.taken
     runner='mark=$TENURE_TAKEN/${0##*/}; mkdir "$mark" 2>/dev/null && exec "$0" "$@"; [ -d "$mark" ]'
-    cargo_arguments+=(--tests --config "target.'cfg(unix)'.runner = ['sh', '-c', '$runner']")
+    cargo_arguments+=(--config "target.'cfg(unix)'.runner = ['sh', '-c', '$runner']")
     (
         # A background job would otherwise ignore Ctrl-C.
         trap - INT

@@ -38,7 +38,7 @@ These run only on demand:
 /// Selects all features, with one TLS provider.
 pub(crate) const ALL_FEATURES: [&str; 3] = [
     "--no-default-features",
-    "--features=tenure/full,tenure/tls-ring,tenure-cli/lab",
+    "--features=tenure/full,tenure/tls-ring,tenure-cli/lab,tenure-cli/_server-tests",
     "--features=tenure-cli/kubernetes,tenure-cli/s3,tenure-testkit/s3",
 ];
 

@@ -38,7 +38,7 @@ pub(crate) fn run(root: &Path, arguments: &[&str]) -> Result<(), String> {
     let mut build = clean_command("cargo");
     build.args(["build", "--quiet", "--locked", "--profile=test", "--example=store"]);
     build.args(["--workspace", "--exclude=tenure-kubernetes", "--no-default-features"]);
-    build.arg("--features=tenure/full,tenure/tls-ring,tenure-cli/lab");
+    build.arg("--features=tenure/full,tenure/tls-ring,tenure-cli/lab,tenure-cli/_server-tests");
     output(build.current_dir(root).stdin(Stdio::null()))?;
 
     // The test profile and xtask's own profile have the same output folder.

@@ -21,7 +21,10 @@ pub fn folder() -> &'static Path {
         }
         let mut cargo = Command::new(env!("CARGO"));
         cargo.args(["build", "--quiet", "--locked", "--workspace", "--no-default-features", "--examples"]);
-        cargo.args(["--features=tenure/full,tenure/tls-ring,tenure-cli/lab", "--exclude=tenure-kubernetes"]);
+        cargo.args([
+            "--features=tenure/full,tenure/tls-ring,tenure-cli/lab,tenure-cli/_server-tests",
+            "--exclude=tenure-kubernetes",
+        ]);
         cargo.args(["--manifest-path", concat!(env!("CARGO_MANIFEST_DIR"), "/../../Cargo.toml")]);
         // Cargo set these for the test: crates that read them would be rebuilt, and so would their dependents.
         for (name, _) in std::env::vars_os() {

@@ -12,7 +12,7 @@ pub(super) struct Program {
     pub(super) package: String,
     /// The name of an integration test's target, or the kind and the name of a target with unit tests.
     pub(super) target: String,
-    /// Whether `cargo test` runs the target by default.
+    /// Whether `scripts/test.sh` runs the target by default.
     pub(super) is_quick: bool,
     pub(super) path: PathBuf,
     /// The package's folder, in which the tests expect to run.
@@ -70,7 +70,7 @@ impl Program {
         Some(Program {
             package: folder.file_name()?.to_str()?.to_owned(),
             target: if kind == "test" { name.to_owned() } else { format!("{kind}-{name}") },
-            is_quick: message["target"]["test"] == true,
+            is_quick: message["target"]["test"] == true || name.starts_with("it"),
             path: message["executable"].as_str()?.into(),
             folder: folder.to_owned(),
             tests: Vec::new(),

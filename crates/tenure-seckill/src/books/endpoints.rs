@@ -146,8 +146,6 @@ fn complete_url(url: &mut Url, user: &str, mode: &str) {
 
 #[cfg(test)]
 mod tests {
-    use tenure_testkit::server::{RedisOptions, RedisServer};
-
     use super::*;
 
     #[test]
@@ -173,9 +171,12 @@ mod tests {
             let name = endpoints.name();
             assert!(!name.contains("pw") && !name.contains("shop"), "{name}");
         }
-        let server = RedisServer::start(RedisOptions { tls: true, ..Default::default() }).unwrap();
-        let cert = server.certificate();
-        let key = server.folder().join("key.pem");
+        let generated = rcgen::generate_simple_self_signed(["db".to_owned()]).unwrap();
+        let folder = tempfile::tempdir().unwrap();
+        let cert = folder.path().join("certificate.pem");
+        let key = folder.path().join("key.pem");
+        std::fs::write(&cert, generated.cert.pem()).unwrap();
+        std::fs::write(&key, generated.signing_key.serialize_pem()).unwrap();
         let endpoints =
             Endpoints::of(&format!("mysql://db/shop?cert={}&key={}", cert.display(), key.display())).unwrap();
         let parameters: Vec<_> = endpoints.servers[0].database_url.query_pairs().skip(1).collect();

@@ -102,7 +102,7 @@ impl Stage {
     pub(super) fn test_arguments(&self) -> String {
         match self {
             Stage::Simulated(_) => {
-                "-p tenure-testkit --test it late::every_simulated_case_is_sound".to_owned()
+                "-p tenure-testkit --test it_stores late::every_simulated_case_is_sound".to_owned()
             }
             Stage::Real(deployment) => {
                 format!(

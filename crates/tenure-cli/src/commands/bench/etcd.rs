@@ -262,7 +262,6 @@ fn check(headers: &HeaderMap) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::load::until_counted;
     use super::*;
 
     #[test]
@@ -273,6 +272,12 @@ mod tests {
             assert!(Etcd::of(url, "bench:").is_none(), "{url}");
         }
     }
+}
+
+#[cfg(all(test, feature = "_server-tests"))]
+mod server_tests {
+    use super::super::load::until_counted;
+    use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn the_raw_client_works_against_etcd() {

@@ -92,7 +92,7 @@ impl Cycles {
 }
 
 /// Repeats a measurement until it has counted something, because a busy machine may make no progress for a while.
-#[cfg(test)]
+#[cfg(all(test, feature = "_server-tests"))]
 pub(super) async fn until_counted<M: Future<Output = Result<Load>>>(
     mut measure: impl FnMut(Duration) -> M,
 ) -> Load {

@@ -213,7 +213,7 @@ impl Mysql {
 
 #[cfg(test)]
 mod tests {
-    use super::super::load::{connections, until_counted};
+    use super::super::load::connections;
     use super::*;
 
     #[test]
@@ -235,6 +235,12 @@ mod tests {
         }
         assert_eq!([1, 8, 32, 256].map(connections), [1, 8, 32, 32]);
     }
+}
+
+#[cfg(all(test, feature = "_server-tests"))]
+mod server_tests {
+    use super::super::load::until_counted;
+    use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn the_raw_client_works_against_mysql() {

@@ -192,9 +192,6 @@ fn bytes(bytes: &[u8]) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use tenure_testkit::server::{ZookeeperOptions, ZookeeperServer};
-
-    use super::super::load::until_counted;
     use super::*;
 
     #[test]
@@ -211,6 +208,14 @@ mod tests {
             assert!(Zookeeper::of(url, "own:").is_none(), "{url}");
         }
     }
+}
+
+#[cfg(all(test, feature = "_server-tests"))]
+mod server_tests {
+    use tenure_testkit::server::{ZookeeperOptions, ZookeeperServer};
+
+    use super::super::load::until_counted;
+    use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn the_raw_client_works_against_zookeeper() {

@@ -11,7 +11,7 @@ pub(crate) const HELP: &str = "\
 Usage: cargo xtask check [NAME...]
 
 By default, run the checks of CI:
-  clippy        Lint all features, small feature sets, and the library's use of clocks and random numbers
+  clippy        Lint the code and its tests, with the features of the quick tests
   tidy          Check links, layers, comment widths and the other rules that clippy does not cover
   dependencies  Check the Rust version that the dependencies require, and their number
   format        Check the formatting of the Rust code
@@ -19,9 +19,11 @@ By default, run the checks of CI:
   node          Lint the Node example
 
 The nightly run also has these:
+  cloud         Lint with Kubernetes and S3 too
+  determinism   Lint the library's use of clocks and random numbers
   docs          Build the API documentation without warnings, and the manual
   semver        Compare the public API and the features with those of the last release
-  features      Lint the library with each of its features alone
+  features      Lint the library without features, and with each one alone
   licenses      Check the licenses and sources of the dependencies
   macos         Type-check and lint the command for macOS
   posix         Run the tests of the command, the SQLite engine and the Python package on the backend for macOS
@@ -42,8 +44,20 @@ pub(crate) const ALL_FEATURES: [&str; 3] = [
     "--features=tenure-cli/kubernetes,tenure-cli/s3,tenure-testkit/s3",
 ];
 
-/// The small feature sets with which the library is also linted.
-const SMALL_FEATURE_SETS: [&str; 3] = ["", "redis-plain", "sqlite"];
+/// Selects the features of the quick tests, and all test targets that need no others.
+const WITHOUT_CLOUD: [&str; 11] = [
+    ALL_FEATURES[0],
+    ALL_FEATURES[1],
+    "--exclude=tenure-kubernetes",
+    "--test=it*",
+    "--test=languages",
+    "--test=nightly",
+    "--test=peers",
+    "--test=simulators",
+    "--test=suite",
+    "--test=suite_nightly",
+    "--test=suite_release",
+];
 
 /// The features that need no C compiler.
 const MUSL_FEATURES: [&str; 1] = ["--features=daily,etcd,mysql,postgres,redis,zookeeper"];
@@ -74,7 +88,9 @@ fn run_one(root: &Path, name: &str) -> Result<(), String> {
         return steady::run(root, parse_runs(runs)?);
     }
     match name {
-        "clippy" => run_steps(root, &clippy(root)),
+        "clippy" => run_steps(root, &[lint_workspace(&WITHOUT_CLOUD)]),
+        "cloud" => run_steps(root, &[lint_workspace(&[&ALL_FEATURES[..], &["--test=*"]].concat())]),
+        "determinism" => run_steps(root, &[lint_determinism(root)]),
         "tidy" => require_none(tidy::violations(root)?),
         "dependencies" => require_none(dependencies::violations(root)?),
         "format" => merge_errors([
@@ -98,19 +114,16 @@ fn run_one(root: &Path, name: &str) -> Result<(), String> {
     }
 }
 
-fn clippy(root: &Path) -> Vec<Step> {
-    let workspace =
-        |targets| Step::cargo(&["clippy", "--workspace", "--locked", targets]).args(&ALL_FEATURES);
+fn lint_workspace(selection: &[&str]) -> Step {
+    let targets = ["--lib", "--bins", "--examples", "--tests"];
+    Step::cargo(&["clippy", "--workspace", "--locked"]).args(&targets).args(selection).args(&DENY_WARNINGS)
+}
+
+fn lint_determinism(root: &Path) -> Step {
     // An example of the library selects no other crate, while `--workspace` keeps the features of the dependencies.
-    let determinism = root.join("xtask/determinism");
-    let steps = [
-        workspace("--example=fenced_write").env("CLIPPY_CONF_DIR", &determinism.to_string_lossy()),
-        workspace("--all-targets"),
-        // `--all-targets` omits the targets with `test = false`: the conformance suite and the nightly tests.
-        workspace("--test=*"),
-    ];
-    let steps = steps.into_iter().map(|step| step.args(&DENY_WARNINGS));
-    steps.chain(SMALL_FEATURE_SETS.map(lint_library)).collect()
+    let lint =
+        Step::cargo(&["clippy", "--workspace", "--locked", "--example=fenced_write"]).args(&ALL_FEATURES);
+    lint.args(&DENY_WARNINGS).env("CLIPPY_CONF_DIR", &root.join("xtask/determinism").to_string_lossy())
 }
 
 fn lint_library(features: &str) -> Step {
@@ -131,7 +144,12 @@ fn single_features(root: &Path) -> Result<Vec<Step>, String> {
     let features = library.and_then(|package| package["features"].as_object());
     let names = features.ok_or("cargo metadata does not list the library's features")?.keys();
     // Programs must not enable the features whose names start with an underscore.
-    Ok(names.filter(|name| !name.starts_with('_')).map(|name| lint_library(name)).collect())
+    Ok(names
+        .filter(|name| !name.starts_with('_'))
+        .map(String::as_str)
+        .chain([""])
+        .map(lint_library)
+        .collect())
 }
 
 fn lint_for(target: &str, features: &[&str]) -> Step {

@@ -33,7 +33,10 @@ pub(crate) const CHECK: Check = Check {
 
 fn lints(_: &Workspace) -> Vec<Group<'_>> {
     // The check of semver has its own target folder, so it can run alongside the others.
-    let checks: [&[&str]; 3] = [&["check", "semver", "licenses"], &["check"], &["check", "docs", "features"]];
+    let checks: [&[&str]; 2] = [
+        &["check", "semver", "licenses", "format", "python", "node"],
+        &["check", "determinism", "cloud", "tidy", "dependencies", "docs", "features"],
+    ];
     vec![Group::new(2, checks.map(Job::xtask))]
 }
 

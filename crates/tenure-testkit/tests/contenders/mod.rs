@@ -17,30 +17,8 @@ pub(crate) const PERMITS: &[Guise] = &[Guise::OnePermit, Guise::AllPermits];
 
 /// Selects every case that can run in the quick tests.
 const ALL: &[&str] = &[""];
-/// The cases in which another deployment of a store behaves differently. The other cases test shared code.
-const DEPLOYMENT_SPECIFIC: &[&str] =
-    &["claims", "queues", "renewals", "faults", "jobs", "owners", "startup::r25_an_account"];
-/// Everything except the groups that mostly test the core, which the other stores cover.
-const ENGINE_SPECIFIC: &[&str] = &[
-    "admission",
-    "cancel",
-    "claims",
-    "faults",
-    "jobs",
-    "maintenance",
-    "once",
-    "operators",
-    "owners",
-    "permits",
-    "queues",
-    "readers",
-    "renewals",
-    "startup::r25_a_dropped",
-    "startup::r25_an_account",
-    "views",
-    "waiters",
-    "elections",
-];
+/// The lock protocol. The nightly run repeats the other groups on every engine.
+const PROTOCOL: &[&str] = &["admission", "claims", "queues", "renewals", "owners", "startup::r25_an_account"];
 /// One case for another transport to the same store. It shows that requests and notifications both arrive.
 const SMOKE_TEST: &[&str] = &["queues::r7_a_handoff_notifies_the_waiter"];
 
@@ -62,8 +40,7 @@ const WITHOUT_EXPIRY: &[&str] = &[
 /// Returns the prefixes of a contender's cases that run in the quick tests.
 pub(crate) fn quick(contender: &Contender) -> &'static [&'static str] {
     match contender.name {
-        "cluster" | "redlock" | "postgres-session" => DEPLOYMENT_SPECIFIC,
-        "etcd" | "mysql" | "zookeeper" => ENGINE_SPECIFIC,
+        "cluster" | "redlock" | "postgres-session" | "etcd" | "mysql" | "zookeeper" => PROTOCOL,
         "cas" => WITHOUT_EXPIRY,
         _ if contender.skips.is_empty() => ALL,
         _ => SMOKE_TEST,

@@ -4,6 +4,7 @@ use std::fmt::Debug;
 use std::ops::Range;
 
 use tenure_testkit::judge::{History, Verdict};
+use tenure_testkit::patience::rounds;
 
 /// The result of a run of either simulator.
 pub(crate) struct Run {
@@ -17,7 +18,7 @@ pub(crate) struct Simulator<Mistake> {
     pub(crate) run: fn(u64, Option<Mistake>) -> Run,
     /// The mistake that `TENURE_SIM_BROKEN` names.
     pub(crate) by_name: fn(&str) -> Option<Mistake>,
-    /// How many seeds each test of soundness runs.
+    /// How many seeds each test of soundness runs at night.
     pub(crate) seeds_each: u64,
     /// How many seeds are searched if the fixed one no longer detects a mistake, because the order of requests has
     /// changed.
@@ -33,7 +34,7 @@ impl Run {
 impl<Mistake: Copy + Debug> Simulator<Mistake> {
     /// The seeds are divided into parts, which run concurrently.
     pub(crate) fn part_is_sound(&self, part: u64) {
-        let each = self.seeds_each;
+        let each = rounds(self.seeds_each);
         (part * each..(part + 1) * each).for_each(|seed| (self.run)(seed, None).assert_sound());
     }
 

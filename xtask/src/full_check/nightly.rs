@@ -4,7 +4,6 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use super::job::{Job, Tests};
 use super::programs::Kind;
-use super::servers::{self, Age};
 use super::{Check, Group, Stage, Workspace};
 use crate::check::ALL_FEATURES;
 use crate::process::Step;
@@ -18,11 +17,7 @@ pub(crate) const CHECK: Check = Check {
         Stage { name: "faults", summary: "Fault injection, and the other slow tests", plan: faults },
         Stage { name: "load", summary: "Large stores, many clients and the benchmark commands", plan: load },
         Stage { name: "search", summary: "The simulators and the flash sale, with new seeds", plan: search },
-        Stage {
-            name: "compatibility",
-            summary: "Releases, other languages, and the oldest and newest servers",
-            plan: compatibility,
-        },
+        Stage { name: "compatibility", summary: "Releases, and other languages", plan: compatibility },
         Stage {
             name: "platforms",
             summary: "The backend for macOS, and the command's types there",
@@ -91,7 +86,6 @@ fn compatibility(workspace: &Workspace) -> Vec<Group<'_>> {
         compiling.extend(tests.only(compiles).into_iter().flat_map(Tests::separately));
         running.extend(tests.only(|name| !compiles(name)).map(|tests| tests.together(4)));
     }
-    running.extend(servers::jobs(workspace, Age::OldestOrNewest));
     vec![Group::new(1, compiling), Group::new(3, running)]
 }
 

@@ -3,7 +3,7 @@
 use super::job::{Job, Tests};
 use super::nightly::suite_group;
 use super::programs::Kind;
-use super::servers::{self, Age};
+use super::servers;
 use super::{Check, Group, Stage, Workspace};
 use crate::process::Step;
 
@@ -22,7 +22,7 @@ pub(crate) const CHECK: Check = Check {
         },
         Stage {
             name: "versions",
-            summary: "The middle server versions, and mixed fleets with every release",
+            summary: "Other server versions, and mixed fleets with every release",
             plan: versions,
         },
         Stage {
@@ -54,7 +54,7 @@ fn search(_: &Workspace) -> Vec<Group<'_>> {
 }
 
 fn versions(workspace: &Workspace) -> Vec<Group<'_>> {
-    let mut jobs = servers::jobs(workspace, Age::Middle);
+    let mut jobs = servers::jobs(workspace);
     for commit in &workspace.releases {
         // A release has a fixture for each of its engines.
         let has_cloud = crate::root().join(format!("released/{commit}/data/kubernetes.recorded")).exists();

@@ -15,6 +15,8 @@ struct Product {
     versions: &'static [&'static str],
 }
 
+const ALL_TARGETS: &[&str] = &["suite", "suite_nightly", "it", "it_sale", "it_stores"];
+
 const PRODUCTS: [Product; 7] = [
     Product {
         engine: "redis",
@@ -30,55 +32,42 @@ const PRODUCTS: [Product; 7] = [
     },
     Product {
         engine: "postgres",
-        targets: &["suite", "it", "it_sale", "it_stores"],
+        targets: ALL_TARGETS,
         installed: Some("postgres-15"),
         versions: &["postgres-15", "postgres-18.6"],
     },
     Product { engine: "mysql", targets: &[], installed: Some("mariadb-10.11"), versions: &["mariadb-10.11"] },
     Product {
         engine: "mysql",
-        targets: &["suite", "it", "it_sale", "it_stores"],
+        targets: ALL_TARGETS,
         installed: None,
         versions: &["mysql-8.0.19", "mysql-9.6"],
     },
     Product {
         engine: "etcd",
-        targets: &["suite", "it", "it_sale", "it_stores"],
+        targets: ALL_TARGETS,
         installed: Some("etcd-3.4.23"),
         versions: &["etcd-3.4.23", "etcd-3.6.17", "etcd-3.7.4"],
     },
     Product {
         engine: "zookeeper",
-        targets: &["suite", "it", "it_sale", "it_stores"],
+        targets: ALL_TARGETS,
         installed: Some("zookeeper-3.8.0"),
         versions: &["zookeeper-3.8.0", "zookeeper-3.8.6", "zookeeper-3.9.4"],
     },
 ];
 
-/// The position of a version among those of its product.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Age {
-    OldestOrNewest,
-    Middle,
-}
-
-impl Product {
-    fn downloads(&self, age: Age) -> impl Iterator<Item = &'static str> {
-        let ends = [self.versions.first(), self.versions.last()];
-        let has_age = move |version: &&&str| ends.contains(&Some(version)) == (age == Age::OldestOrNewest);
-        self.versions.iter().filter(has_age).copied().filter(|version| Some(*version) != self.installed)
-    }
-}
-
-/// Returns the jobs that repeat an engine's quick tests on the versions of an age.
-pub(super) fn jobs(workspace: &Workspace, age: Age) -> Vec<Job<'_>> {
+/// Returns the jobs that repeat an engine's tests on the versions that are not installed.
+pub(super) fn jobs(workspace: &Workspace) -> Vec<Job<'_>> {
     let mut jobs = Vec::new();
     for product in &PRODUCTS {
         let programs =
             workspace.programs.iter().filter(|program| product.targets.contains(&program.target.as_str()));
         let candidates = programs.map(Tests::all_of).chain(workspace.tests(Kind::OtherServers));
         for mut tests in candidates.filter_map(|tests| tests.only(|name| name.contains(product.engine))) {
-            for version in product.downloads(age) {
+            for version in
+                product.versions.iter().copied().filter(|version| Some(*version) != product.installed)
+            {
                 tests.server = Some(version);
                 jobs.push(tests.clone().together(6));
             }

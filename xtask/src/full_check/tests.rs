@@ -80,8 +80,8 @@ fn a_test_runs_once_in_the_stage_that_its_target_or_module_names() {
 
 #[test]
 fn the_release_check_has_the_versions_that_the_nightly_run_omits() {
-    assert_eq!(job_names(&nightly::CHECK, &["etcd"]), ["crate suite etcd", "crate suite etcd-3.7.4"]);
-    assert_eq!(job_names(&release::CHECK, &["etcd"]), ["crate suite etcd-3.6.17"]);
+    assert_eq!(job_names(&nightly::CHECK, &["etcd"]), ["crate suite etcd"]);
+    assert_eq!(job_names(&release::CHECK, &["etcd"]), ["crate suite etcd-3.6.17", "crate suite etcd-3.7.4"]);
     assert_eq!(job_names(&nightly::CHECK, &["mixed_fleet"]), ["crate nightly bbbbbbb"]);
     assert_eq!(
         job_names(&release::CHECK, &["mixed_fleet"]),

@@ -34,5 +34,6 @@ mod release {
     mod cron;
     mod earlier_scripts;
     mod maintenance;
+    mod torture;
     mod windows;
 }

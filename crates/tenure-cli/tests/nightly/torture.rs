@@ -1,17 +1,16 @@
 //! `tenure torture`: sound runs pass, and violations are found.
 
-mod operations;
+pub(crate) mod operations;
 
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::Value;
 use tenure_testkit::broken::Broken;
 use tenure_testkit::server::{MariadbServer, PostgresServer};
 
-use crate::support::{Bench, Launch, Running, init, tenure, until};
+use crate::support::{Bench, Launch, init, tenure, until};
 use crate::tortured::{duration, sound_report};
 
 /// Runs all kinds of locks and faults on dedicated servers. The field names are stable, because programs read them.
@@ -149,7 +148,7 @@ fn assert_shown(page: &Path, verdict: &str, text: &str) {
 }
 
 /// Each deliberate bug, with a seed that finds it quickly in the simulation and one that finds it on Redis.
-const MISTAKES: [(&str, u32, u32); 21] = [
+pub(crate) const MISTAKES: [(&str, u32, u32); 21] = [
     ("release_without_owner_check", 0, 0),
     ("renewal_recreates", 1, 10),
     ("no_undo_after_timeout", 30, 34),
@@ -173,7 +172,7 @@ const MISTAKES: [(&str, u32, u32); 21] = [
     ("pushed_grant_without_short_term", 0, 0),
 ];
 
-fn assert_breaks_its_invariant(report: &Value) {
+pub(crate) fn assert_breaks_its_invariant(report: &Value) {
     let bug = Broken::by_name(report["broken"].as_str().unwrap()).unwrap();
     let violated = report["violation"]["invariant"].as_str().unwrap();
     println!("{bug:?} broke {violated}: {}", report["again"]);
@@ -194,24 +193,6 @@ fn every_mistake_is_found_in_memory() {
         assert_breaks_its_invariant(&json);
     }
     tenure(&["torture", "memory:", "--for", "2s"]).exits(0).shows("All guarantees held");
-}
-
-#[test]
-fn mistakes_are_found_on_redis() {
-    let bench = Bench::new();
-    for together in MISTAKES.chunks(7) {
-        let begin = |(name, _, seed): &(&str, u32, u32)| {
-            let url = bench.url();
-            let seed = seed.to_string();
-            // Timing varies on a real server, so the run may need further seeds.
-            let words = ["torture", &url, "--json", "--broken", name, "--seed", &seed, "--for", "5m"];
-            tenure(&words).launch()
-        };
-        let runs: Vec<Running> = together.iter().map(begin).collect();
-        for run in runs {
-            assert_breaks_its_invariant(&run.end_within(Duration::from_secs(440)).exits(1).json());
-        }
-    }
 }
 
 #[test]

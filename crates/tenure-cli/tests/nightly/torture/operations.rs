@@ -16,7 +16,7 @@ fn count(value: &Value) -> u64 {
     value.as_u64().unwrap_or_default()
 }
 
-fn survives(store: &str, faults: &str, operations: &str) {
+pub(crate) fn survives(store: &str, faults: &str, operations: &str) {
     let report = sound_run(&format!("{store} --faults {faults} --kind all --for 20s"));
     for operation in operations.split(' ') {
         assert!(count(&report["faults"][operation]) > 0, "no {operation}: {report}");
@@ -26,33 +26,32 @@ fn survives(store: &str, faults: &str, operations: &str) {
     assert_eq!(count(&report["jobs"]) > 0, keeps_run_records, "{report}");
 }
 
-macro_rules! deployments {
-    ($($name:ident: $store:literal, $operations:literal;)*) => {$(
-        mod $name {
-            #[test]
-            fn alone() {
-                super::survives($store, "operations", $operations);
-            }
-
-            #[test]
-            fn with_faults_of_the_workers() {
-                super::survives($store, "operations,all", $operations);
-            }
+/// Defines a test for each deployment, with these faults.
+macro_rules! on_each_deployment {
+    ($faults:literal) => {
+        on_each_deployment! {
+            $faults;
+            redis_replica: "redis-replica", "failover memory-full prune";
+            redis_sentinel: "sentinel", "failover memory-full prune";
+            cluster: "cluster", "failover slot-migration memory-full prune";
+            redlock: "redlock", "rolling-restart paused-node";
+            etcd: "etcd3", "leader-change paused-node lagging-follower rolling-restart quota prune";
+            zookeeper: "zookeeper3", "leader-change paused-node lagging-follower rolling-restart prune";
+            postgres: "postgres-replica", "switchover init backup prune";
+            mysql_mariadb: "mariadb-replica", "switchover init backup prune";
+            sqlite: "sqlite", "foreign-write disk-full prune";
+        }
+    };
+    ($faults:literal; $($name:ident: $store:literal, $operations:literal;)*) => {$(
+        #[test]
+        fn $name() {
+            crate::torture::operations::survives($store, $faults, $operations);
         }
     )*};
 }
+pub(crate) use on_each_deployment;
 
-deployments! {
-    redis_replica: "redis-replica", "failover memory-full prune";
-    redis_sentinel: "sentinel", "failover memory-full prune";
-    cluster: "cluster", "failover slot-migration memory-full prune";
-    redlock: "redlock", "rolling-restart paused-node";
-    etcd: "etcd3", "leader-change paused-node lagging-follower rolling-restart quota prune";
-    zookeeper: "zookeeper3", "leader-change paused-node lagging-follower rolling-restart prune";
-    postgres: "postgres-replica", "switchover init backup prune";
-    mysql_mariadb: "mariadb-replica", "switchover init backup prune";
-    sqlite: "sqlite", "foreign-write disk-full prune";
-}
+on_each_deployment!("operations,all");
 
 /// With one key, waiters send nothing, so they stay subscribed to the old primary.
 #[test]

@@ -165,8 +165,8 @@ fn posix_tests() -> [Step; 2] {
         test.env("TENURE_FIGURES", "safety")
     };
     [
-        test().args(&["--lib", "--bin=tenure", "--test=it"]),
-        test().args(&["--test=serverless", "--test=suite", "--test=suite_nightly", "--", "sqlite"]),
+        test().args(&["--lib", "--bin=tenure", "--test=it", "--test=it_sqlite"]),
+        test().args(&["--test=suite", "--test=suite_nightly", "--", "sqlite"]),
     ]
 }
 

@@ -1,4 +1,4 @@
-//! The quick tests that need no server: the simulators, the history checker and SQLite.
+//! The quick tests that need no server: the simulators and the history checker.
 
 mod cas;
 mod chaos;
@@ -6,7 +6,6 @@ mod judge;
 mod model;
 mod sim;
 mod simulator;
-mod sqlite;
 #[path = "../support/mod.rs"]
 mod support;
 mod votes;

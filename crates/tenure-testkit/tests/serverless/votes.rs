@@ -68,6 +68,11 @@ fn all_servers_lose_a_ballot_that_is_ahead_of_their_clocks() {
 }
 
 #[test]
+fn the_faults_end_while_a_majority_restarts_without_its_data() {
+    assert_sound(&[3_997_751_288, 3_997_752_765, 3_997_753_657, 3_997_753_669]);
+}
+
+#[test]
 fn a_seed_determines_every_event() {
     SIMULATOR.repeats_itself(0);
 }

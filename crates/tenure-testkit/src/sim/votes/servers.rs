@@ -7,6 +7,7 @@ use async_trait::async_trait;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tenure::engine::memory::Census;
+use tenure::unpoisoned::Mutex;
 use tenure::{Key, Owner};
 use tokio::time::{Instant, sleep};
 
@@ -16,7 +17,8 @@ use crate::sim::world::Store;
 
 pub(super) struct Servers {
     pub(super) nodes: Arc<[Arc<Node>]>,
-    pub(super) crash: Option<Crash>,
+    /// How the servers that are down come back.
+    pub(super) last_crash: Arc<Mutex<Crash>>,
     pub(super) fault_task: tokio::task::AbortHandle,
 }
 
@@ -46,7 +48,7 @@ impl Store for Servers {
     fn calm(&self) {
         self.fault_task.abort();
         for mut state in self.nodes.iter().map(|node| node.state()).filter(|state| state.down) {
-            state.start(self.crash.unwrap_or(Crash::Kept));
+            state.start(*self.last_crash.lock());
         }
     }
 }
@@ -55,6 +57,7 @@ impl Store for Servers {
 pub(super) async fn inject_faults(
     nodes: Arc<[Arc<Node>]>,
     crash: Option<Crash>,
+    last_crash: Arc<Mutex<Crash>>,
     wrong: Option<Wrong>,
     ttl: Duration,
     seed: u64,
@@ -89,6 +92,7 @@ pub(super) async fn inject_faults(
                 }
             }
             (Some(crash), _) => {
+                *last_crash.lock() = crash;
                 for mut state in affected() {
                     state.down = true;
                 }

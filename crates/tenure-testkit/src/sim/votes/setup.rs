@@ -115,7 +115,10 @@ impl VoteSetup {
             }
             world.add(Arc::new(Redlock::over(voters, max_ttl, &background)), background, connections);
         }
-        let fault_task = tokio::spawn(inject_faults(nodes.clone(), crash, wrong, ttl, seed)).abort_handle();
-        run(world, Arc::new(Servers { nodes, crash, fault_task })).await
+        let last_crash = Arc::new(Mutex::new(Crash::Kept));
+        let fault_task =
+            tokio::spawn(inject_faults(nodes.clone(), crash, last_crash.clone(), wrong, ttl, seed))
+                .abort_handle();
+        run(world, Arc::new(Servers { nodes, last_crash, fault_task })).await
     }
 }

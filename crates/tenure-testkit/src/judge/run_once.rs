@@ -81,13 +81,29 @@ fn check_skips(requests: &Requests<'_>) -> Result<(), Violation> {
             End::Skipped(_) => false,
         };
         let mut candidates = by_tick.get(skip.key).into_iter().flat_map(|runs| runs.range((skip.tick, 0)..));
-        if !candidates.any(|((_, other_began), other)| *other_began < ended && is_reason(other)) {
+        let has_reason = candidates.any(|((_, other_began), other)| *other_began < ended && is_reason(other));
+        if !has_reason && !is_for_withdrawn_run(requests, skip, ended) {
             let Request { client, tick, key, .. } = skip;
             let what = format!("client {client} skipped tick {tick} of the job {key:?}, which had not run");
             return Err(Violation::new(ended, what));
         }
     }
     Ok(())
+}
+
+/// Another client may have recorded a start, withdrawn it after a fault, and tried again within the same call. If a
+/// third call ran the tick first, that client has skipped too.
+fn is_for_withdrawn_run(requests: &Requests<'_>, skip: &Request<'_>, ended: usize) -> bool {
+    let of_same_tick_before = |index: usize| {
+        let earlier = requests.range(..index).map(|(_, other)| other);
+        earlier.filter(|other| (other.key, other.tick) == (skip.key, skip.tick))
+    };
+    let has_yielded_to_a_run = |other: &Request<'_>| match other.end {
+        End::Skipped(at) => of_same_tick_before(at).any(|third| third.end == End::Ran),
+        _ => false,
+    };
+    !skip.retry_failed
+        && of_same_tick_before(ended).filter(|other| other.client != skip.client).any(has_yielded_to_a_run)
 }
 
 fn requests(history: &History) -> Requests<'_> {

@@ -42,3 +42,9 @@ fn one_seed_is_one_run_event_by_event() {
 fn replay() {
     SIMULATOR.replay();
 }
+
+#[test]
+fn a_run_is_withdrawn_after_a_skip_and_its_tick_runs_elsewhere() {
+    let report = Simulation::new(3_592_558_857).run();
+    assert!(report.verdict.is_sound(), "{report}");
+}

@@ -104,3 +104,14 @@ fn slack_excuses_a_late_notification_but_no_second_holder() {
     overlapping.lease(1, 2, 11, 99, 100).notified(0, 1, 120);
     assert_eq!(violated(&overlapping, &slack(20)), Some("exclusion"));
 }
+
+#[test]
+fn two_skips_explain_each_other_only_if_the_tick_runs_before_the_second_ends() {
+    let jobs = [1, 2, 3].map(|attempt| Annotation::Job { attempt, tick: 7, retry_failed: false });
+    let skipped = |attempt| What::AcquireEnds { attempt, outcome: Outcome::Busy };
+    let mut script = Script::new();
+    script.attempt(0, 1, Mode::Exclusive, 0).attempt(1, 2, Mode::Exclusive, 1).event(1, 2, skipped(2));
+    assert_eq!(violated(script.clone().lease(1, 3, 10, 3, 4).event(0, 5, skipped(1)), &jobs), None);
+    assert_eq!(violated(script.event(0, 5, skipped(1)), &jobs), Some("run_once"));
+    assert_eq!(violated(script.lease(1, 3, 10, 6, 7), &jobs), Some("run_once"));
+}

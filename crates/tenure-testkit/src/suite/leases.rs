@@ -347,7 +347,9 @@ async fn r2_leases_are_renewed_while_others_come_and_go(h) needs [Processors] {
     let tenure = h.tenure().await;
     let base = key("crowd");
     let ttl = at_least_min_ttl(tenure.guarantees(), SHORT_TTL * 2);
-    let locks = (0..200).map(|number| h.lock(&tenure, format!("{base}/{number}")).ttl(ttl));
+    // Without batches, 200 keys would need more than 100 requests per second, which a busy API server may not serve.
+    let keys = if h.is_cas() { 50 } else { 200 };
+    let locks = (0..keys).map(|number| h.lock(&tenure, format!("{base}/{number}")).ttl(ttl));
     let leases = try_join_all(locks.map(|lock| lock.acquire())).await;
     let leases = leases.unwrap_or_else(|error| end_after_timeout(&error));
     let stop = Arc::new(AtomicBool::new(false));

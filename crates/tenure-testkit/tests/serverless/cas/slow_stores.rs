@@ -1,4 +1,4 @@
-//! A store that serves 25 requests per second in order, even those whose client has given up.
+//! A store that serves requests in order at a fixed rate, even those whose client has given up.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -19,13 +19,18 @@ const SERVICE_TIME: Duration = Duration::from_millis(40);
 #[derive(Clone, Debug)]
 struct Limited {
     store: FaultyStore,
+    service_time: Duration,
     /// `None` until the limit applies.
     busy_until: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Limited {
     fn with_client(timeout: Duration) -> (Limited, Tenure) {
-        let limited = Limited { store: Fixture::new().store, busy_until: Arc::default() };
+        Limited::serving_in(SERVICE_TIME, timeout)
+    }
+
+    fn serving_in(service_time: Duration, timeout: Duration) -> (Limited, Tenure) {
+        let limited = Limited { store: Fixture::new().store, service_time, busy_until: Arc::default() };
         let background = Background::on_this_runtime(1);
         let mut options = Options::default();
         options.timeout = timeout;
@@ -39,7 +44,7 @@ impl Limited {
 
     fn next_turn(&self) -> Instant {
         let mut busy_until = self.busy_until.lock().unwrap();
-        *busy_until = busy_until.map(|until| until.max(Instant::now()) + SERVICE_TIME);
+        *busy_until = busy_until.map(|until| until.max(Instant::now()) + self.service_time);
         busy_until.unwrap_or_else(Instant::now)
     }
 }
@@ -131,4 +136,17 @@ async fn r23_requests_wait_their_turn_while_the_store_answers() {
     let begun = Instant::now();
     assert!(inspect_all().await.into_iter().all(|view| view.unwrap_err().is_unavailable()));
     assert!(begun.elapsed() <= seconds(4), "the queue fails together, not after {:?}", begun.elapsed());
+}
+
+/// A new key costs more requests than its renewal, so a burst of them can exceed the store's capacity for a whole TTL.
+#[tokio::test(start_paused = true)]
+async fn a_burst_of_new_keys_keeps_its_leases_only_within_the_capacity() {
+    for (keys, per_second, are_kept) in [(200, 150, true), (200, 100, false), (50, 40, true)] {
+        let (limited, tenure) = Limited::serving_in(seconds(1) / per_second, seconds(60));
+        limited.stall(Duration::ZERO);
+        let locks = (0..keys).map(|number| tenure.mutex(format!("key-{number}")).ttl(seconds(6)).acquire());
+        let leases: Vec<Lease> = join_all(locks).await.into_iter().flatten().collect();
+        sleep(seconds(8)).await;
+        assert_eq!(held(&leases) == keys, are_kept, "{keys} keys at {per_second} requests per second");
+    }
 }

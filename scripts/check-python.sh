@@ -8,7 +8,7 @@ tools=$PWD/../target/python-tools
 "$tools/bin/pip" install --quiet --disable-pip-version-check --no-compile ruff==0.17.8 mypy==2.5.0 pytest==9.2.0
 "$tools/bin/ruff" check --no-cache .
 "$tools/bin/ruff" format --no-cache --check src tests backend.py
-"$tools/bin/ruff" check --no-cache --config pyproject.toml ../bench/clients/python ../scripts/manual
+"$tools/bin/ruff" check --no-cache --config pyproject.toml ../bench/clients/python ../scripts/manual ../crates/tenure-seckill/tests
 "$tools/bin/ruff" format --no-cache --check --config pyproject.toml ../bench/clients/python ../scripts/manual
 "$tools/bin/mypy" --cache-dir "$tools/cache" src backend.py ../scripts/manual
 "$tools/bin/mypy" --cache-dir "$tools/cache" --platform darwin src

@@ -45,7 +45,7 @@ pub(crate) const ALL_FEATURES: [&str; 3] = [
 ];
 
 /// Selects the features of the quick tests, and all test targets that need no others.
-const WITHOUT_CLOUD: [&str; 11] = [
+const WITHOUT_CLOUD: [&str; 12] = [
     ALL_FEATURES[0],
     ALL_FEATURES[1],
     "--exclude=tenure-kubernetes",
@@ -53,6 +53,7 @@ const WITHOUT_CLOUD: [&str; 11] = [
     "--test=languages",
     "--test=nightly",
     "--test=peers",
+    "--test=recovery",
     "--test=simulators",
     "--test=suite",
     "--test=suite_nightly",

@@ -6,7 +6,6 @@ use std::time::Duration;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::base::observe::DEFAULT_CLASS;
-use crate::base::time::Moment;
 use crate::client::Tenure;
 use crate::contract::RateTake;
 use crate::core::rate::Limit;
@@ -14,8 +13,6 @@ use crate::policy::{Gate, Policy};
 
 /// Users filter logs by target, so it does not follow the module path.
 const LOG_TARGET: &str = "tenure::rate_limit";
-/// The delay between two attempts during an outage. Jitter shortens it by up to half.
-const OUTAGE_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// A rate limit that all clients of a store share.
 ///
@@ -153,7 +150,7 @@ impl RateLimit {
             let take = self.take_of(cost)?;
             let gate = self.gate()?;
             let limit = self.limit(gate.as_ref())?;
-            let reply = self.with_policy(&limit, Some(Moment::default()), || limit.try_take(take)).await?;
+            let reply = with_policy(&limit, limit.try_take(take)).await?;
             Ok(match reply {
                 Some(reply) => {
                     let retry_after = if reply.is_granted {
@@ -208,7 +205,7 @@ impl RateLimit {
         let gate = self.gate()?;
         let limit = self.limit(gate.as_ref())?;
         let deadline = wait.map(|wait| limit.core.background.now() + wait);
-        match self.with_policy(&limit, deadline, || limit.take(take, deadline)).await? {
+        match with_policy(&limit, limit.take(take, deadline)).await? {
             Some(false) => {
                 let what =
                     format!("a cost of {cost} could not be granted within {:?}", wait.unwrap_or_default());
@@ -244,45 +241,25 @@ impl RateLimit {
         Ok(Limit { core: self.tenure.core(), name: self.name.as_ref().map_err(Error::clone)?, gate })
     }
 
-    /// Repeats `attempt` as the policy says, but not beyond `deadline`. Returns `None` if the caller may continue
-    /// without the store. A repetition is a new take, so it can only waste units.
-    async fn with_policy<T, F: Future<Output = Result<T>>>(
-        &self,
-        limit: &Limit<'_>,
-        deadline: Option<Moment>,
-        attempt: impl Fn() -> F,
-    ) -> Result<Option<T>> {
-        let Some(gate) = limit.gate else { return attempt().await.map(Some) };
-        let _permit = gate.begin()?;
-        let background = &limit.core.background;
-        let mut outage_began = None;
-        loop {
-            let error = match attempt().await {
-                Err(error) if error.is_unavailable() => error,
-                result => return result.map(Some),
-            };
-            if error.is_outage() && gate.policy.degraded_limit().is_some() {
-                tracing::warn!(target: LOG_TARGET, name = %limit.name, %error, "the store is unavailable; continuing without the rate limit");
-                return Ok(None);
-            }
-            let now = background.now();
-            // A failure that is no evidence of an outage, as after a pause of this process, is tried once more.
-            let is_retried_anyway = outage_began.is_none() && !error.is_outage();
-            let ends = *outage_began.get_or_insert(now) + gate.policy.outage_wait().unwrap_or_default();
-            let remaining = deadline.map_or(ends, |deadline| deadline.min(ends)).since(now);
-            if remaining.is_zero() && !is_retried_anyway {
-                return Err(error);
-            }
-            let delay = background.jitter(OUTAGE_RETRY_DELAY / 2..OUTAGE_RETRY_DELAY);
-            limit.sleep_until(now + delay.min(remaining)).await?;
-        }
-    }
-
     fn with_context(&self, operation: &'static str, error: Error) -> Error {
         let error = self.tenure.with_context(operation, error);
         match &self.name {
             Ok(name) => error.key(name),
             Err(_) => error,
         }
+    }
+}
+
+/// Applies the policy's limits to a call. Returns `None` if the caller may continue without the store.
+async fn with_policy<T>(limit: &Limit<'_>, call: impl Future<Output = Result<T>>) -> Result<Option<T>> {
+    let _permit = limit.gate.map(|gate| gate.begin()).transpose()?;
+    match call.await {
+        Err(error)
+            if error.is_outage() && limit.gate.is_some_and(|gate| gate.policy.degraded_limit().is_some()) =>
+        {
+            tracing::warn!(target: LOG_TARGET, name = %limit.name, %error, "the store is unavailable; continuing without the rate limit");
+            Ok(None)
+        }
+        result => result.map(Some),
     }
 }

@@ -172,3 +172,41 @@ async fn the_policy_decides_during_an_outage_and_only_then() {
     let decision = open.try_take(1).await.unwrap();
     assert!(!decision.is_allowed() && !decision.is_degraded());
 }
+
+fn waiting_out(store: &Store, outage: Duration) -> RateLimit {
+    ten_per_second(&store.client()).policy(Policy::new().outage(Outage::Wait(outage)))
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_outage_gets_the_full_wait_and_keeps_the_order() {
+    let store = Store::new();
+    let limit = waiting_out(&store, SECOND * 10);
+    let begun = Instant::now();
+    let outages = async {
+        for _ in 0..3 {
+            store.set_available(false);
+            sleep(SECOND * 9).await;
+            store.set_available(true);
+            sleep(SECOND * 3).await;
+        }
+    };
+    let ((), times) = tokio::join!(outages, join_all((0..300).map(|_| waited(&limit, 1, begun))));
+    assert!(times.is_sorted_by(|one, next| one + 100 <= *next), "{times:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_waiter_gives_up_on_an_outage_after_its_own_time() {
+    let store = Store::new();
+    let limit = waiting_out(&store, SECOND * 5);
+    store.set_available(false);
+    let fails_after = async |(start, wait): (u32, u32)| {
+        sleep(SECOND * start).await;
+        let begun = Instant::now();
+        assert_eq!(limit.take_within(1, SECOND * wait).await.unwrap_err().kind(), ErrorKind::Unavailable);
+        begun.elapsed().as_secs()
+    };
+    assert_eq!(
+        join_all([(0, 60), (1, 2), (2, 0), (3, 60), (20, 1), (30, 60)].map(fails_after)).await,
+        [5, 2, 0, 5, 1, 5]
+    );
+}

@@ -10,12 +10,13 @@
 //!
 //! # Cancellation
 //!
-//! A take that has not been sent is dropped with its caller. One that has been sent is never undone or repeated. If it
-//! has reserved units for the future, the next waiter inherits them.
+//! A take that has not been sent is dropped with its caller. One that has been sent is never undone. If it has
+//! reserved units for the future, the next waiter inherits them.
 
 mod queue;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::task::JoinSet;
@@ -34,6 +35,8 @@ use crate::policy::Gate;
 
 /// How many names have a request in flight. More would only delay the locks that share the connection.
 const MAX_CONCURRENT_REQUESTS: usize = 256;
+/// The delay between two attempts during an outage. Jitter shortens it by up to half.
+const OUTAGE_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// A name, and the number of its policy's gate.
 type QueueId = (Key, Option<u64>);
@@ -72,6 +75,15 @@ impl Limit<'_> {
         (self.name.clone(), self.gate.map(|gate| gate.number))
     }
 
+    fn outage_wait(&self) -> Duration {
+        self.gate.and_then(|gate| gate.policy.outage_wait()).unwrap_or_default()
+    }
+
+    /// A wait that ends during an outage fails with its cause.
+    fn check_no_outage(&self) -> Result<()> {
+        self.core.rate_limits.queues.lock().get(&self.id()).and_then(Queue::outage_error).map_or(Ok(()), Err)
+    }
+
     /// Adds something to the name's queue, and makes sure that a task serves it.
     fn submit<T>(&self, add: impl FnOnce(&mut Queue) -> Result<T>) -> Result<T> {
         self.core.check_open()?;
@@ -85,7 +97,7 @@ impl Limit<'_> {
                 gate: self.gate.cloned(),
                 wakeup: wakeup.clone(),
             });
-            Queue::new(wakeup)
+            Queue::new(wakeup, self.outage_wait())
         });
         let added = add(queue);
         queue.wakeup.notify_one();
@@ -97,7 +109,7 @@ impl Limit<'_> {
     }
 
     /// Sleeps on the client's runtime, because the caller's executor may have no timers.
-    pub(crate) async fn sleep_until(&self, moment: Moment) -> Result<()> {
+    async fn sleep_until(&self, moment: Moment) -> Result<()> {
         let background = self.core.background.clone();
         let mut timer = JoinSet::new();
         timer.spawn_on(async move { background.sleep_until(moment).await }, self.core.background.requests());
@@ -122,23 +134,33 @@ impl Limit<'_> {
         let background = &self.core.background;
         // A try gets the whole request timeout, so a short wait never fails while units are free.
         let has_waiters = self.core.rate_limits.queues.lock().get(&self.id()).is_some_and(Queue::has_waiters);
+        let is_too_late =
+            |delay: Duration| deadline.is_some_and(|deadline| background.now() + delay > deadline);
+        let mut outage = None;
         if !has_waiters {
-            let reply = self.try_take(take).await?;
-            if reply.is_granted || deadline.is_some_and(|deadline| background.now() + reply.delay > deadline)
-            {
-                return Ok(reply.is_granted);
+            match self.try_take(take).await {
+                Ok(reply) if reply.is_granted || is_too_late(reply.delay) => return Ok(reply.is_granted),
+                Ok(_) => {}
+                Err(error) if error.is_unavailable() && !self.outage_wait().is_zero() => outage = Some(error),
+                Err(error) => return Err(error),
             }
         }
 
         let (sender, receiver) = oneshot::channel();
-        let ticket = self.submit(|queue| queue.add_waiter(take, deadline, sender))?;
+        let ticket = self.submit(|queue| {
+            let ticket = queue.add_waiter(take, background.now(), deadline, sender)?;
+            if let Some(error) = &outage {
+                queue.wait_out(error, background.now(), next_retry(background));
+            }
+            Ok(ticket)
+        })?;
         let mut waiting = Waiting { limit: self, ticket, receiver, reservation: None };
         let wait = async {
             let timeout = self.sleep_until(deadline.unwrap_or(Moment::from_nanos(u64::MAX)));
             waiting.reservation = tokio::select! {
                 biased;
                 reserved = &mut waiting.receiver => reserved.map_err(|_| self.core.closed_error())??,
-                slept = timeout, if deadline.is_some() => slept.map(|()| None)?,
+                slept = timeout, if deadline.is_some() => slept.and_then(|()| self.check_no_outage()).map(|()| None)?,
             };
             let Some(reservation) = waiting.reservation else { return Ok(false) };
             self.sleep_until(reservation.due).await?;
@@ -221,13 +243,26 @@ impl Task {
             let request = batch.request(&self.id.0, sent);
             match &self.gate {
                 // The box keeps the tasks of other limits small.
-                Some(gate) => Box::pin(through_gate(gate, background, self.execute(&request))).await,
+                Some(gate) => Box::pin(self.execute_under(gate, &request)).await,
                 None => self.execute(&request).await,
             }
         };
         let replies = self.core.rate_limits.slots.run(in_slot).await;
         if let Some(queue) = self.core.rate_limits.queues.lock().get_mut(&self.id) {
-            queue.complete(batch, replies, sent, background.now());
+            match replies {
+                Ok(replies) => queue.complete(batch, replies, sent, background.now()),
+                Err(error) => queue.fail(batch, error, sent, background.now(), next_retry(background)),
+            }
+        }
+    }
+
+    /// A failure that is no evidence of an outage, as after a pause of this process, is tried once more. That can only
+    /// waste units, unless it repeats a reset.
+    async fn execute_under(&self, gate: &Gate, request: &RateRequest) -> Result<Vec<RateReply>> {
+        let attempt = || through_gate(gate, &self.core.background, self.execute(request));
+        match attempt().await {
+            Err(error) if error.is_unavailable() && !error.is_outage() && !request.reset => attempt().await,
+            replies => replies,
         }
     }
 
@@ -248,6 +283,10 @@ impl Drop for Task {
             queues.remove(&self.id);
         }
     }
+}
+
+fn next_retry(background: &Background) -> Moment {
+    background.now() + background.jitter(OUTAGE_RETRY_DELAY / 2..OUTAGE_RETRY_DELAY)
 }
 
 /// Applies the circuit breaker to a request. A denial is a reply like any other.

@@ -3,6 +3,8 @@
 //! If every waiter reserved its units, cancelled reservations would push all others ever further ahead. Waiters
 //! therefore queue here, and the first ones reserve only when the client's last reservation is about to fall due.
 //! Clients thus take turns without polling.
+//!
+//! If the policy waits out an outage, the waiters stay queued, and the first ones ask again until the store replies.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -44,6 +46,7 @@ struct Try {
 
 struct Waiter {
     take: RateTake,
+    arrived: Moment,
     deadline: Option<Moment>,
     /// The store reserves at most a day ahead, so a waiter whose units are further away asks again at this time.
     not_before: Moment,
@@ -113,6 +116,13 @@ pub(super) enum Next {
     End,
 }
 
+/// An outage that the waiters are waiting out. Any reply ends it.
+struct Outage {
+    began: Moment,
+    retry_at: Moment,
+    last_error: Error,
+}
+
 pub(super) struct Queue {
     pub(super) wakeup: Arc<Notify>,
     resets: Vec<oneshot::Sender<Result<()>>>,
@@ -127,6 +137,9 @@ pub(super) struct Queue {
     /// Until about this time, the client has reserved its share.
     reserved_until: Moment,
     lookahead: Duration,
+    /// For how long each waiter outlasts an outage.
+    outage_wait: Duration,
+    outage: Option<Outage>,
 }
 
 fn check_room(callers: usize) -> Result<()> {
@@ -138,7 +151,7 @@ fn check_room(callers: usize) -> Result<()> {
 }
 
 impl Queue {
-    pub(super) fn new(wakeup: Arc<Notify>) -> Queue {
+    pub(super) fn new(wakeup: Arc<Notify>, outage_wait: Duration) -> Queue {
         Queue {
             wakeup,
             resets: Vec::new(),
@@ -149,6 +162,8 @@ impl Queue {
             unused: VecDeque::new(),
             reserved_until: Moment::default(),
             lookahead: MIN_LOOKAHEAD,
+            outage_wait,
+            outage: None,
         }
     }
 
@@ -176,12 +191,14 @@ impl Queue {
     pub(super) fn add_waiter(
         &mut self,
         take: RateTake,
+        arrived: Moment,
         deadline: Option<Moment>,
         reply: oneshot::Sender<Result<Option<Reservation>>>,
     ) -> Result<Ticket> {
         check_room(self.waiters.len())?;
         self.arrivals += 1;
-        self.waiters.insert(self.arrivals, Waiter { take, deadline, not_before: Moment::default(), reply });
+        self.waiters
+            .insert(self.arrivals, Waiter { take, arrived, deadline, not_before: Moment::default(), reply });
         Ok(self.arrivals)
     }
 
@@ -199,12 +216,17 @@ impl Queue {
 
     pub(super) fn next(&mut self, now: Moment) -> Next {
         self.pass_on_unused(now);
+        if self.waiters.is_empty() {
+            // Nobody keeps asking, so nobody would see the outage end.
+            self.outage = None;
+        }
         let mut batch = Batch { resets: std::mem::take(&mut self.resets), ..Batch::default() };
         let tries = std::iter::from_fn(|| self.tries.pop_front()).filter(|call| !call.reply.is_closed());
         batch.tries.extend(tries.take(MAX_BATCH_TAKES));
 
         let first_asks_at = self.waiters.values().next().map_or(Moment::default(), |first| first.not_before);
-        let reserves_at = (self.reserved_until - self.lookahead).max(first_asks_at);
+        let retry_at = self.outage.as_ref().map_or(Moment::default(), |outage| outage.retry_at);
+        let reserves_at = (self.reserved_until - self.lookahead).max(first_asks_at).max(retry_at);
         let mut reserved = Duration::ZERO;
         while now >= reserves_at
             && reserved < self.lookahead
@@ -240,24 +262,10 @@ impl Queue {
     }
 
     /// Delivers the replies to a batch, of which there is one for each take.
-    pub(super) fn complete(
-        &mut self,
-        batch: Batch,
-        replies: Result<Vec<RateReply>>,
-        sent: Moment,
-        now: Moment,
-    ) {
+    pub(super) fn complete(&mut self, batch: Batch, replies: Vec<RateReply>, sent: Moment, now: Moment) {
         self.is_reserving = false;
-        let mut replies = match replies {
-            Ok(replies) => replies.into_iter(),
-            Err(error) => {
-                batch.fail(&error);
-                if error.is_outage() && now.since(sent) >= MIN_SHARED_FAILURE_TIME {
-                    self.fail_queued(error);
-                }
-                return;
-            }
-        };
+        self.outage = None;
+        let mut replies = replies.into_iter();
         self.lookahead = (now.since(sent) * 2).clamp(MIN_LOOKAHEAD, MAX_LOOKAHEAD);
         for reply in batch.resets {
             self.unused.clear();
@@ -285,12 +293,48 @@ impl Queue {
         }
     }
 
-    fn fail_queued(&mut self, error: Error) {
-        let queued = Batch {
-            resets: std::mem::take(&mut self.resets),
-            tries: std::mem::take(&mut self.tries).into(),
-            waiters: std::mem::take(&mut self.waiters).into_iter().collect(),
-        };
-        queued.fail(&error.surely().prefixed("the request was not sent, because an earlier one failed: "));
+    /// Delivers the failure of a batch to the callers that do not wait it out.
+    pub(super) fn fail(
+        &mut self,
+        mut batch: Batch,
+        error: Error,
+        sent: Moment,
+        now: Moment,
+        retry_at: Moment,
+    ) {
+        self.is_reserving = false;
+        let keeps_waiters = error.is_unavailable() && !self.outage_wait.is_zero();
+        if keeps_waiters && !batch.waiters.is_empty() {
+            self.waiters.extend(batch.waiters.drain(..).filter(|(_, waiter)| !waiter.reply.is_closed()));
+            self.wait_out(&error, now, retry_at);
+        }
+        batch.fail(&error);
+        if error.is_outage() && now.since(sent) >= MIN_SHARED_FAILURE_TIME {
+            let queued = Batch {
+                resets: std::mem::take(&mut self.resets),
+                tries: std::mem::take(&mut self.tries).into(),
+                waiters: self.waiters.extract_if(.., |_, _| !keeps_waiters).collect(),
+            };
+            queued
+                .fail(&error.surely().prefixed("the request was not sent, because an earlier one failed: "));
+        }
+    }
+
+    /// Records that a waiter's request has met an outage, and fails the waiters whose time has run out.
+    pub(super) fn wait_out(&mut self, error: &Error, now: Moment, retry_at: Moment) {
+        let began = self.outage.take().map_or(now, |outage| outage.began);
+        while let Some(first) = self.waiters.first_entry() {
+            let gives_up_at = began.max(first.get().arrived) + self.outage_wait;
+            if now < gives_up_at {
+                self.outage =
+                    Some(Outage { began, retry_at: retry_at.min(gives_up_at), last_error: error.clone() });
+                return;
+            }
+            let _ = first.remove().reply.send(Err(error.clone()));
+        }
+    }
+
+    pub(super) fn outage_error(&self) -> Option<Error> {
+        self.outage.as_ref().map(|outage| outage.last_error.clone())
     }
 }

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use clap::Args;
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use tenure::engine::{Url, sqlite};
-use tenure::redact;
+use tenure::{Tenure, redact};
 
 use crate::args::heading;
 use crate::cloud;
@@ -209,6 +209,11 @@ impl EngineUrl {
     /// The URL including its secrets. Use it only to connect.
     pub(crate) fn secret(&self) -> &str {
         &self.url
+    }
+
+    /// Connects to `address`, which is this URL with the subcommand's parameters.
+    pub(crate) async fn connect(&self, address: &str) -> tenure::Result<Tenure> {
+        Tenure::builder().url(address).url_file(self.file.as_deref(), &self.url).connect().await
     }
 
     /// Converts an error. If the input was invalid and the URL came from a file, the message names that file.

@@ -102,10 +102,17 @@ impl Builder {
     /// file that `TENURE_URL_FILE` names.
     ///
     /// Put a URL that has a password in the file, because other programs of the same user and crash reports can see the
-    /// environment. A warning is logged if such a file is readable by every user.
+    /// environment. A warning is logged if such a file is readable by every user. Each new connection reads the login
+    /// in that file again, so a password can be rotated.
     pub fn url_from_env(mut self) -> Builder {
         self.store = Some(Store::Environment);
         self
+    }
+
+    /// Follows a rotated login, for a program that has itself read `url` from the file at `path`.
+    #[doc(hidden)]
+    pub fn url_file(self, path: Option<&str>, url: &str) -> Builder {
+        Builder { settings: self.settings.with_url_file(path, url), ..self }
     }
 
     /// Uses the server, login, database, startup options and TLS settings of an application's PostgreSQL pool. The
@@ -362,7 +369,10 @@ impl Builder {
         let settings = self.settings.clone();
         let (url, settings) = match &self.store {
             Some(Store::Url(url)) => (spelled(url), settings),
-            Some(Store::Environment) => (spelled(&url_from_env()?), settings),
+            Some(Store::Environment) => {
+                let (url, path) = url_from_env()?;
+                (spelled(&url), settings.with_url_file(path.as_deref(), &url))
+            }
             #[cfg(any(feature = "mysql", all(feature = "postgres", feature = "sqlx-postgres")))]
             Some(Store::Pool(pool)) => (
                 with_parameters(&pool.url, &pool.parameters),

@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 
+use super::url_file::UrlFile;
 use crate::base::callback::{Isolation, one_line};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::time::Moment;
@@ -65,6 +66,7 @@ impl fmt::Debug for Credentials {
 #[derive(Clone)]
 pub(crate) enum Source {
     Fixed(Option<Credentials>),
+    File(Arc<UrlFile>),
     Provided {
         provider: Arc<Provider>,
         /// The user for an answer that names none.
@@ -82,6 +84,7 @@ impl Source {
     pub(crate) async fn get(&self, timeout: Duration) -> Result<Option<Credentials>> {
         match self {
             Source::Fixed(credentials) => Ok(credentials.clone()),
+            Source::File(file) => Ok(Some(file.current_login(timeout / 4).await)),
             Source::Provided { provider, default_user } => {
                 // This wait ends before the attempt does, so that the error can name the provider.
                 let answer = provider.ask(timeout * 3 / 4).await?;
@@ -98,6 +101,7 @@ impl Source {
     pub(crate) fn get_now(&self) -> Option<Credentials> {
         match self {
             Source::Fixed(credentials) => credentials.clone(),
+            Source::File(file) => Some(file.last_login()),
             Source::Provided { provider, .. } => (provider.callback)().now_or_never()?.ok()?,
         }
     }

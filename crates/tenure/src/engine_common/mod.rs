@@ -36,3 +36,5 @@ pub(crate) mod sql;
 pub(crate) mod sqlx_pool;
 #[cfg(feature = "_tls")]
 pub(crate) mod tls;
+#[cfg(feature = "_servers")]
+pub(crate) mod url_file;

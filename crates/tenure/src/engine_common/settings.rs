@@ -10,6 +10,8 @@ use super::credentials::Provider;
 use super::credentials::Source;
 #[cfg(feature = "_tls")]
 use super::tls::{Certificates, tls_settings};
+#[cfg(feature = "_servers")]
+use super::url_file::UrlFile;
 use crate::base::error::{Error, ErrorKind, Result};
 #[cfg(feature = "_servers")]
 use crate::base::url::parse::Url;
@@ -23,6 +25,8 @@ pub(crate) struct Settings {
     pub(crate) default_ttl: Option<Duration>,
     #[cfg(feature = "_servers")]
     pub(crate) provider: Option<Arc<Provider>>,
+    #[cfg(feature = "_servers")]
+    pub(crate) url_file: Option<Arc<UrlFile>>,
     #[cfg(feature = "_tls")]
     pub(crate) tls: Option<Arc<rustls::ClientConfig>>,
     #[cfg(feature = "_tls")]
@@ -39,6 +43,16 @@ pub(crate) struct PoolTls {
 }
 
 impl Settings {
+    /// Makes new connections take their login from the file at `path`, in which `url` was found.
+    #[cfg_attr(not(feature = "_servers"), allow(unused_variables, reason = "no engine has a login"))]
+    pub(crate) fn with_url_file(self, path: Option<&str>, url: &str) -> Settings {
+        Settings {
+            #[cfg(feature = "_servers")]
+            url_file: path.and_then(|path| UrlFile::new(path, url)),
+            ..self
+        }
+    }
+
     /// Rejects the settings that an engine without a server cannot honor.
     pub(crate) fn check_local(&self) -> Result<()> {
         self.reject_choices("has no server")
@@ -61,12 +75,13 @@ impl Settings {
         Err(Error::new(ErrorKind::Unsupported, what).advice("remove that call, or use another engine"))
     }
 
-    /// Returns the provider, if there is one. It replaces the password in `url`.
+    /// Returns the provider, or else the URL's file, if there is one. It replaces the password in `url`.
     #[cfg(feature = "_servers")]
     pub(crate) fn credentials(&self, url: &Url) -> Option<Source> {
+        let Some(provider) = self.provider.clone() else { return self.url_file.clone().map(Source::File) };
         let user = url.parameter("user").unwrap_or(&url.user);
         let default_user = (!user.is_empty()).then(|| user.to_owned());
-        Some(Source::Provided { provider: self.provider.clone()?, default_user })
+        Some(Source::Provided { provider, default_user })
     }
 }
 

@@ -15,22 +15,22 @@ const LOG_TARGET: &str = "tenure::from_env";
 const URL: &str = "TENURE_URL";
 const URL_FILE: &str = "TENURE_URL_FILE";
 
-/// Returns the URL that the environment names. No error shows it.
-pub(crate) fn url_from_env() -> Result<String> {
+/// Returns the URL that the environment names, and the path of its file if it has one. No error shows the URL.
+pub(crate) fn url_from_env() -> Result<(String, Option<String>)> {
     url_from(|name| std::env::var(name))
 }
 
-fn url_from(variable: impl Fn(&str) -> Result<String, VarError>) -> Result<String> {
+fn url_from(variable: impl Fn(&str) -> Result<String, VarError>) -> Result<(String, Option<String>)> {
     let non_empty = |name: &str| match variable(name) {
         Ok(value) => Ok(Some(value.trim().to_owned()).filter(|value| !value.is_empty())),
         Err(VarError::NotPresent) => Ok(None),
         Err(VarError::NotUnicode(_)) => Err(invalid(format!("{name} is not UTF-8"))),
     };
     if let Some(url) = non_empty(URL)? {
-        return Ok(url);
+        return Ok((url, None));
     }
     match non_empty(URL_FILE)? {
-        Some(path) => url_in_file(&path),
+        Some(path) => Ok((url_in_file(&path)?, Some(path))),
         None => Err(invalid("the environment names no engine").advice(format!("set {URL} or {URL_FILE}"))),
     }
 }
@@ -40,6 +40,18 @@ fn url_from(variable: impl Fn(&str) -> Result<String, VarError>) -> Result<Strin
 /// # Errors
 /// `Invalid` if the file cannot be read or has no URL.
 pub fn url_in_file(path: &str) -> Result<String> {
+    let url = read_url_file(path)?;
+    let path = Path::new(trim_value(path));
+    let mode = path.metadata().map_or(0, |metadata| platform::permissions_of_others(&metadata));
+    // A Kubernetes URL has no login, but the name of its context may have an @.
+    if mode & 0o004 != 0 && url.contains('@') && !url.starts_with("kubernetes:") {
+        tracing::warn!(target: LOG_TARGET, path = %path.display(), "the file in TENURE_URL_FILE contains a login and is readable by every user of this machine");
+    }
+    Ok(url)
+}
+
+/// Like [`url_in_file`], without the warning.
+pub(crate) fn read_url_file(path: &str) -> Result<String> {
     let name = trim_value(path);
     let path = Path::new(name);
     // The variable may hold the secret itself by mistake, so its value is printed only if it is evidently a path.
@@ -52,13 +64,7 @@ pub fn url_in_file(path: &str) -> Result<String> {
     })?;
     // A comment may be in any encoding.
     let text = text_file::text(&bytes).unwrap_or_else(|| String::from_utf8_lossy(&bytes).into_owned());
-    let url = url_in(&text).map_err(|problem| file_error(&problem.what).advice(problem.advice))?;
-    let mode = path.metadata().map_or(0, |metadata| platform::permissions_of_others(&metadata));
-    // A Kubernetes URL has no login, but the name of its context may have an @.
-    if mode & 0o004 != 0 && url.contains('@') && !url.starts_with("kubernetes:") {
-        tracing::warn!(target: LOG_TARGET, path = %path.display(), "the file in TENURE_URL_FILE contains a login and is readable by every user of this machine");
-    }
-    Ok(url)
+    url_in(&text).map_err(|problem| file_error(&problem.what).advice(problem.advice))
 }
 
 fn invalid(what: impl Into<String>) -> Error {
@@ -74,6 +80,7 @@ mod tests {
             "unset" => Err(VarError::NotPresent),
             value => Ok(value.to_owned()),
         })
+        .map(|(url, _)| url)
     }
 
     #[test]

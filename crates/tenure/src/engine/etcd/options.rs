@@ -107,7 +107,7 @@ impl Options {
             return Err(invalid(format!("the URL must list at most {MAX_MEMBERS} members")));
         }
         let provider = settings.credentials(&url);
-        if provider.is_none() && url.user.is_empty() != url.password.is_none() {
+        if settings.provider.is_none() && url.user.is_empty() != url.password.is_none() {
             let what = "the URL has a login without user or password";
             return Err(invalid(what).advice("write user:password@"));
         }

@@ -160,6 +160,14 @@ impl Url {
         Ok(url)
     }
 
+    pub(crate) fn differs_only_in_login(&self, other: &Url) -> bool {
+        // PostgreSQL's default database has the name of the user.
+        let user_selects_database = is_database(&self.scheme) && self.path.len() <= 1;
+        (&self.scheme, &self.hosts, &self.path) == (&other.scheme, &other.hosts, &other.path)
+            && self.parameters.without_login().eq(other.parameters.without_login())
+            && (self.user == other.user || !user_selects_database)
+    }
+
     /// Whether the URL has `ssl_cert_reqs=required`, but connects in plain text.
     #[doc(hidden)]
     #[must_use]

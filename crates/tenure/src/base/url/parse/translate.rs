@@ -129,6 +129,10 @@ impl Parameters {
         self.values.iter().filter(|(known, _)| known == name).map(|(_, value)| value.as_str()).collect()
     }
 
+    pub(super) fn without_login(&self) -> impl Iterator<Item = &(String, String)> {
+        self.values.iter().filter(|(name, _)| name != "user" && name != "password")
+    }
+
     pub(super) fn set(&mut self, name: &str, value: &str) {
         self.values.push((name.to_owned(), value.to_owned()));
     }

@@ -69,7 +69,9 @@ pub(super) fn failure(error: &sqlx::Error) -> Error {
         sqlx::Error::Configuration(what) if what.to_string().contains("RSA") => {
             let what = "the server accepts this user's password only over TLS (caching_sha2_password)";
             Error::new(ErrorKind::Denied, what)
-                .advice("add sslmode=verify-full and ca=PATH to the URL, or verify=no on a trusted network")
+                .advice(
+                "add sslmode=verify-full and ca=PATH to the URL, or verify=no on a trusted network; if the server or \
+                 its proxy has no TLS, use its Unix socket with socket=PATH")
         }
         sqlx::Error::Configuration(_) => {
             Error::new(ErrorKind::Invalid, "the connection settings are invalid")

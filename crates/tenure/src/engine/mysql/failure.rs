@@ -55,15 +55,16 @@ pub(super) fn failure(error: &sqlx::Error) -> Error {
         sqlx::Error::Tls(cause) => tls::refusal(&**cause)
             .unwrap_or_else(|| unavailable(format!("TLS failed: {}", single_line(&cause.to_string())))),
         // The driver reports an unsupported authentication plugin only in its message.
-        sqlx::Error::Protocol(what)
-            if what.contains("authentication plugin") || what.contains("cleartext_plugin") =>
-        {
-            Error::new(
-                ErrorKind::Denied,
-                format!("the user's authentication plugin is not supported: {}", single_line(what)),
-            )
-            .advice("log in as a user who is identified by mysql_native_password or caching_sha2_password")
-        }
+        sqlx::Error::Protocol(what) if what.contains("cleartext_plugin") => Error::new(
+            ErrorKind::Denied,
+            "the user's authentication plugin asks for the password in clear text",
+        )
+        .advice("add allowCleartextPasswords=true and sslmode=verify-full to the URL, without verify=no"),
+        sqlx::Error::Protocol(what) if what.contains("authentication plugin") => Error::new(
+            ErrorKind::Denied,
+            format!("the user's authentication plugin is not supported: {}", single_line(what)),
+        )
+        .advice("log in as a user who is identified by mysql_native_password or caching_sha2_password"),
         sqlx::Error::Protocol(what) => unexpected_reply(what),
         // The driver's message is not passed on, because it could contain secret settings.
         sqlx::Error::Configuration(what) if what.to_string().contains("RSA") => {

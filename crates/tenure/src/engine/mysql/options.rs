@@ -14,6 +14,7 @@ use super::failure::{ACCESS_DENIED, failure, number};
 use super::tunnel::{self, Tls};
 use crate::base::error::{Error, Result};
 use crate::base::platform::{self, connect_unix};
+use crate::base::url::drivers::TRUE;
 use crate::base::url::parse::{self, Url, invalid};
 use crate::base::url::redact::Redactor;
 use crate::engine_common::credentials::{Credentials, Source};
@@ -127,7 +128,11 @@ impl Options {
         }
         let has_tls = settings.tls.is_some() || certificates.is_some();
         let verified = certificates.filter(|given| !given.unchecked);
-        if settings.provider.is_some() && (settings.tls.is_some() || verified.is_some()) {
+        let allows_cleartext = url
+            .parameter("allowCleartextPasswords")
+            .is_some_and(|value| TRUE.contains(&&*value.to_ascii_lowercase()));
+        if (settings.provider.is_some() || allows_cleartext) && (settings.tls.is_some() || verified.is_some())
+        {
             // Cloud databases ask for their tokens in clear text, which only a verified server may receive.
             login = login.enable_cleartext_plugin(true);
         }
@@ -418,6 +423,23 @@ mod tests {
             assert_eq!(error.kind(), ErrorKind::Invalid, "{url}");
             assert!(message.contains(part), "{url}: {message}");
             assert!(!message.contains("secret"), "{message}");
+        }
+    }
+
+    #[test]
+    fn a_password_is_sent_in_clear_text_only_on_request_and_to_a_verified_server() {
+        for (query, is_allowed) in [
+            ("allowCleartextPasswords=true", true),
+            ("enable-cleartext-plugin=1&sslmode=verify-full", true),
+            ("sslmode=verify-full", false),
+            ("allowCleartextPasswords=false", false),
+            ("allowCleartextPasswords=true&verify=no", false),
+            ("allowCleartextPasswords=true&sslmode=disable", false),
+        ] {
+            let url = format!("mysql://app:token@db.example/d?{query}");
+            let settings = Settings::default().with_url_file(Some("url"), &url);
+            let login = format!("{:?}", Options::with_settings(&url, &settings).unwrap().login());
+            assert!(login.contains(&format!("enable_cleartext_plugin: {is_allowed}")), "{query}");
         }
     }
 }

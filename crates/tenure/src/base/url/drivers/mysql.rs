@@ -10,6 +10,7 @@ pub(super) const TABLE: Table = &[
     (Rename("user"), "user username"),
     (Rename("password"), "password passwd"),
     (Rename("socket"), "unix_socket socketPath localSocket"),
+    (Rename("allowCleartextPasswords"), "allowCleartextPasswords enable_cleartext_plugin"),
     (Only(&["tcp"], "use socket=PATH for a Unix socket"), "protocol"),
     (Only(FALSE, "use sslmode=disable instead"), "ssl_disabled"),
     (Only(FALSE, NAME_THE_SERVER), "dnsSrv"),
@@ -38,8 +39,8 @@ pub(super) const TABLE: Table = &[
     // These allow something that Tenure does not need, or name the plugin that the server chooses anyway.
     (
         Ignore,
-        "allowPublicKeyRetrieval get_server_public_key allowCleartextPasswords enable_cleartext_plugin
-         allowOldPasswords allowFallbackToPlaintext insecureAuth defaultAuthenticationPlugin auth_plugin default_auth
+        "allowPublicKeyRetrieval get_server_public_key allowOldPasswords allowFallbackToPlaintext insecureAuth
+         defaultAuthenticationPlugin auth_plugin default_auth
          fallbackToSystemKeyStore allowLoadLocalInfile allowLoadLocalInfileInPath allowUrlInLocalInfile
          allowLocalInfile local_infile allowAllFiles",
     ),

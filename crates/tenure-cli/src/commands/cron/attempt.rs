@@ -125,7 +125,13 @@ pub(crate) async fn attempt() -> Result<Exit, Failure> {
         log::set_quiet();
     }
 
-    let mut attempt = Attempt { run: &run, orders, metrics: RunMetrics::new(), report: Report::default() };
+    let mut attempt = Attempt {
+        run: &run,
+        orders,
+        metrics: RunMetrics::new(),
+        report: Report::default(),
+        has_connected: false,
+    };
     let exit =
         attempt.connect_and_run(request.variables).await.unwrap_or_else(|failure| attempt.fail(failure));
     if let Some(path) = &run.metrics_file {
@@ -152,6 +158,7 @@ struct Attempt<'a> {
     orders: Orders,
     metrics: RunMetrics,
     report: Report,
+    has_connected: bool,
 }
 
 impl Attempt<'_> {
@@ -165,6 +172,7 @@ impl Attempt<'_> {
             RetryBudget::NONE,
         );
         let mut session = unless_cancelled(&mut self.orders, opening).await?;
+        self.has_connected = true;
         let exit = self.begin_and_run(&mut session, variables).await;
         if exit.is_ok() {
             session.close(Ok(Exit::OK)).await;
@@ -230,6 +238,8 @@ impl Attempt<'_> {
     fn fail(&mut self, Failure { exit, reason }: Failure) -> Exit {
         self.report.outcome = match (exit, reason) {
             (_, None) => Outcome::Cancelled,
+            // Missing tables and an unreadable URL file can pass like an outage.
+            (_, Some(reason)) if !self.has_connected => Outcome::Unavailable(reason),
             (Exit::NotAcquired, Some(reason)) => Outcome::Busy(reason),
             (Exit::Usage | Exit::NotFound | Exit::NotExecutable, Some(reason)) => Outcome::Rejected(reason),
             (_, Some(reason)) => Outcome::Unavailable(reason),
@@ -260,6 +270,9 @@ async fn begin(
         Ok(Begun::Now(begun)) => return Ok(Some(begun)),
         Ok(Begun::Already(last)) => Ok(last),
         Err(error) if error.kind() == ErrorKind::TimedOut => Err(with_holder(tenure, error).await),
+        Err(error) if error.is_schema_missing() => {
+            return Err(Failure { exit: Exit::Unavailable, ..error.into() });
+        }
         Err(error) => return Err(error.into()),
     };
     report.record = tenure.job_status(&key).await?.map(Record::of);

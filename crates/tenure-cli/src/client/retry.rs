@@ -3,7 +3,7 @@
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 use std::time::Duration;
 
-use tenure::{ErrorKind, Moment};
+use tenure::Moment;
 use tokio::time;
 
 use crate::args::lock::LockArgs;
@@ -45,6 +45,15 @@ impl RetryBudget {
         &mut self,
         attempt: impl Fn(Duration) -> F,
     ) -> tenure::Result<T> {
+        self.retry_if(tenure::Error::is_unavailable, attempt).await
+    }
+
+    /// Like [`retry`](RetryBudget::retry), but `is_outage` selects the errors that can pass.
+    pub(crate) async fn retry_if<T, F: Future<Output = tenure::Result<T>>>(
+        &mut self,
+        is_outage: fn(&tenure::Error) -> bool,
+        attempt: impl Fn(Duration) -> F,
+    ) -> tenure::Result<T> {
         let outage_deadline = Moment::now() + self.outage;
         let mut backoff = INITIAL_BACKOFF;
         let mut was_announced = false;
@@ -55,7 +64,7 @@ impl RetryBudget {
             };
             let limit = if error.is_at_connection_limit() && !self.wait.is_zero() {
                 self.wait
-            } else if error.kind() == ErrorKind::Unavailable && Moment::now() < outage_deadline {
+            } else if is_outage(&error) && Moment::now() < outage_deadline {
                 self.outage
             } else {
                 return Err(error);

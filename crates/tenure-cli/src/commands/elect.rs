@@ -100,7 +100,9 @@ async fn campaign_and_run(args: &Elect, session: &mut Session) -> Result<Exit, F
     loop {
         // An outage that ended the leadership must not end the candidacy, too.
         let mut retries = RetryBudget::UNLIMITED;
-        let campaign = retries.retry(|_| election.campaign(&args.value));
+        // The tables existed at startup, so a store that has lost them is about to get them back.
+        let is_outage = |error: &tenure::Error| error.is_unavailable() || error.is_schema_missing();
+        let campaign = retries.retry_if(is_outage, |_| election.campaign(&args.value));
         let campaign = waiting::reporting(&session.tenure, &args.key, None, campaign);
         // Dropping the campaign ends the candidacy.
         let leadership = session.signals.interrupt(campaign).await??;

@@ -91,14 +91,16 @@ async fn print_changes(tenure: &Tenure, key: &str) -> Result<Exit, Failure> {
     let engine = tenure.guarantees().engine;
     let mut changes = pin!(tenure.election(key).observe());
     let mut last = Ok(None);
+    let mut has_read = false;
     while let Some(observed) = changes.next().await {
         // A full pipe must not block the handling of signals.
         streams::writable().await;
         let header = EventHeader { id: None, at: json::now(), key: key.to_owned(), engine };
         streams::print(&json::line(&Event::of(&observed, header)))?;
         last = observed;
-        // The stream would wait for the tables, but scripts rely on the exit.
-        if last.as_ref().is_err_and(tenure::Error::is_schema_missing) {
+        has_read |= last.is_ok();
+        // The stream would wait for the tables, but scripts rely on the exit at startup.
+        if !has_read && last.as_ref().is_err_and(tenure::Error::is_schema_missing) {
             break;
         }
     }

@@ -53,6 +53,8 @@ _CONFIRM_TIMEOUT = 1.0
 _CONTENTION_DELAY = 0.0001
 #: Deferred lines are written once there are more than this many, so that the helper works while more are produced.
 _MAX_DEFERRED_LINES = 6
+#: While a log handler blocks, only this many of the latest warnings wait for it.
+_MAX_LOG_BACKLOG = 10_000
 
 _encode = json.JSONEncoder(separators=(",", ":")).encode
 
@@ -69,8 +71,8 @@ def boot_clock_ms() -> float:
 class _Chores:
     """Functions that run in order on another thread, which exists only while it has work."""
 
-    def __init__(self) -> None:
-        self._queue: collections.deque[Callable[[], object]] = collections.deque()
+    def __init__(self, limit: int | None = None) -> None:
+        self._queue: collections.deque[Callable[[], object]] = collections.deque(maxlen=limit)
         self._running = threading.Lock()
 
     def add(self, chore: Callable[[], object]) -> None:
@@ -113,7 +115,7 @@ class Connection:
         self._failure: Event | None = None
         self._exit = Request(0)
         self._chores = _Chores()
-        self._log_writes = _Chores()
+        self._log_writes = _Chores(_MAX_LOG_BACKLOG)
         #: Calls the program's code with the program's signal mask.
         self._call_program = partial(_signals.call_unblocked, _signals.current_mask())
 

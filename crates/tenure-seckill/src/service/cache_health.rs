@@ -4,6 +4,9 @@
 //! once no node has reached the cache for a second. While another node reaches it, this node tells its buyers to retry
 //! and is not ready. The nodes learn of each other through the database.
 //!
+//! One task probes the cache, and everything else follows its verdict. A failed order only makes the verdict unclear
+//! until the next probe.
+//!
 //! A wrong verdict costs only time or load. The epochs keep every answer true.
 
 use std::sync::{Arc, Weak};
@@ -11,17 +14,17 @@ use std::time::Duration;
 
 use tenure::unpoisoned::Mutex;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, timeout};
 
+use super::recent_failure::RecentFailure;
 use super::{Inner, Service};
-use crate::cache::Cache;
+use crate::cache::{Cache, CacheError};
 
 /// For how long no node must have reached the cache before it is bypassed.
 const SILENCE_BEFORE_BYPASS: Duration = Duration::from_secs(1);
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 const BRIEF_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
-/// For how long a failed order outweighs successful probes in the node's reports.
-const FAILURE_REPORTED_FOR: Duration = Duration::from_secs(5);
 
 /// What a probe says about the cache.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -38,20 +41,19 @@ pub(super) enum Reach {
 
 #[derive(Default)]
 pub(super) struct CacheHealth {
-    state: Mutex<State>,
+    verdict: watch::Sender<Reach>,
+    prober: Mutex<Option<JoinHandle<()>>>,
+    pub(super) failed_order: RecentFailure,
     /// Keeps the orders that wait for a verdict in their order of arrival.
     waiting: tokio::sync::Mutex<()>,
 }
 
+/// What the probing task remembers.
 #[derive(Default)]
 struct State {
     /// Since when this node's probes have failed, and the other nodes have had its question.
     asking_since: Option<Instant>,
     last_reach: Reach,
-    /// When the cache failed the latest order that asked it, if it did.
-    failed_order: Option<Instant>,
-    /// The verdict on an outage that an order has met. Its owner is a task that ends with the outage.
-    outage: Weak<watch::Sender<Reach>>,
 }
 
 impl State {
@@ -80,112 +82,125 @@ impl State {
 }
 
 impl Service {
-    /// Probes the cache, and answers the nodes that cannot reach it. Never returns if the cache is shared.
+    /// Has the cache probed, and answers the nodes that cannot reach it. Never returns if the cache is shared.
     pub(crate) async fn watch_cache(&self) {
-        let Some(cache) = self.cache().filter(|cache| cache.has_epochs()) else { return };
-        let mut logged = Reach::Reachable;
-        loop {
-            let reach = self.probe_cache(cache).await;
-            if reach == Reach::Reachable
+        if !self.cache().is_some_and(Cache::has_epochs) {
+            return;
+        }
+        let mut probes = self.follow_probes();
+        while probes.changed().await.is_ok() {
+            if self.cache_verdict() == Reach::Reachable
                 && let Err(error) = self.books().attest_the_cache().await
             {
                 tracing::debug!(%error, "the other nodes cannot learn that this one reaches the cache");
             }
-            if reach != logged && reach != Reach::Unclear {
-                log_change(reach);
-                logged = reach;
-            }
-            sleep(PROBE_INTERVAL).await;
         }
     }
 
-    /// Like [`probe_cache`](Service::probe_cache), but relies on the last verdict rather than waiting for a store. A
-    /// load balancer would take a slow answer for a failure, and remove every node while the cache hangs.
+    /// Starts the probing task unless it runs. It ends with the service, or with the caller's runtime.
+    fn follow_probes(&self) -> watch::Receiver<Reach> {
+        let health = &self.0.cache_health;
+        let mut prober = health.prober.lock();
+        if prober.as_ref().is_none_or(JoinHandle::is_finished) {
+            *prober = Some(tokio::spawn(keep_probing(Arc::downgrade(&self.0))));
+        }
+        health.verdict.subscribe()
+    }
+
+    pub(super) fn cache_verdict(&self) -> Reach {
+        *self.0.cache_health.verdict.borrow()
+    }
+
+    /// Returns the cache, unless it is known to be out of reach. The reconciler makes up for what it then misses.
+    pub(crate) fn usable_cache(&self) -> Option<&dyn Cache> {
+        self.cache().filter(|_| matches!(self.cache_verdict(), Reach::Reachable | Reach::Unclear))
+    }
+
+    /// Returns the verdict, unless a quick probe contradicts it. A load balancer would take a slow answer for a
+    /// failure, and remove every node while the cache hangs.
     pub(super) async fn probe_cache_briefly(&self, cache: &dyn Cache) -> Reach {
-        let ping = timeout(BRIEF_PROBE_TIMEOUT, cache.ping()).await;
-        match (ping, self.0.cache_health.state.lock().last_reach) {
+        match (timeout(BRIEF_PROBE_TIMEOUT, cache.ping()).await, self.cache_verdict()) {
             (Ok(Ok(())), _) => Reach::Reachable,
             (Ok(Err(_)), Reach::Reachable) => Reach::Unclear,
-            (_, last_reach) => last_reach,
+            (_, verdict) => verdict,
         }
-    }
-
-    async fn probe_cache(&self, cache: &dyn Cache) -> Reach {
-        let health = &self.0.cache_health.state;
-        if cache.ping().await.is_ok() {
-            let mut state = health.lock();
-            state.asking_since = None;
-            state.last_reach = Reach::Reachable;
-            return Reach::Reachable;
-        }
-        if !cache.has_epochs() {
-            return Reach::Down;
-        }
-        let answer = self.books().ask_who_reaches_the_cache().await;
-        health.lock().judge(answer.ok())
-    }
-
-    /// Whether the cache has just failed an order. A probe does not use every command and key that an order needs.
-    pub(super) fn has_cache_failed_an_order(&self) -> bool {
-        self.0
-            .cache_health
-            .state
-            .lock()
-            .failed_order
-            .is_some_and(|failed| failed.elapsed() < FAILURE_REPORTED_FOR)
-    }
-
-    pub(super) fn record_cache_success(&self) {
-        self.0.cache_health.state.lock().failed_order = None;
     }
 
     /// Keeps orders away from the cache until a probe has reached it.
+    pub(super) fn doubt_cache(&self) {
+        self.0.cache_health.verdict.send_if_modified(|verdict| {
+            let was_reachable = *verdict == Reach::Reachable;
+            if was_reachable {
+                *verdict = Reach::Unclear;
+            }
+            was_reachable
+        });
+        self.follow_probes();
+    }
+
     pub(super) fn record_cache_failure(&self) {
-        let mut state = self.0.cache_health.state.lock();
-        state.failed_order = Some(Instant::now());
-        if state.outage.strong_count() == 0 {
-            let verdict = Arc::new(watch::Sender::new(Reach::Unclear));
-            state.outage = Arc::downgrade(&verdict);
-            tokio::spawn(follow_outage(Arc::downgrade(&self.0), verdict));
-        }
+        self.0.cache_health.failed_order.record();
+        self.doubt_cache();
     }
 
     /// Returns whether orders can use the cache. Waits while that is unclear.
     pub(super) async fn cache_reach(&self) -> Reach {
-        let verdict = self.0.cache_health.state.lock().outage.upgrade().map(|outage| outage.subscribe());
-        let Some(mut verdict) = verdict else { return Reach::Reachable };
+        if self.cache_verdict() == Reach::Reachable {
+            return Reach::Reachable;
+        }
+        let mut verdict = self.follow_probes();
         let _place = self.0.cache_health.waiting.lock().await;
         verdict.wait_for(|reach| *reach != Reach::Unclear).await.map_or(Reach::Reachable, |reach| *reach)
     }
 }
 
-/// Ends when the cache is reachable again, or the service has been dropped.
-async fn follow_outage(service: Weak<Inner>, verdict: Arc<watch::Sender<Reach>>) {
+async fn keep_probing(service: Weak<Inner>) {
+    let mut state = State::default();
+    let mut logged = Reach::Reachable;
     while let Some(service) = service.upgrade().map(Service)
         && let Some(cache) = service.cache()
     {
-        match service.probe_cache(cache).await {
-            Reach::Reachable => return,
-            reach => verdict.send_replace(reach),
+        let failure = cache.ping().await.err();
+        let reach = match failure {
+            None => {
+                state = State::default();
+                Reach::Reachable
+            }
+            Some(_) if !cache.has_epochs() => Reach::Down,
+            Some(_) => {
+                service.doubt_cache();
+                state.judge(service.books().ask_who_reaches_the_cache().await.ok())
+            }
         };
+        let verdict = &service.0.cache_health.verdict;
+        verdict.send_replace(reach);
+        let mut doubts = verdict.subscribe();
         drop(service);
-        sleep(PROBE_INTERVAL).await;
+        if reach != logged && reach != Reach::Unclear {
+            log_change(reach, failure);
+            logged = reach;
+        }
+        let _ = timeout(PROBE_INTERVAL, doubts.changed()).await;
     }
 }
 
-fn log_change(reach: Reach) {
-    match reach {
-        Reach::Reachable => tracing::warn!("this node reaches the cache again"),
-        Reach::CutOff => tracing::warn!(
+fn log_change(reach: Reach, failure: Option<CacheError>) {
+    match failure {
+        None => tracing::warn!("this node reaches the cache again"),
+        Some(error) if reach == Reach::Down => {
+            tracing::warn!(%error, "no node reaches the cache, so the database decides every order");
+        }
+        Some(error) => tracing::warn!(
+            %error,
             "this node cannot reach the cache, but other nodes may, so it is not ready and tells buyers to retry"
         ),
-        Reach::Down => tracing::warn!("no node reaches the cache, so the database decides every order"),
-        Reach::Unclear => {}
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio::time::sleep;
+
     use super::*;
 
     const NEVER: Option<Duration> = Some(Duration::MAX);

@@ -41,7 +41,10 @@ impl Service {
         filled: Option<i64>,
     ) {
         if let Some((cache, filled)) = self.cache().zip(filled) {
-            log_cache_failure(cache.add(sale, lines, buyer, filled).await);
+            // A cache that has missed these units must not keep rejecting their buyers.
+            log_cache_failure(
+                cache.add(sale, lines, buyer, filled).await.inspect_err(|_| self.doubt_cache()),
+            );
         }
         if let Some(offer) = self.0.catalog.peek(sale) {
             offer.runtime.flags.clear_items(lines);

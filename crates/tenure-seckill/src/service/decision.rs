@@ -140,7 +140,7 @@ impl Attempt<'_> {
             let asked = Instant::now();
             match self.load_and_reserve(asked).await {
                 Ok(decision) => {
-                    service.record_cache_success();
+                    service.0.cache_health.failed_order.clear();
                     return Ok((decision, asked));
                 }
                 Err(FailedStore::Cache) => service.record_cache_failure(),

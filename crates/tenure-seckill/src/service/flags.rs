@@ -16,6 +16,7 @@ use tenure::unpoisoned::Mutex;
 use tokio::time::Instant;
 
 use super::Service;
+use super::cache_health::Reach;
 use super::catalog::Offer;
 use super::epoch::{MAX_LEASE, Standing};
 use super::refusal::{Layer, Rejection};
@@ -191,7 +192,9 @@ impl Service {
         offer: &Offer,
         item: Option<&Name>,
     ) -> Result<Option<(Instant, RejectionLease)>, CacheError> {
-        let Some(cache) = self.cache() else { return Ok(None) };
+        let Some(cache) = self.cache().filter(|_| self.cache_verdict() == Reach::Reachable) else {
+            return Ok(None);
+        };
         let flags = &offer.runtime.flags;
         let mut catching_up = None;
         loop {

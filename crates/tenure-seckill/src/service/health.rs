@@ -77,7 +77,7 @@ impl Service {
             database: if has_database { Health::Ok } else { Health::Away },
             cache: match reach {
                 None => Health::None,
-                Some(Reach::Reachable) if !self.has_cache_failed_an_order() => Health::Ok,
+                Some(Reach::Reachable) if !self.0.cache_health.failed_order.is_present() => Health::Ok,
                 Some(_) => Health::Away,
             },
         }
@@ -85,15 +85,14 @@ impl Service {
 
     /// Probes all stores concurrently, and reads the cache's counts of `sales`. Takes at most [`PROBE_TIMEOUT`].
     pub(crate) async fn probe_stores(&self, sales: Vec<Name>) -> Probes {
-        let (database, cache, lock, cached) =
-            tokio::join!(
-                probe(Some(self.books().is_ready())),
-                probe(self.cache().map(|cache| async move {
-                    cache.ping().await.is_ok() && !self.has_cache_failed_an_order()
-                })),
-                probe(self.0.layers.turns.as_ref().map(lock_store_answers)),
-                join_all(sales.into_iter().map(|sale| self.cached_items(sale))),
-            );
+        let (database, cache, lock, cached) = tokio::join!(
+            probe(Some(self.books().is_ready())),
+            probe(self.cache().map(|cache| async move {
+                cache.ping().await.is_ok() && !self.0.cache_health.failed_order.is_present()
+            })),
+            probe(self.0.layers.turns.as_ref().map(lock_store_answers)),
+            join_all(sales.into_iter().map(|sale| self.cached_items(sale))),
+        );
         Probes { stores: Stores { database, cache, lock }, cached: cached.into_iter().flatten().collect() }
     }
 

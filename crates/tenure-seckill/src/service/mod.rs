@@ -17,6 +17,7 @@ mod health;
 mod intake;
 mod orders;
 mod purchase;
+mod recent_failure;
 mod refusal;
 mod reservation;
 mod sales;

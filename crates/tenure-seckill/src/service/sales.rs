@@ -143,7 +143,7 @@ impl Service {
     /// Returns the available units of each item: from the cache, which excludes reservations, or else from the
     /// database.
     pub(crate) async fn available(&self, sale: &Name) -> Result<BTreeMap<String, i64>, Refusal> {
-        if let Some(cache) = self.cache()
+        if let Some(cache) = self.usable_cache()
             && let Ok(Some(stock)) = cache.stock(sale).await
         {
             return Ok(stock.available.into_iter().map(|(item, units)| (item, units.max(0))).collect());

@@ -17,12 +17,13 @@ const CONCURRENT_EXPIRIES: usize = 2;
 pub(super) async fn expire_overdue_orders(service: &Service) -> Result<(), RepairError> {
     let mut result = Ok(());
     let overdue = service.books().overdue_items().await?;
-    for (sale, items) in &overdue {
-        result = result.and(expire_in_sale(service, sale, items).await);
-    }
+    // The gauge comes first, because it matters most while a round is slow.
     let oldest_ms =
         if overdue.is_empty() { None } else { service.books().overdue_ages().await?.into_values().max() };
     gauge!("seckill_overdue_seconds").set((oldest_ms.unwrap_or(0) / 1000) as f64);
+    for (sale, items) in &overdue {
+        result = result.and(expire_in_sale(service, sale, items).await);
+    }
     result
 }
 

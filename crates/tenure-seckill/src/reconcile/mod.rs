@@ -93,7 +93,9 @@ impl<'a> Reconciler<'a> {
         if comparison == Comparison::Names {
             result = result.and(self.prune_events().await);
         }
-        let Some(cache) = self.service.cache() else { return result };
+        // A single round must report a cache that fails.
+        let cache = if self.has_later_rounds { self.service.usable_cache() } else { self.service.cache() };
+        let Some(cache) = cache else { return result };
         let sales = self.service.books().sales().await?;
         let mut last_visits = std::mem::take(&mut self.visits);
         for sale in sales {

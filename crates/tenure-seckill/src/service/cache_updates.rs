@@ -29,7 +29,7 @@ pub(super) fn log_cache_failure(result: Result<(), CacheError>) {
 impl Service {
     /// Returns [`Cache::filled`], if there is a cache and it replies.
     pub(super) async fn cache_filled(&self, sale: &Name) -> Option<i64> {
-        self.cache()?.filled(sale).await.ok()?
+        self.usable_cache()?.filled(sale).await.ok()?
     }
 
     /// Adds units that the database has put on sale.
@@ -83,7 +83,7 @@ impl Service {
     /// Invalidates this node's copy of a sale, and updates its hours in the cache.
     pub(super) async fn publish_terms(&self, sale: &Name) {
         self.0.catalog.invalidate(sale);
-        if let Some(cache) = self.cache() {
+        if let Some(cache) = self.usable_cache() {
             // The conversion logs the error.
             let _ = self.copy_hours(cache, sale).await.map_err(Refusal::from);
         }

@@ -140,7 +140,7 @@ impl Service {
 
     /// Whether another node has created the sale a moment ago.
     async fn cache_knows(&self, id: &Name) -> bool {
-        let Some(cache) = self.cache() else { return false };
+        let Some(cache) = self.usable_cache() else { return false };
         matches!(cache.filled(id).await, Ok(Some(_)))
     }
 

@@ -28,7 +28,7 @@ impl Service {
             let is_same = existing == *sale && self.books().first_stock(&sale.id).await? == stock;
             return if is_same { Ok(false) } else { Err(Refusal::Exists(existing)) };
         }
-        if let Some(cache) = self.cache() {
+        if let Some(cache) = self.usable_cache() {
             // Anything in the cache belongs to an earlier sale of the same name.
             log_cache_failure(cache.forget(&sale.id).await);
             // A cache that cannot forget is overwritten, unless a purchase is in flight.

@@ -62,7 +62,7 @@ impl Service {
                 Settlement::Lock(lease) => drop(lease),
             }
         }
-        let Some(cache) = self.cache() else { return };
+        let Some(cache) = self.usable_cache() else { return };
         let settle =
             async |wish: Arc<Wish>| log_cache_failure(cache.settle(&wish.sale, &Open::by(&wish)).await);
         join_all(wishes.into_iter().map(settle)).await;

@@ -80,6 +80,7 @@ struct Reconciler<'a> {
 struct Visit {
     observation: Option<Observation>,
     rest_until: Instant,
+    known_since: Instant,
 }
 
 impl<'a> Reconciler<'a> {
@@ -103,6 +104,7 @@ impl<'a> Reconciler<'a> {
             let visit = match last_visits.remove(&sale.id) {
                 Some(visit) if start < visit.rest_until => visit,
                 last_visit => {
+                    let known_since = last_visit.as_ref().map_or(start, |visit| visit.known_since);
                     let repair = SaleRepair {
                         service: self.service,
                         cache,
@@ -110,6 +112,7 @@ impl<'a> Reconciler<'a> {
                         abandoned_after: self.abandoned_after,
                         comparison,
                         has_later_rounds: self.has_later_rounds,
+                        known_for: start - known_since,
                         previous: last_visit.and_then(|visit| visit.observation),
                     };
                     let observation = match repair.run().await {
@@ -123,10 +126,17 @@ impl<'a> Reconciler<'a> {
                             None
                         }
                     };
-                    Visit { observation, rest_until: start + (start.elapsed() * REST_FACTOR).min(MAX_REST) }
+                    Visit {
+                        observation,
+                        known_since,
+                        rest_until: start + (start.elapsed() * REST_FACTOR).min(MAX_REST),
+                    }
                 }
             };
             self.visits.insert(sale.id, visit);
+        }
+        for removed in last_visits.keys() {
+            self.service.seen_epochs().forget(removed);
         }
         result
     }

@@ -16,7 +16,7 @@ use crate::books::Items;
 use crate::cache::{self, Cache, Correction, Known, Open, Reservation, Snapshot, Stock};
 use crate::millis;
 use crate::sale::{Name, Sale};
-use crate::service::Service;
+use crate::service::{MIN_LOAD_ALLOWANCE, Service};
 
 /// The most reservations that are ended together, with one entry in the ledger.
 const RESERVATIONS_PER_STEP: usize = 500;
@@ -44,6 +44,8 @@ pub(super) struct SaleRepair<'a> {
     pub(super) abandoned_after: Duration,
     pub(super) comparison: Comparison,
     pub(super) has_later_rounds: bool,
+    /// For how long the reconciler has known of the sale.
+    pub(super) known_for: Duration,
     /// The last check, which shows what has been idle since.
     pub(super) previous: Option<Observation>,
 }
@@ -58,7 +60,7 @@ impl SaleRepair<'_> {
             self.service.wait_for_creations().await;
             // Another node may be loading the sale. Each further epoch would reject the orders of the previous one.
             let can_wait = self.has_later_rounds && self.cache.has_epochs();
-            if can_wait && !self.service.is_outdated(id, 0).await? {
+            if can_wait && !self.should_replace_epoch(0).await? {
                 return Ok(None);
             }
             if self.cache.filled(id).await?.is_none() {
@@ -71,7 +73,7 @@ impl SaleRepair<'_> {
             self.service.copy_hours(self.cache, id).await?;
         }
         if let Some(epoch) = snapshot.stock.epoch.filter(|_| self.cache.has_epochs())
-            && self.service.is_outdated(id, epoch).await?
+            && self.should_replace_epoch(epoch).await?
         {
             // One stuck item prevents a new epoch, but must not keep the other items' reservations from ending.
             if let Err(error) = self.reload(None).await {
@@ -105,6 +107,22 @@ impl SaleRepair<'_> {
             compared = Some(self.comparison);
         }
         Ok(Some(Observation { stock, compared }))
+    }
+
+    /// An epoch that this node has never seen may be in use in another cache, so only a buyer's request replaces it.
+    async fn should_replace_epoch(&self, cached: i64) -> Result<bool, RepairError> {
+        let id = &self.sale.id;
+        let seen = self.service.seen_epochs();
+        seen.record(id, cached);
+        let stored = self.service.books().epoch(id).await?;
+        let is_entitled = match stored {
+            // A single round is an operator's request for a repair.
+            _ if !self.has_later_rounds => true,
+            Some(stored) => seen.includes(id, stored.number),
+            // The node that creates a sale opens its first epoch.
+            None => self.known_for >= MIN_LOAD_ALLOWANCE,
+        };
+        Ok(is_entitled && self.service.is_outdated(id, cached, stored))
     }
 
     /// Returns the reservations for which no write can commit any more. Their deadlines have passed, but a write that

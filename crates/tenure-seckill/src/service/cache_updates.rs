@@ -120,6 +120,7 @@ impl Service {
         if changes.is_none() && cache.has_epochs() {
             let new = books.open_epoch(id).await?;
             epoch = Some(new.number);
+            self.seen_epochs().record(id, new.number);
             if !new.is_first {
                 hold = MAX_LEASE;
             }

@@ -11,6 +11,7 @@
 //!   that for [`MAX_LEASE`]. So a bypass, and a cache that has lost its leases, wait that long before their first
 //!   order.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use tenure::unpoisoned::Mutex;
@@ -26,7 +27,7 @@ pub(crate) const MAX_LEASE: Duration = Duration::from_millis(500);
 /// How long an announcement of a bypass keeps other nodes from opening a new epoch.
 const BYPASS_DURATION: Duration = Duration::from_secs(3);
 /// The shortest time that the node that has opened an epoch gets to load it.
-const MIN_LOAD_ALLOWANCE: Duration = Duration::from_secs(3);
+pub(crate) const MIN_LOAD_ALLOWANCE: Duration = Duration::from_secs(3);
 
 /// How the epoch of a cache relates to that of the database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,7 +111,31 @@ impl EpochView {
     }
 }
 
+/// The latest epoch of each sale that this node has opened, or has seen in its cache.
+#[derive(Default)]
+pub(crate) struct SeenEpochs(Mutex<HashMap<Name, i64>>);
+
+impl SeenEpochs {
+    pub(crate) fn record(&self, sale: &Name, epoch: i64) {
+        let mut epochs = self.0.lock();
+        let seen = epochs.entry(sale.clone()).or_default();
+        *seen = epoch.max(*seen);
+    }
+
+    pub(crate) fn includes(&self, sale: &Name, epoch: i64) -> bool {
+        self.0.lock().get(sale).is_some_and(|seen| epoch <= *seen)
+    }
+
+    pub(crate) fn forget(&self, sale: &Name) {
+        self.0.lock().remove(sale);
+    }
+}
+
 impl Service {
+    pub(crate) fn seen_epochs(&self) -> &SeenEpochs {
+        &self.0.seen_epochs
+    }
+
     /// Returns the standing of a cache whose answer this node wants to rely on at the time `needed`.
     pub(super) async fn standing(
         &self,
@@ -137,11 +162,10 @@ impl Service {
     }
 
     /// Whether a cache in the epoch `cached` needs a new one.
-    pub(crate) async fn is_outdated(&self, sale: &Name, cached: i64) -> Result<bool, BooksError> {
+    pub(crate) fn is_outdated(&self, sale: &Name, cached: i64, stored: Option<Epoch>) -> bool {
         let offer = self.0.catalog.peek(sale);
         let allowance = offer.map_or(MIN_LOAD_ALLOWANCE, |offer| offer.runtime.epoch.load_allowance());
-        let stored = self.books().epoch(sale).await?;
-        Ok(Standing::of(cached, stored, Instant::now(), allowance) == Standing::Outdated)
+        Standing::of(cached, stored, Instant::now(), allowance) == Standing::Outdated
     }
 
     /// Waits until an order may be written without a reservation. Returns the epoch for that write.

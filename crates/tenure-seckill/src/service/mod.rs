@@ -38,6 +38,8 @@ pub(crate) use self::activity::ActivityReport;
 use self::cache_health::CacheHealth;
 use self::catalog::Catalog;
 use self::database::DatabaseQueues;
+pub(crate) use self::epoch::MIN_LOAD_ALLOWANCE;
+use self::epoch::SeenEpochs;
 pub(crate) use self::health::Probes;
 use self::purchase::CrowdCounters;
 pub use self::refusal::Refusal;
@@ -83,6 +85,7 @@ struct Inner {
     layers: Layers,
     catalog: Catalog,
     cache_health: CacheHealth,
+    seen_epochs: SeenEpochs,
     database_breaker: Breaker,
     /// One permit for each order between admission and its answer, over all sales.
     backlog_slots: Semaphore,
@@ -110,6 +113,7 @@ impl Service {
         Service(Arc::new(Inner {
             catalog: Catalog::default(),
             cache_health: CacheHealth::default(),
+            seen_epochs: SeenEpochs::default(),
             database_breaker: Breaker::default(),
             backlog_slots: Semaphore::new(writers.saturating_add(waiting).min(Semaphore::MAX_PERMITS)),
             place_renewals: Arc::new(Semaphore::new(MAX_PLACE_RENEWALS)),

@@ -78,6 +78,7 @@ impl Service {
     pub async fn remove(&self, id: &Name) -> Result<(), Refusal> {
         self.books().remove(id).await?;
         self.0.catalog.remove(id);
+        self.seen_epochs().forget(id);
         if let Some(cache) = self.cache() {
             log_cache_failure(cache.forget(id).await);
         }

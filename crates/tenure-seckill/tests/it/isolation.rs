@@ -124,3 +124,25 @@ fn a_node_starts_while_a_transaction_holds_rows_of_every_table() {
         }
     }
 }
+
+const EPOCH: &str = "select epoch from seckill_epochs where sale = 's'";
+
+#[test]
+fn an_idle_node_with_another_cache_leaves_the_epoch_alone() {
+    let database = Database::postgres();
+    let caches = [redis(), redis()];
+    let selling = Served::start(&database.url(), &redis_url(&caches[0]));
+    selling.open(1000);
+    let epoch = database.count(EPOCH);
+    database.run("update seckill_epochs set opened_at = 0");
+    let _idle = Served::start(&database.url(), &redis_url(&caches[1]));
+    // This spans several rounds of its reconciler.
+    std::thread::sleep(std::time::Duration::from_secs(5));
+    assert_eq!(selling.buy("ann").unwrap().0, 201);
+    assert_eq!(database.count(EPOCH), epoch);
+
+    caches[0].restart(Data::Dropped).unwrap();
+    wait_until("the sale is loaded again without a buyer", || {
+        !caches[0].raw(0).unwrap().demand(&["KEYS", "seckill:{s}*"]).unwrap().texts().is_empty()
+    });
+}

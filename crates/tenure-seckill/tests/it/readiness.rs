@@ -3,7 +3,7 @@
 use serde_json::json;
 use tenure_testkit::server::{PostgresOptions, PostgresServer};
 
-use crate::support::served::{FAR_FUTURE, Served, new_sale, wait_until};
+use crate::support::served::{FAR_FUTURE, Served, free_port, new_sale, wait_until};
 use crate::support::{Database, HOUR, redis, redis_url};
 
 fn selling(database: &Database, cache: &str) -> Served {
@@ -135,4 +135,22 @@ fn the_figures_name_a_locked_item_and_its_overdue_orders_while_another_item_sell
     wait_until("the order has expired", || {
         overdue_ms().is_none() && node.metric("seckill_overdue_seconds") == 0
     });
+}
+
+#[test]
+fn a_node_starts_while_its_cache_cannot_serve() {
+    let stale_replica =
+        ["CONFIG SET replica-serve-stale-data no".to_owned(), format!("REPLICAOF 127.0.0.1 {}", free_port())];
+    let full = ["CONFIG SET maxclients 1".to_owned()];
+    for (commands, remedy) in [(&stale_replica[..], "REPLICAOF NO ONE"), (&full, "CONFIG SET maxclients 100")]
+    {
+        let database = Database::sqlite();
+        let cache = redis();
+        let mut operator = cache.raw(0).unwrap();
+        let mut send = |command: &str| drop(operator.demand(&Vec::from_iter(command.split(' '))).unwrap());
+        commands.iter().for_each(|command| send(command));
+        let node = selling(&database, &redis_url(&cache));
+        send(remedy);
+        wait_until("the cache is used", || node.get("/ready").1["cache"] == "ok");
+    }
 }

@@ -41,7 +41,7 @@ impl From<RedisError> for CacheError {
 }
 
 impl Connection {
-    /// Connects. If the server is unreachable, a later request connects instead.
+    /// Connects. Only a wrong URL or login fails, because a later request connects again.
     pub(super) async fn open(url: &str) -> Result<Connection, CacheError> {
         let (url, timeout) = crate::timeout_parameter::split_off(url);
         let timeout = timeout.unwrap_or(DEFAULT_TIMEOUT);
@@ -49,7 +49,7 @@ impl Connection {
         let current = Current::new(&client, timeout)?;
         let mut manager = current.manager.clone();
         match redis::cmd("PING").exec_async(&mut manager).await {
-            Err(error) if error.is_io_error() => {
+            Err(error) if !is_wrong_url_or_login(&error) => {
                 tracing::warn!(%error, "the cache is not available yet");
             }
             result => result?,
@@ -142,6 +142,15 @@ impl Current {
             .set_number_of_retries(1);
         let manager = ConnectionManager::new_lazy_with_config(client.clone(), config)?;
         Ok(Current { manager, created: Instant::now() })
+    }
+}
+
+fn is_wrong_url_or_login(error: &RedisError) -> bool {
+    match error.code() {
+        // The connection limit has no code of its own.
+        _ if error.detail().is_some_and(|detail| detail.contains("max number of clients")) => false,
+        Some(code) => matches!(code, "ERR" | "DENIED" | "NOAUTH" | "NOPERM" | "WRONGPASS"),
+        None => !error.is_io_error(),
     }
 }
 

@@ -74,7 +74,12 @@ impl Service {
         );
         Readiness {
             is_ready: has_database && reach != Some(Reach::CutOff),
-            database: if has_database { Health::Ok } else { Health::Away },
+            // A failed write leaves the node ready, because only another order could show that it has passed.
+            database: if has_database && !self.0.failed_write.is_present() {
+                Health::Ok
+            } else {
+                Health::Away
+            },
             cache: match reach {
                 None => Health::None,
                 Some(Reach::Reachable) if !self.0.cache_health.failed_order.is_present() => Health::Ok,
@@ -86,7 +91,7 @@ impl Service {
     /// Probes all stores concurrently, and reads the cache's counts of `sales`. Takes at most [`PROBE_TIMEOUT`].
     pub(crate) async fn probe_stores(&self, sales: Vec<Name>) -> Probes {
         let (database, cache, lock, cached) = tokio::join!(
-            probe(Some(self.books().is_ready())),
+            probe(Some(async { self.books().is_ready().await && !self.0.failed_write.is_present() })),
             probe(self.cache().map(|cache| async move {
                 cache.ping().await.is_ok() && !self.0.cache_health.failed_order.is_present()
             })),

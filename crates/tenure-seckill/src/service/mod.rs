@@ -42,6 +42,7 @@ pub(crate) use self::epoch::MIN_LOAD_ALLOWANCE;
 use self::epoch::SeenEpochs;
 pub(crate) use self::health::Probes;
 use self::purchase::CrowdCounters;
+use self::recent_failure::RecentFailure;
 pub use self::refusal::Refusal;
 pub(crate) use self::refusal::{Evidence, Rejection, retry_after_seconds};
 use self::settlements::Settlements;
@@ -87,6 +88,7 @@ struct Inner {
     cache_health: CacheHealth,
     seen_epochs: SeenEpochs,
     database_breaker: Breaker,
+    failed_write: RecentFailure,
     /// One permit for each order between admission and its answer, over all sales.
     backlog_slots: Semaphore,
     place_renewals: Arc<Semaphore>,
@@ -114,6 +116,7 @@ impl Service {
             catalog: Catalog::default(),
             cache_health: CacheHealth::default(),
             seen_epochs: SeenEpochs::default(),
+            failed_write: RecentFailure::default(),
             database_breaker: Breaker::default(),
             backlog_slots: Semaphore::new(writers.saturating_add(waiting).min(Semaphore::MAX_PERMITS)),
             place_renewals: Arc::new(Semaphore::new(MAX_PLACE_RENEWALS)),

@@ -44,6 +44,13 @@ impl Service {
         }
         let outcome = timeout_at(deadline, self.lock_and_write(offer, wish, entitlement, deadline)).await;
         let outcome = outcome.unwrap_or_else(|_| Err(Layer::Admission.rejects(Refusal::outcome_unknown())));
+        match &outcome {
+            Ok(Bought::New(_)) => self.0.failed_write.clear(),
+            Err(Rejection { refusal: Refusal::Busy(_), layer, .. }) if *layer != Layer::Lock => {
+                self.0.failed_write.record()
+            }
+            _ => {}
+        }
         if !outcome.as_ref().is_err_and(|rejection| rejection.refusal.is_transient()) {
             ticket.complete();
         }

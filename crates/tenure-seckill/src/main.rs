@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 use tokio::runtime::{Builder, Runtime};
 
-use self::command::{audit, bench, load, output, process, serve, threads};
+use self::command::{audit, bench, load, log_queue, output, process, serve, threads};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
@@ -60,12 +60,14 @@ fn main() -> ExitCode {
     output::start_log();
     let command = output::parse_arguments::<Cli>().command;
     process::raise_open_file_limit();
-    match command.run() {
+    let status = match command.run() {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(UNSOUND),
         Err(error) => {
             output::report(&*error);
             ExitCode::from(FAILED)
         }
-    }
+    };
+    log_queue::flush_at_exit();
+    status
 }

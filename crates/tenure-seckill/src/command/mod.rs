@@ -6,6 +6,7 @@ mod blocklist;
 mod client;
 mod listen;
 pub(crate) mod load;
+pub(crate) mod log_queue;
 pub(crate) mod output;
 mod plot;
 pub(crate) mod process;

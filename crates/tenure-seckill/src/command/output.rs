@@ -1,12 +1,14 @@
 //! Everything that the command writes to standard error. None of it shows the secrets of a URL.
 
-use std::io::{self, Write as _};
+use std::io::{self, Write};
 use std::sync::LazyLock;
 
 use clap::Parser;
 use tenure::redact::{self, Redactor};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::Directive;
+
+use super::log_queue;
 
 /// The modules of sqlx that log the parameters that they do not know, and the lines of a password file.
 const MUTED: [&str; 2] = ["sqlx_postgres::options::parse=off", "sqlx_postgres::options::pgpass=off"];
@@ -29,14 +31,26 @@ pub(crate) fn start_log() {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| "info,sqlx=error".into());
     let muted = MUTED.into_iter().filter_map(|directive| directive.parse::<Directive>().ok());
     let filter = muted.fold(filter, EnvFilter::add_directive);
-    let format = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| REDACTOR.stderr());
-    // The subscriber would report a failed write on standard error, and panic when that fails too.
-    format.log_internal_errors(false).init();
+    tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| Log).init();
+}
+
+/// Receives each event in one write.
+struct Log;
+
+impl Write for Log {
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        log_queue::push(REDACTOR.text(&String::from_utf8_lossy(event)));
+        Ok(event.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// Prints the error that ends the command.
 pub(crate) fn report(error: &dyn std::error::Error) {
-    let _ = writeln!(io::stderr(), "seckill: {}", REDACTOR.text(&error.to_string()));
+    log_queue::push(format!("seckill: {}\n", REDACTOR.text(&error.to_string())));
 }
 
 /// Parses the command line, or exits with a message that quotes only its harmless parts.

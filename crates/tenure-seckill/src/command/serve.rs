@@ -30,6 +30,9 @@ const MIN_PATIENCE_WITH_LOCK: u64 = 5;
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a migration has waited for a table in vain. Each attempt stalls the orders of the running nodes.
 const MIGRATION_INTERVAL: Duration = Duration::from_secs(5);
+const TABLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// A restore that has dropped the tables gets this long to create them itself.
+const RESTORE_ALLOWANCE: Duration = Duration::from_secs(5);
 /// How long releasing the locks may take at shutdown, even if the timeout is used up.
 const MIN_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The database connections beyond `--writers`. Half are for buyers' other requests, and half for the operator.
@@ -148,7 +151,11 @@ impl Serve {
         let node = service.clone();
         let reconciler = tokio::spawn(async move {
             if prepared.await.is_ok() {
-                tokio::join!(reconcile::run(node.clone(), node_locks), node.books().follow());
+                tokio::join!(
+                    reconcile::run(node.clone(), node_locks),
+                    node.books().follow(),
+                    replace_lost_tables(node.books())
+                );
             }
         });
 
@@ -239,28 +246,43 @@ impl Serve {
 /// # Errors
 /// Permanent errors, such as a rejected login.
 async fn prepare(books: Books) -> Result<JoinHandle<()>> {
-    let mut error = match books.prepare().await {
-        Err(error) if error.is_away() => error,
-        prepared => {
-            prepared?;
-            return Ok(tokio::spawn(async {}));
+    match books.prepare().await {
+        Err(error) if error.is_away() => Ok(tokio::spawn(async move { keep_preparing(&books, error).await })),
+        prepared => Ok(prepared.map(|()| tokio::spawn(async {}))?),
+    }
+}
+
+async fn keep_preparing(books: &Books, mut error: BooksError) {
+    let mut logged = String::new();
+    loop {
+        let message = error.to_string();
+        if message != logged {
+            log_unprepared(&error);
+            logged = message;
         }
-    };
-    Ok(tokio::spawn(async move {
-        let mut logged = String::new();
-        loop {
-            let message = error.to_string();
-            if message != logged {
-                log_unprepared(&error);
-                logged = message;
-            }
-            sleep(if error.is_lock_timeout() { MIGRATION_INTERVAL } else { RECONNECT_INTERVAL }).await;
-            match books.prepare().await {
-                Ok(()) => return tracing::warn!("the database is available now"),
-                Err(next) => error = next,
+        sleep(if error.is_lock_timeout() { MIGRATION_INTERVAL } else { RECONNECT_INTERVAL }).await;
+        match books.prepare().await {
+            Ok(()) => return tracing::warn!("the database is available now"),
+            Err(next) => error = next,
+        }
+    }
+}
+
+/// Prepares a database that has come back empty, as a restart of the node would.
+async fn replace_lost_tables(books: &Books) {
+    while !books.is_file() {
+        sleep(TABLE_CHECK_INTERVAL).await;
+        if !books.lacks_tables().await {
+            continue;
+        }
+        sleep(RESTORE_ALLOWANCE).await;
+        if books.lacks_tables().await {
+            tracing::error!("the database has lost its sales and orders, so this node creates empty tables");
+            if let Err(error) = books.prepare().await {
+                keep_preparing(books, error).await;
             }
         }
-    }))
+    }
 }
 
 fn log_unprepared(error: &BooksError) {

@@ -45,6 +45,8 @@ fn replay() {
 
 #[test]
 fn a_run_is_withdrawn_after_a_skip_and_its_tick_runs_elsewhere() {
-    let report = Simulation::new(3_592_558_857).run();
-    assert!(report.verdict.is_sound(), "{report}");
+    for seed in [3_592_558_857, 3_592_567_701] {
+        let report = Simulation::new(seed).run();
+        assert!(report.verdict.is_sound(), "{report}");
+    }
 }

@@ -16,6 +16,7 @@
 mod queue;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::sync::{Notify, Semaphore, oneshot};
@@ -43,6 +44,7 @@ type QueueId = (Key, Option<u64>);
 
 pub(crate) struct RateLimits {
     queues: Mutex<FastMap<QueueId, Queue>>,
+    next_ticket: AtomicU64,
     slots: RequestSlots,
     /// It has no permits, so acquiring one ends only when the client is closed.
     open: Semaphore,
@@ -52,6 +54,7 @@ impl RateLimits {
     pub(super) fn new(background: &Background) -> RateLimits {
         RateLimits {
             queues: Mutex::default(),
+            next_ticket: AtomicU64::new(0),
             slots: RequestSlots::new(MAX_CONCURRENT_REQUESTS, background),
             open: Semaphore::new(0),
         }
@@ -132,6 +135,7 @@ impl Limit<'_> {
     /// Waits for units, and returns false if they cannot be had by `deadline`.
     pub(crate) async fn take(&self, take: RateTake, deadline: Option<Moment>) -> Result<bool> {
         let background = &self.core.background;
+        let ticket = self.core.rate_limits.next_ticket.fetch_add(1, Ordering::Relaxed);
         // A try gets the whole request timeout, so a short wait never fails while units are free.
         let has_waiters = self.core.rate_limits.queues.lock().get(&self.id()).is_some_and(Queue::has_waiters);
         let is_too_late =
@@ -147,12 +151,12 @@ impl Limit<'_> {
         }
 
         let (sender, receiver) = oneshot::channel();
-        let ticket = self.submit(|queue| {
-            let ticket = queue.add_waiter(take, background.now(), deadline, sender)?;
+        self.submit(|queue| {
+            queue.add_waiter(ticket, take, background.now(), deadline, sender)?;
             if let Some(error) = &outage {
                 queue.wait_out(error, background.now(), next_retry(background));
             }
-            Ok(ticket)
+            Ok(())
         })?;
         let mut waiting = Waiting { limit: self, ticket, receiver, reservation: None };
         let wait = async {

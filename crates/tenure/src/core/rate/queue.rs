@@ -129,7 +129,6 @@ pub(super) struct Queue {
     tries: VecDeque<Try>,
     /// The waiters that have no reservation.
     waiters: BTreeMap<Ticket, Waiter>,
-    arrivals: u64,
     /// Whether the request in flight has waiters.
     is_reserving: bool,
     /// The reservations whose waiters have left.
@@ -157,7 +156,6 @@ impl Queue {
             resets: Vec::new(),
             tries: VecDeque::new(),
             waiters: BTreeMap::new(),
-            arrivals: 0,
             is_reserving: false,
             unused: VecDeque::new(),
             reserved_until: Moment::default(),
@@ -190,24 +188,20 @@ impl Queue {
 
     pub(super) fn add_waiter(
         &mut self,
+        ticket: Ticket,
         take: RateTake,
         arrived: Moment,
         deadline: Option<Moment>,
         reply: oneshot::Sender<Result<Option<Reservation>>>,
-    ) -> Result<Ticket> {
+    ) -> Result<()> {
         check_room(self.waiters.len())?;
-        self.arrivals += 1;
-        self.waiters
-            .insert(self.arrivals, Waiter { take, arrived, deadline, not_before: Moment::default(), reply });
-        Ok(self.arrivals)
+        self.waiters.insert(ticket, Waiter { take, arrived, deadline, not_before: Moment::default(), reply });
+        Ok(())
     }
 
-    /// Removes a waiter whose receiver has been closed. In a later queue of the name, its ticket may be another's.
+    /// Removes a waiter whose receiver has been closed.
     pub(super) fn leave(&mut self, ticket: Ticket, unused: Option<Reservation>) {
-        let was_queued = self.waiters.get(&ticket).is_some_and(|waiter| waiter.reply.is_closed());
-        if was_queued {
-            self.waiters.remove(&ticket);
-        }
+        let was_queued = self.waiters.remove(&ticket).is_some();
         self.unused.extend(unused);
         if was_queued || unused.is_some() {
             self.wakeup.notify_one();

@@ -210,3 +210,24 @@ async fn each_waiter_gives_up_on_an_outage_after_its_own_time() {
         [5, 2, 0, 5, 1, 5]
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_behind_a_distant_reservation_sees_an_outage_end() {
+    let store = Store::new();
+    let limit = store
+        .client()
+        .rate_limit("k", 1, SECOND * 60)
+        .policy(Policy::new().outage(Outage::Wait(SECOND * 10)));
+    limit.take(1).await.unwrap();
+    let second = async {
+        sleep(SECOND).await;
+        store.set_available(false);
+        limit.take_within(1, SECOND * 20).await
+    };
+    let recovery = async {
+        sleep(SECOND * 2).await;
+        store.set_available(true);
+    };
+    let (first, second, ()) = tokio::join!(limit.take(1), second, recovery);
+    assert_eq!((first.is_ok(), second.unwrap_err().kind()), (true, ErrorKind::TimedOut));
+}

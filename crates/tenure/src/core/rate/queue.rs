@@ -219,8 +219,11 @@ impl Queue {
         batch.tries.extend(tries.take(MAX_BATCH_TAKES));
 
         let first_asks_at = self.waiters.values().next().map_or(Moment::default(), |first| first.not_before);
-        let retry_at = self.outage.as_ref().map_or(Moment::default(), |outage| outage.retry_at);
-        let reserves_at = (self.reserved_until - self.lookahead).max(first_asks_at).max(retry_at);
+        let reserves_at = match &self.outage {
+            // Only a reply ends the outage, so the retry does not wait for the client's turn.
+            Some(outage) => outage.retry_at,
+            None => (self.reserved_until - self.lookahead).max(first_asks_at),
+        };
         let mut reserved = Duration::ZERO;
         while now >= reserves_at
             && reserved < self.lookahead
@@ -258,7 +261,8 @@ impl Queue {
     /// Delivers the replies to a batch, of which there is one for each take.
     pub(super) fn complete(&mut self, batch: Batch, replies: Vec<RateReply>, sent: Moment, now: Moment) {
         self.is_reserving = false;
-        self.outage = None;
+        // A batch whose callers have all left was not sent.
+        self.outage.take_if(|_| !batch.is_empty());
         let mut replies = replies.into_iter();
         self.lookahead = (now.since(sent) * 2).clamp(MIN_LOOKAHEAD, MAX_LOOKAHEAD);
         for reply in batch.resets {

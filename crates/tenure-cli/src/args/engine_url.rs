@@ -211,9 +211,9 @@ impl EngineUrl {
         &self.url
     }
 
-    /// Connects to `address`, which is this URL with the subcommand's parameters.
-    pub(crate) async fn connect(&self, address: &str) -> tenure::Result<Tenure> {
-        Tenure::builder().url(address).url_file(self.file.as_deref(), &self.url).connect().await
+    /// Returns a builder for `address`, which is this URL with the subcommand's parameters.
+    pub(crate) fn builder(&self, address: &str) -> tenure::Builder {
+        Tenure::builder().url(address).url_file(self.file.as_deref(), &self.url)
     }
 
     /// Converts an error. If the input was invalid and the URL came from a file, the message names that file.

@@ -78,7 +78,7 @@ impl Session {
         // A user who passed no URL needs to know where an invalid one came from.
         let origin = if url.source == OPTION { String::new() } else { format!("{}: ", url.source) };
         let mut signals = Signals::catch()?;
-        let connected = signals.interrupt(retries.retry(|_| url.connect(&address))).await?;
+        let connected = signals.interrupt(retries.retry(|_| url.builder(&address).connect())).await?;
         let tenure = connected.map_err(|error| {
             let failure = url.failure(error);
             Failure { reason: failure.reason.map(|reason| format!("{origin}{reason}")), ..failure }

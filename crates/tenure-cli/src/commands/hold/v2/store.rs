@@ -99,7 +99,7 @@ impl Store {
 impl Configured {
     async fn open(&self, if_unavailable: IfUnavailable) -> tenure::Result<Tenure> {
         // Requests run on this thread, which never blocks. That saves two thread switches per request.
-        let builder = Tenure::builder().url(self.url.secret()).current_runtime();
+        let builder = self.url.builder(self.url.secret()).current_runtime();
         match if_unavailable {
             IfUnavailable::Fail => builder.connect().await,
             IfUnavailable::Continue => builder.lazy().connect().await,

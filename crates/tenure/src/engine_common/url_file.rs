@@ -3,6 +3,7 @@
 use std::future::ready;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::credentials::Credentials;
@@ -17,6 +18,7 @@ pub(crate) struct UrlFile {
     path: PathBuf,
     first_url: Url,
     last_login: Mutex<Credentials>,
+    has_warned: AtomicBool,
     /// A network file system can block a read.
     readers: Isolation,
 }
@@ -29,6 +31,7 @@ impl UrlFile {
             path: std::path::absolute(trim_value(path)).ok()?,
             last_login: Mutex::new(login_of(&first_url)?),
             first_url,
+            has_warned: AtomicBool::new(false),
             readers: Isolation::new(),
         }))
     }
@@ -53,7 +56,13 @@ impl UrlFile {
         }
         let url = parse(&read_url_file(self.path.to_str()?).ok()?)?;
         // The password for one server must never be sent to another.
-        login_of(&url).filter(|_| url.differs_only_in_login(&self.first_url))
+        if url.differs_only_in_login(&self.first_url) {
+            return login_of(&url);
+        }
+        if !self.has_warned.swap(true, Ordering::Relaxed) {
+            tracing::warn!(target: "tenure::from_env", "more than the login has changed in the file of TENURE_URL_FILE; restart this program to apply it");
+        }
+        None
     }
 }
 

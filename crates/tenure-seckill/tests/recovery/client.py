@@ -1,15 +1,27 @@
-"""A Python service that keeps taking locks. Each key is new, so none can be busy."""
+"""A Python service that observes an election, and keeps taking locks. Each key is new, so none can be busy."""
 
 import itertools
+import threading
 import time
 
 import tenure
 
 client = tenure.Client()
+
+
+def observe() -> None:
+    for _ in client.election("service").observe():
+        print("ok observe")
+
+
+observer = threading.Thread(target=observe)
 for number in itertools.count():
     try:
-        with client.lock(f"python/{number}", wait=0, ttl=4):
+        with client.lock(f"python/{number}", wait=0, ttl=4) as lease:
+            lease.extend(4)
             print("ok lock")
+        if observer.ident is None:
+            observer.start()
     except tenure.Busy as error:
         print(f"false answer: {error}")
     except tenure.Error as error:

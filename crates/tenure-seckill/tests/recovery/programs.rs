@@ -52,7 +52,7 @@ pub(crate) fn start_all(store: &Store) -> Vec<Box<dyn Program>> {
             "Python",
             Path::new("/usr/bin/python3"),
             &python,
-            Signs::of_writer(&["ok lock"], "error: "),
+            Signs::of_writer(&["ok lock", "ok observe"], "error: "),
         )),
         Box::new(start("elect", &tenure, &elect, Signs::of_follower(&["leading"], &["; retrying"]))),
         Box::new(start(

@@ -87,10 +87,14 @@ async fn observe(server: &Server, client: u32, key: &str, reply: &Reply) -> Prob
         Err(problem) => return problem,
     };
     let mut changes = pin!(tenure.election(key).observe());
+    let mut has_read = false;
     while let Some(observed) = changes.next().await {
+        has_read |= observed.is_ok();
         match observed {
             Ok(leader) => reply.send(&Event::Leader { leader: leader.map(Into::into) }),
-            Err(error) if is_transient(&error) => reply.send(&Event::Unknown(error.into())),
+            Err(error) if is_transient(&error) || (has_read && error.is_schema_missing()) => {
+                reply.send(&Event::Unknown(error.into()))
+            }
             Err(error) => return error.into(),
         }
         // The stream reads the leader only when it is polled, so the next event has the newest state.

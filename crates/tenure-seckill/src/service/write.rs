@@ -49,6 +49,10 @@ impl Service {
             Err(Rejection { refusal: Refusal::Busy(_), layer, .. }) if *layer != Layer::Lock => {
                 self.0.failed_write.record()
             }
+            // Behind a commit that never ends, all other writes find their rows locked.
+            Err(Rejection { refusal: Refusal::Overloaded(_), layer: Layer::Database, .. }) => {
+                self.0.failed_write.record()
+            }
             _ => {}
         }
         if !outcome.as_ref().is_err_and(|rejection| rejection.refusal.is_transient()) {

@@ -175,12 +175,17 @@ async fn keep_probing(service: Weak<Inner>) {
         let verdict = &service.0.cache_health.verdict;
         verdict.send_replace(reach);
         let mut doubts = verdict.subscribe();
+        let is_shared = cache.has_epochs();
         drop(service);
         if reach != logged && reach != Reach::Unclear {
             log_change(reach, failure);
             logged = reach;
         }
-        let _ = timeout(PROBE_INTERVAL, doubts.changed()).await;
+        if is_shared || reach != Reach::Reachable {
+            let _ = timeout(PROBE_INTERVAL, doubts.changed()).await;
+        } else {
+            let _ = doubts.wait_for(|reach| *reach != Reach::Reachable).await;
+        }
     }
 }
 

@@ -94,9 +94,13 @@ impl<'a> Reconciler<'a> {
         if comparison == Comparison::Names {
             result = result.and(self.prune_events().await);
         }
-        // A single round must report a cache that fails.
-        let cache = if self.has_later_rounds { self.service.usable_cache() } else { self.service.cache() };
-        let Some(cache) = cache else { return result };
+        let Some(cache) = self.service.cache() else { return result };
+        if !self.has_later_rounds {
+            // Nothing else may be probing, and a demoted primary would answer the reads below.
+            cache.ping().await?;
+        } else if self.service.usable_cache().is_none() {
+            return result;
+        }
         let sales = self.service.books().sales().await?;
         let mut last_visits = std::mem::take(&mut self.visits);
         for sale in sales {

@@ -53,8 +53,6 @@ pub(super) struct SaleRepair<'a> {
 impl SaleRepair<'_> {
     pub(super) async fn run(&self) -> Result<Option<Observation>, RepairError> {
         let id = &self.sale.id;
-        // A demoted primary would answer the reads below, and the node would not reconnect until the next order.
-        self.cache.ping().await?;
         let Some(mut snapshot) = self.cache.snapshot(id).await? else {
             // A second load of a new sale would reject its first orders.
             self.service.wait_for_creations().await;

@@ -10,15 +10,31 @@ use super::{Books, BooksError, read_pair};
 
 /// Identifies a shop by its database. All nodes of one shop get the same value, even after a failover.
 ///
-/// Clones share the value, which is unknown until the database has been reached.
+/// Clones share the value, which is unknown until the database has been reached. A database that has lost its data
+/// gets a new value.
 #[derive(Clone, Debug, Default)]
-pub struct ShopId(Arc<OnceLock<String>>);
+pub struct ShopId(Arc<OnceLock<Identity>>);
+
+/// A value is never overwritten, because [`ShopId::get`] lends it out.
+#[derive(Debug)]
+struct Identity {
+    value: String,
+    replacement: ShopId,
+}
 
 impl ShopId {
     /// Returns the identity as 16 hexadecimal digits, if it is known.
     #[must_use]
     pub fn get(&self) -> Option<&str> {
-        self.0.get().map(String::as_str)
+        self.0.get().map(|identity| identity.replacement.get().unwrap_or(&identity.value))
+    }
+
+    fn set(&self, value: &str) {
+        let identity =
+            self.0.get_or_init(|| Identity { value: value.to_owned(), replacement: ShopId::default() });
+        if self.get() != Some(value) {
+            identity.replacement.set(value);
+        }
     }
 }
 
@@ -45,7 +61,7 @@ impl Books {
         let mut rows = self.with_timeout(self.fetch(query!(self, text), read_pair::<String>)).await?;
         let (id, location) = rows.pop().ok_or(BooksError::Unknown)?;
         let digest = Sha256::digest(format!("{id} {location}"));
-        self.shop.0.get_or_init(|| digest[..8].iter().map(|byte| format!("{byte:02x}")).collect());
+        self.shop.set(&digest[..8].iter().map(|byte| format!("{byte:02x}")).collect::<String>());
         Ok(())
     }
 

@@ -10,6 +10,7 @@ pub(crate) mod log_queue;
 pub(crate) mod output;
 mod plot;
 pub(crate) mod process;
+mod schema;
 pub(crate) mod serve;
 mod shop;
 mod socket;

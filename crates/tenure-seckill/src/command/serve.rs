@@ -9,30 +9,23 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tenure_seckill::admission::{Admission, Network, Rules};
-use tenure_seckill::books::{Books, BooksError, Guard};
+use tenure_seckill::books::{Books, Guard};
 use tenure_seckill::cache::{Cache, MemoryCache, RedisCache};
 use tenure_seckill::http::{Api, App, Secrets};
 use tenure_seckill::reconcile;
 use tenure_seckill::service::{Layers, Service};
 use tenure_seckill::turns::{Locks, Turns};
 use tokio::runtime::Handle;
-use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::TaskTracker;
 
 use super::process::{open_file_limit, reload_signal, shutdown_signal};
 use super::threads::Frontend;
-use super::{blocklist, listen};
+use super::{blocklist, listen, schema};
 use crate::Result;
 
 /// An acquire request that gets no reply must time out before its order does.
 const MIN_PATIENCE_WITH_LOCK: u64 = 5;
-const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause after a migration has waited for a table in vain. Each attempt stalls the orders of the running nodes.
-const MIGRATION_INTERVAL: Duration = Duration::from_secs(5);
-const TABLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// A restore that has dropped the tables gets this long to create them itself.
-const RESTORE_ALLOWANCE: Duration = Duration::from_secs(5);
 /// How long releasing the locks may take at shutdown, even if the timeout is used up.
 const MIN_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The database connections beyond `--writers`. Half are for buyers' other requests, and half for the operator.
@@ -132,7 +125,7 @@ impl Serve {
         tokio::spawn(run_metrics_upkeep(metrics.clone()));
         let admission = self.admission()?;
         let books = Books::later(&self.db, self.guard, self.writers + SPARE_CONNECTIONS)?;
-        let prepared = prepare(books.clone()).await?;
+        let prepared = schema::prepare(books.clone()).await?;
         let cache = self.connect_cache().await?;
         let locks = Locks::connect(self.lock.as_deref().unwrap_or("memory:")).await;
         let locks = locks.map_err(|error| format!("--lock or SECKILL_LOCK: {error}"))?;
@@ -151,11 +144,7 @@ impl Serve {
         let node = service.clone();
         let reconciler = tokio::spawn(async move {
             if prepared.await.is_ok() {
-                tokio::join!(
-                    reconcile::run(node.clone(), node_locks),
-                    node.books().follow(),
-                    replace_lost_tables(node.books())
-                );
+                tokio::join!(reconcile::run(node.clone(), node_locks), node.books().follow());
             }
         });
 
@@ -238,64 +227,6 @@ impl Serve {
         let denied = self.blocklist().as_ref().map(blocklist::read).transpose()?.unwrap_or_default();
         let rules = Rules { denied, per_buyer: self.per_buyer, per_address: self.per_address };
         Ok(Admission::new(rules).behind(self.trusted_proxy.clone()))
-    }
-}
-
-/// Prepares the database now, or as soon as it is available. The returned task ends when it is prepared.
-///
-/// # Errors
-/// Permanent errors, such as a rejected login.
-async fn prepare(books: Books) -> Result<JoinHandle<()>> {
-    match books.prepare().await {
-        Err(error) if error.is_away() => Ok(tokio::spawn(async move { keep_preparing(&books, error).await })),
-        prepared => Ok(prepared.map(|()| tokio::spawn(async {}))?),
-    }
-}
-
-async fn keep_preparing(books: &Books, mut error: BooksError) {
-    let mut logged = String::new();
-    loop {
-        let message = error.to_string();
-        if message != logged {
-            log_unprepared(&error);
-            logged = message;
-        }
-        sleep(if error.is_lock_timeout() { MIGRATION_INTERVAL } else { RECONNECT_INTERVAL }).await;
-        match books.prepare().await {
-            Ok(()) => return tracing::warn!("the database is available now"),
-            Err(next) => error = next,
-        }
-    }
-}
-
-/// Prepares a database that has come back empty, as a restart of the node would.
-async fn replace_lost_tables(books: &Books) {
-    while !books.is_file() {
-        sleep(TABLE_CHECK_INTERVAL).await;
-        if !books.lacks_tables().await {
-            continue;
-        }
-        sleep(RESTORE_ALLOWANCE).await;
-        if books.lacks_tables().await {
-            tracing::error!("the database has lost its sales and orders, so this node creates empty tables");
-            if let Err(error) = books.prepare().await {
-                keep_preparing(books, error).await;
-            }
-        }
-    }
-}
-
-fn log_unprepared(error: &BooksError) {
-    if error.is_lock_timeout() {
-        tracing::warn!(
-            %error,
-            "purchases fail until the database is available: another transaction, such as a backup, uses a table that \
-             this node must migrate"
-        );
-    } else if error.is_away() {
-        tracing::warn!(%error, "purchases fail until the database is available");
-    } else {
-        tracing::error!(%error, "purchases fail: the database cannot be prepared");
     }
 }
 

@@ -3,7 +3,7 @@
 use tenure_testkit::proxy::{Direction, Proxy, Resp, Verdict};
 use tenure_testkit::server::Data;
 
-use crate::support::served::{Served, free_port, serve, wait_until};
+use crate::support::served::{FAR_FUTURE, Served, free_port, new_sale, serve, wait_until};
 use crate::support::shop::Shop;
 use crate::support::{Database, assert_sound, buy, open, redis, redis_url, with_long_timeout};
 
@@ -144,5 +144,23 @@ fn an_idle_node_with_another_cache_leaves_the_epoch_alone() {
     caches[0].restart(Data::Dropped).unwrap();
     wait_until("the sale is loaded again without a buyer", || {
         !caches[0].raw(0).unwrap().demand(&["KEYS", "seckill:{s}*"]).unwrap().texts().is_empty()
+    });
+}
+
+#[test]
+fn old_and_new_nodes_share_the_cache_after_the_database_came_back_empty() {
+    let database = Database::postgres();
+    let cache = redis();
+    let old = Served::start(&database.url(), &redis_url(&cache));
+    database.run("drop schema public cascade; create schema public");
+    let new = Served::start(&database.url(), &redis_url(&cache));
+    let mut number = 0;
+    wait_until("both nodes sell in one epoch", || {
+        number += 1;
+        let id = format!("s{number}");
+        new.send("POST", "/sales", &[], &new_sale(&id, (0, FAR_FUTURE), &[("tea", 2)]).to_string());
+        [(&old, "x-buyer: ann"), (&new, "x-buyer: bob")]
+            .iter()
+            .all(|(node, buyer)| node.buy_of(&id, &[("tea", 1)], buyer).unwrap().0 == 201)
     });
 }

@@ -44,6 +44,14 @@ const OUTAGE: Fault = Fault {
     end: |fleet| fleet.store.proxy.heal(),
 };
 
+const NO_WRITES: Fault = Fault {
+    name: "the_store_refuses_writes",
+    effect: Effect::ReadOnly,
+    begin: |fleet| fleet.store.refuse_writes(true),
+    end: |fleet| fleet.store.refuse_writes(false),
+    ..OUTAGE
+};
+
 pub(crate) static FAULTS: &[Fault] = &[
     Fault { name: "the_store_is_absent", is_also_at_start: true, ..OUTAGE },
     Fault {
@@ -58,13 +66,9 @@ pub(crate) static FAULTS: &[Fault] = &[
         end: |fleet| fleet.store.init(),
         ..OUTAGE
     },
-    Fault {
-        name: "the_store_refuses_writes",
-        effect: Effect::ReadOnly,
-        begin: |fleet| fleet.store.refuse_writes(true),
-        end: |fleet| fleet.store.refuse_writes(false),
-        ..OUTAGE
-    },
+    Fault { applies_to: |kind| kind != Kind::Etcd, ..NO_WRITES },
+    // A full etcd rejects new clients, but can still grant locks to those that have an etcd lease.
+    Fault { applies_to: |kind| kind == Kind::Etcd, effect: Effect::Degraded, ..NO_WRITES },
     Fault {
         name: "no_commit_ends",
         effect: Effect::ReadOnly,

@@ -22,6 +22,7 @@ pub(crate) async fn run() {
         let lease = tenure.mutex("rust").ttl(TTL).acquire().await?;
         let token = lease.token().get();
         report("lock", std::mem::replace(&mut last_token, token) < token);
+        lease.extend(TTL).await?;
         lease.release().await.map(drop)
     });
     let election = repeat(async || {

@@ -19,7 +19,7 @@ use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
 use libtest_mimic::{Arguments, Trial};
-use tenure_testkit::patience::{HANG, check_bound};
+use tenure_testkit::patience::check_bound;
 
 use self::faults::{Effect, FAULTS, Fault};
 use self::programs::Program;
@@ -31,6 +31,7 @@ const MIN_FAULT_TIME: Duration = Duration::from_secs(6);
 const RECOVERY_TIME: Duration = Duration::from_secs(15);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 const SAMPLES: u32 = 12;
+const MAX_REPETITIONS: u32 = 3;
 
 /// The prefix of a test's name selects the nightly run or the release check.
 const STORES: [(&str, Kind); 4] = [
@@ -73,9 +74,17 @@ fn run(kind: Kind, fault: &Fault) {
     fleet.until_all_work();
 
     fleet.go_through(fault);
-    let first = fleet.highest_usage();
-    fleet.go_through(fault);
-    fleet.until_usage_is_within(first);
+    let mut growing = fleet.highest_usage();
+    // A client opens a spare connection when it first needs one. Unlike a leak, that does not happen in every round.
+    for _ in 0..MAX_REPETITIONS {
+        fleet.go_through(fault);
+        growing = fleet.usage_above(growing);
+        if growing.is_empty() {
+            return;
+        }
+        println!("{}: these have grown: {growing:?}", thread::current().name().unwrap());
+    }
+    panic!("these have grown in every round: {growing:?}");
 }
 
 /// The numbers of descriptors, threads and sessions, by a description.
@@ -112,6 +121,7 @@ impl Fleet {
         }
         (fault.end)(self);
         self.until_all_work();
+        self.each(|program| program.fill_pools());
     }
 
     fn until_all_work(&mut self) {
@@ -137,13 +147,18 @@ impl Fleet {
         highest
     }
 
-    /// The programs keep working, so each number varies, and must return to its bound at some moment.
-    fn until_usage_is_within(&self, mut bounds: Usage) {
-        let begun = Instant::now();
-        while !bounds.is_empty() {
-            let usage = self.sample_usage();
-            bounds.retain(|name, bound| usage[name] > *bound);
-            assert!(begun.elapsed() < HANG, "these have grown: {bounds:?}, now {usage:?}");
+    /// Returns the numbers that stay above their bounds. The programs keep working, so each number varies.
+    fn usage_above(&self, bounds: Usage) -> Usage {
+        let mut above = self.sample_usage();
+        for _ in 0..SAMPLES * 2 {
+            above.retain(|name, count| bounds.get(name).is_some_and(|bound| *count > *bound));
+            if above.is_empty() {
+                break;
+            }
+            for (name, count) in self.sample_usage() {
+                above.entry(name).and_modify(|lowest| *lowest = count.min(*lowest));
+            }
         }
+        above
     }
 }

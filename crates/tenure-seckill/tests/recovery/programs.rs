@@ -27,6 +27,8 @@ pub(crate) trait Program: Send {
     fn during(&mut self, effect: Effect);
     /// Waits until new work has succeeded.
     fn until_it_works(&mut self);
+    /// Makes the program open the connections that it opens only under load, so that two rounds are comparable.
+    fn fill_pools(&self) {}
 }
 
 pub(crate) fn tenure_program() -> PathBuf {

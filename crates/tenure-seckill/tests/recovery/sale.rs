@@ -149,6 +149,14 @@ impl Program for Sale {
         }
     }
 
+    fn fill_pools(&self) {
+        std::thread::scope(|scope| {
+            for (node, _) in self.nodes.iter().cycle().take(60) {
+                scope.spawn(|| node.get("/ready"));
+            }
+        });
+    }
+
     fn until_it_works(&mut self) {
         let sale = self.open();
         for node in 0..2 {

@@ -24,7 +24,7 @@ jobs:
           # The nightly tests build released versions from the history.
           fetch-depth: 0
       - run: .ci/run
-      # The nightly run downloads servers with micromamba, and builds etcd with a newer Go than Debian's.
+      # The nightly run downloads servers with micromamba, and needs a newer Go than Debian's.
       - uses: mamba-org/setup-micromamba@v2
         if: github.event_name == 'schedule'
         with:

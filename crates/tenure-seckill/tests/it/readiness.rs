@@ -154,3 +154,13 @@ fn a_node_starts_while_its_cache_cannot_serve() {
         wait_until("the cache is used", || node.get("/ready").1["cache"] == "ok");
     }
 }
+
+#[test]
+fn a_node_with_a_database_number_starts_while_its_cache_runs_a_long_script() {
+    let cache = redis();
+    let [mut operator, mut script] = [(); 2].map(|()| cache.raw(0).unwrap());
+    operator.demand(&["CONFIG", "SET", "lua-time-limit", "10"]).unwrap();
+    std::thread::spawn(move || drop(script.demand(&["EVAL", "while true do end", "0"])));
+    wait_until("the server is busy", || operator.demand(&["PING"]).is_err());
+    selling(&Database::sqlite(), &format!("redis://{}/3?timeout=60s", cache.address()));
+}

@@ -49,7 +49,7 @@ impl Connection {
         let current = Current::new(&client, timeout)?;
         let mut manager = current.manager.clone();
         match redis::cmd("PING").exec_async(&mut manager).await {
-            Err(error) if !is_wrong_url_or_login(&error) => {
+            Err(error) if !is_wrong_url_or_login(&error) || cannot_serve(&client, timeout).await => {
                 tracing::warn!(%error, "the cache is not available yet");
             }
             result => result?,
@@ -143,6 +143,17 @@ impl Current {
         let manager = ConnectionManager::new_lazy_with_config(client.clone(), config)?;
         Ok(Current { manager, created: Instant::now() })
     }
+}
+
+/// The driver drops the code of an error while it selects a database, so this asks without selecting one.
+async fn cannot_serve(client: &Client, timeout: Duration) -> bool {
+    let address = client.get_connection_info().clone();
+    let settings = address.redis_settings().clone().set_db(0);
+    let ping = async {
+        let client = Client::open(address.set_redis_settings(settings))?;
+        redis::cmd("PING").exec_async(&mut Current::new(&client, timeout)?.manager).await
+    };
+    ping.await.is_err_and(|error| error.code().is_some() && !is_wrong_url_or_login(&error))
 }
 
 fn is_wrong_url_or_login(error: &RedisError) -> bool {

@@ -36,10 +36,15 @@ impl Locks {
                 let url = url.to_owned();
                 let found = later.clone();
                 tokio::spawn(async move {
+                    let mut logged = error.to_string();
                     let tenure = loop {
                         tokio::time::sleep(RECONNECT_INTERVAL).await;
-                        if let Ok(tenure) = connect(&url).await {
-                            break tenure;
+                        let error = match connect(&url).await {
+                            Ok(tenure) => break tenure,
+                            Err(error) => error,
+                        };
+                        if std::mem::replace(&mut logged, error.to_string()) != logged {
+                            tracing::warn!(%error, "the lock store is still unavailable");
                         }
                     };
                     tracing::warn!("the lock store is available now");

@@ -3,8 +3,10 @@
 use std::process::Command;
 
 use rustix::process::{Signal, geteuid};
+use tenure_testkit::proxy::{Opaque, Proxy};
+use tenure_testkit::server::PostgresServer;
 
-use crate::support::{Bench, Launch, Running, runs, tenure, until};
+use crate::support::{Bench, Launch, Running, init, runs, tenure, until};
 
 /// Returns a schedule whose only time of the day has just passed.
 fn just_passed() -> String {
@@ -239,4 +241,19 @@ fn the_crontab_of_the_manual_is_valid() {
     let page = include_str!("../../../../docs/guides/cron.md");
     bench.write("crontab", page.split("```crontab\n").nth(1).unwrap().split("```").next().unwrap());
     cron(&bench, &["--check"]).exits(0).is_silent();
+}
+
+#[test]
+fn a_runner_that_precedes_its_database_names_each_cause_and_runs_the_due_job() {
+    let bench = Bench::new();
+    let server = PostgresServer::start(Default::default()).unwrap();
+    let proxy = Proxy::start(server.address(), Opaque).unwrap();
+    proxy.refuse(true);
+    bench.write("crontab", due("now", "echo > ran"));
+    let runner = start(&bench, &server.url_at(proxy.address()));
+    runner.until_stderr_has("will be tried again");
+    proxy.heal();
+    runner.until_stderr_has("tenure init");
+    init(&server.url());
+    bench.until_written("ran");
 }

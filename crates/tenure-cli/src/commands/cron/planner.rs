@@ -64,8 +64,8 @@ pub(super) struct Planner {
     time: Duration,
     /// How many attempts have been repeated for that time.
     retries: u32,
-    /// Whether the log has said why that time is delayed.
-    has_explained: bool,
+    /// What the log has last said about the delay of that time.
+    explanation: Option<String>,
     unserved: Option<Unserved>,
 }
 
@@ -77,7 +77,7 @@ impl Planner {
             next_attempt: now.wall,
             time: Duration::ZERO,
             retries: 0,
-            has_explained: false,
+            explanation: None,
             unserved: None,
         }
     }
@@ -85,7 +85,7 @@ impl Planner {
     /// Plans an immediate attempt, because the job may have been edited.
     pub(super) fn restart(&mut self, now: Now) {
         self.next_attempt = self.next_attempt.min(self.clock.at(now));
-        self.has_explained = false;
+        self.explanation = None;
     }
 
     /// Returns the time until the next attempt.
@@ -117,7 +117,7 @@ impl Planner {
         if time != self.time {
             self.time = time;
             self.retries = 0;
-            self.has_explained = false;
+            self.explanation = None;
         }
         let mut lines = self.track(job, report, began <= deadline);
         lines.extend(self.explain(job, report, began <= deadline));
@@ -167,7 +167,7 @@ impl Planner {
         lines
     }
 
-    /// Returns the line that says why the job has not run, once for each scheduled time.
+    /// Returns the line that says why the job has not run, once for each scheduled time and each new error.
     fn explain(&mut self, job: &Job, report: &Report, is_open: bool) -> Option<String> {
         let key = quoted(&job.key);
         let died = report.record.as_ref().and_then(|record| record.died.as_ref());
@@ -181,12 +181,14 @@ impl Planner {
             }
             (Outcome::Unavailable(reason), _) => format!("{key} will be tried again: {reason}"),
             // At the first attempt, another replica is usually just starting the job.
-            (Outcome::Busy(reason), _) if self.unserved.is_some() && self.retries > 0 => {
+            (Outcome::Busy(reason), _)
+                if self.unserved.is_some() && self.retries > 0 && self.explanation.is_none() =>
+            {
                 format!("{key} has to wait: {reason}")
             }
             _ => return None,
         };
-        (!std::mem::replace(&mut self.has_explained, true)).then_some(line)
+        (self.explanation.replace(line.clone()) != self.explanation).then_some(line)
     }
 }
 

@@ -44,11 +44,10 @@ pub(crate) const ALL_FEATURES: [&str; 3] = [
     "--features=tenure-cli/kubernetes,tenure-cli/s3,tenure-testkit/s3",
 ];
 
-/// Selects the features of the quick tests, and all test targets that need no others.
-const WITHOUT_CLOUD: [&str; 12] = [
-    ALL_FEATURES[0],
-    ALL_FEATURES[1],
-    "--exclude=tenure-kubernetes",
+/// Selects the features of the quick tests.
+const WITHOUT_CLOUD: [&str; 3] = [ALL_FEATURES[0], ALL_FEATURES[1], "--exclude=tenure-kubernetes"];
+/// The targets with `test = false` that need no other features.
+const TARGETS_WITHOUT_CLOUD: [&str; 9] = [
     "--test=it*",
     "--test=languages",
     "--test=nightly",
@@ -89,8 +88,8 @@ fn run_one(root: &Path, name: &str) -> Result<(), String> {
         return steady::run(root, parse_runs(runs)?);
     }
     match name {
-        "clippy" => run_steps(root, &[lint_workspace(&WITHOUT_CLOUD)]),
-        "cloud" => run_steps(root, &[lint_workspace(&[&ALL_FEATURES[..], &["--test=*"]].concat())]),
+        "clippy" => run_steps(root, &lint_workspace(&WITHOUT_CLOUD, &TARGETS_WITHOUT_CLOUD)),
+        "cloud" => run_steps(root, &lint_workspace(&ALL_FEATURES, &["--test=*"])),
         "determinism" => run_steps(root, &[lint_determinism(root)]),
         "tidy" => require_none(tidy::violations(root)?),
         "dependencies" => require_none(dependencies::violations(root)?),
@@ -115,9 +114,11 @@ fn run_one(root: &Path, name: &str) -> Result<(), String> {
     }
 }
 
-fn lint_workspace(selection: &[&str]) -> Step {
-    let targets = ["--lib", "--bins", "--examples", "--tests"];
-    Step::cargo(&["clippy", "--workspace", "--locked"]).args(&targets).args(selection).args(&DENY_WARNINGS)
+/// `--all-targets` omits the targets with `test = false`, and overrides each `--test`. They need a pass of their own.
+fn lint_workspace(features: &[&str], other_targets: &[&str]) -> [Step; 2] {
+    [&["--all-targets"], other_targets].map(|targets| {
+        Step::cargo(&["clippy", "--workspace", "--locked"]).args(targets).args(features).args(&DENY_WARNINGS)
+    })
 }
 
 fn lint_determinism(root: &Path) -> Step {

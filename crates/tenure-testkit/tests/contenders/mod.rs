@@ -40,7 +40,7 @@ const WITHOUT_EXPIRY: &[&str] = &[
 /// Returns the prefixes of a contender's cases that run in the quick tests.
 pub(crate) fn quick(contender: &Contender) -> &'static [&'static str] {
     match contender.name {
-        "cluster" | "redlock" | "postgres-session" | "etcd" | "mysql" | "zookeeper" => PROTOCOL,
+        "cluster" | "redlock" | "postgres" | "postgres-session" | "etcd" | "mysql" | "zookeeper" => PROTOCOL,
         "cas" => WITHOUT_EXPIRY,
         _ if contender.skips.is_empty() => ALL,
         _ => SMOKE_TEST,

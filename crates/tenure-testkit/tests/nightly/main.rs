@@ -26,7 +26,7 @@ mod wrong_clock;
 mod zookeeper;
 
 mod compatibility {
-    mod programs;
+    pub(crate) mod programs;
 }
 
 mod load {

@@ -14,11 +14,8 @@ const EXEMPT: [(&str, &str); 4] = [
 ];
 
 #[test]
-fn the_programs_of_every_release_keep_working() {
-    for commit in releases::all() {
-        println!("testing the programs of {commit}");
-        run_programs_of(commit);
-    }
+fn the_programs_of_the_latest_release_keep_working() {
+    run_programs_of(&releases::selected());
 }
 
 #[test]
@@ -35,7 +32,7 @@ fn the_restored_programs_pass_with_their_own_release() {
     assert!(!package.cargo(&["test", "--quiet", "--lib"]).contains(" 0 passed"));
 }
 
-fn run_programs_of(commit: &str) {
+pub(crate) fn run_programs_of(commit: &str) {
     // The lints stand for programs that deny warnings. The features enable the released tests that depend on them.
     let package = Package::new(
         r#"

@@ -34,6 +34,13 @@ pub enum Annotation {
         /// How late.
         allowed: Duration,
     },
+    /// A replica of the store no longer applies the primary's writes.
+    ReplicationStopped {
+        /// When this was noticed.
+        at: Moment,
+        /// The server's explanation.
+        why: String,
+    },
     /// A client's runtime was measured not to run, although no pause was injected.
     #[doc(hidden)]
     Stalled {
@@ -43,12 +50,5 @@ pub enum Annotation {
         from: Moment,
         /// When that timer fired.
         until: Moment,
-    },
-    /// A replica of the store no longer applies the primary's writes.
-    ReplicationStopped {
-        /// When this was noticed.
-        at: Moment,
-        /// The server's explanation.
-        why: String,
     },
 }

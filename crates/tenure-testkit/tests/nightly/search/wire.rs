@@ -34,7 +34,7 @@ fn postgres() {
 fn rate_limits() {
     let mut failed = Vec::new();
     for (deployment, count) in
-        [(Deployment::Redis, 100), (Deployment::Cluster, 100), (Deployment::Postgres, 30)]
+        [(Deployment::Redis, 100), (Deployment::Cluster, 100), (Deployment::Postgres, 70)]
     {
         let mut simulator = Simulator::start(deployment).unwrap();
         let (mut faults, mut grants) = (0, 0);

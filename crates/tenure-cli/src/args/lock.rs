@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use clap::Args;
-use tenure::engine::{Holder, Mode};
+use tenure::engine::Mode;
 use tenure::{Lock, LockSet, Tenure};
 
 use crate::args::wait::check_takeover;
 use crate::args::{duration, heading};
+use crate::client::ancestors;
 use crate::exit::{Exit, Failure};
 use crate::output::names::quoted;
 
@@ -122,16 +123,12 @@ pub(crate) async fn check_ancestors(
     keys: impl Iterator<Item = &String>,
     conflicts_with: impl Fn(Mode) -> bool,
 ) -> Result<(), Failure> {
-    // The environment is only a hint, because a service that was started under a lock keeps the variables after the
-    // release. The store has to confirm that the owner still holds the key.
-    let Ok(ancestors) = std::env::var("TENURE_OWNERS").or_else(|_| std::env::var("TENURE_OWNER")) else {
+    if !ancestors::may_exist() {
         return Ok(());
-    };
+    }
     for key in keys {
         let Ok(view) = tenure.inspect(key).await else { continue };
-        let is_ancestor =
-            |holder: &Holder| holder.owner.is_some_and(|owner| ancestors.contains(&owner.to_string()));
-        if view.holders.iter().any(|holder| is_ancestor(holder) && conflicts_with(holder.mode)) {
+        if view.holders.iter().any(|holder| ancestors::include(holder) && conflicts_with(holder.mode)) {
             let reason = "is held by a parent of this command, so waiting for it would deadlock";
             return Err(Exit::Usage.because(format!("{} {reason}", quoted(key))));
         }

@@ -1,6 +1,7 @@
 //! Access to the store: connecting, retrying, and the leases that a subcommand holds.
 
 pub(crate) mod acquire;
+pub(crate) mod ancestors;
 pub(crate) mod database;
 pub(crate) mod held;
 pub(crate) mod retry;

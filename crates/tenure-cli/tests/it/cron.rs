@@ -300,6 +300,10 @@ fn a_check_that_runs_as_a_job_ignores_its_own_failure() {
     setup.sh_on("memory:", &job, &check).exits(1);
     setup.sh(&job, &format!("{check} monitor")).exits(1);
     setup.sh(&job, &check).exits(0);
+
+    setup.sh(&job, "exit 1").exits(1);
+    let nested = format!("'{}' run --engine memory: inner -- {check}", env!("CARGO_BIN_EXE_tenure"));
+    setup.sh(&job, &nested).exits(0);
 }
 
 #[test]

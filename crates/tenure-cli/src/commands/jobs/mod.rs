@@ -8,6 +8,7 @@ use tenure::{JobStatus, RunState, Tenure};
 use crate::args::engine_url::EngineArgs;
 use crate::args::heading;
 use crate::client::acquire::with_holder;
+use crate::client::ancestors;
 use crate::client::retry::RetryBudget;
 use crate::client::session::Session;
 use crate::exit::{Exit, Failure};
@@ -146,9 +147,10 @@ async fn list(args: &Jobs, tenure: &Tenure, engine: &str) -> Result<Exit, Failur
 /// Returns whether this process is part of the job's current run. A check that runs as a job must ignore that job, or
 /// it would keep failing because of its own last alert.
 async fn is_own_run(tenure: &Tenure, job: &JobStatus) -> Result<bool, Failure> {
-    let (Ok(own), RunState::Running) = (std::env::var("TENURE_OWNER"), &job.state) else { return Ok(false) };
-    let holders = tenure.inspect(job.key.as_str()).await?.holders;
-    Ok(holders.iter().filter_map(|holder| holder.owner).any(|owner| owner.to_string() == own))
+    if !ancestors::may_exist() || !matches!(job.state, RunState::Running) {
+        return Ok(false);
+    }
+    Ok(tenure.inspect(job.key.as_str()).await?.holders.iter().any(ancestors::include))
 }
 
 fn no_record(key: &str, engine: &str) -> String {

@@ -16,6 +16,7 @@ use super::store::IfUnavailable;
 use crate::args::grace::grace_period;
 use crate::args::lock::check_ancestors;
 use crate::args::wait::check_takeover;
+use crate::client::ancestors;
 use crate::client::retry::{FOREVER, RetryBudget};
 use crate::commands::hold::lookups::Blocker;
 use crate::commands::hold::program::Program;
@@ -146,7 +147,7 @@ impl Attempt<'_> {
     async fn acquire(&self) -> Result<Acquired, Problem> {
         let Attempt { tenure, request, ttl, .. } = *self;
         check_takeover(tenure, request.wait, ttl).map_err(Problem::invalid)?;
-        if request.wait != Some(Duration::ZERO) && has_ancestors() {
+        if request.wait != Some(Duration::ZERO) && ancestors::may_exist() {
             let checking = check_ancestors(tenure, request.keys(), |held| request.conflicts_with(held));
             Box::pin(checking)
                 .await
@@ -270,14 +271,6 @@ impl Attempt<'_> {
             None => job.begin().await,
         }
     }
-}
-
-/// Whether this process runs below a `tenure` that holds a lock. The environment is read only once.
-fn has_ancestors() -> bool {
-    static HAS_ANCESTORS: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| {
-        ["TENURE_OWNERS", "TENURE_OWNER"].iter().any(|name| std::env::var_os(name).is_some())
-    });
-    *HAS_ANCESTORS
 }
 
 /// A single lock is not put into a set, because only a single lock can be degraded, retried or downgraded.

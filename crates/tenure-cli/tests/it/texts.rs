@@ -1,10 +1,12 @@
 //! The command's own documentation: engines, help, completions, manual pages.
 
 use std::process::Command;
+use std::time::Duration;
 
 use serde_json::json;
+use tenure::ErrorKind;
 
-use crate::support::{Launch, Setup, tenure};
+use crate::support::{Launch, Setup, Stores, tenure};
 
 #[test]
 fn engines_are_listed_with_their_guarantees() {
@@ -32,6 +34,37 @@ fn engines_are_listed_with_their_guarantees() {
     assert!(table.lines().all(|line| line.chars().count() <= 100 && line.trim_end() == line), "{table}");
     for row in &rows {
         assert!(table.contains(&format!("\n\n{}\n", row["name"].as_str().unwrap())), "{table}");
+    }
+}
+
+#[test]
+fn the_table_says_which_engines_have_rate_limits() {
+    let setup = Setup::new();
+    let table = tenure(&["engines"]).exits(0).out;
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let Stores { postgres, mariadb, etcd, zookeeper, cluster } = setup.stores();
+    let servers = [
+        setup.bare_url(),
+        setup.redlock().url(),
+        cluster.url(),
+        postgres.url(),
+        format!("{}?hold=session", postgres.url()),
+        mariadb.url(),
+        format!("etcd://{}", etcd.address()),
+        format!("zk://{}/locks", zookeeper.address()),
+    ];
+    let servers = servers.iter().map(|url| setup.with_test_prefix(url));
+    for url in servers.chain(["memory:".to_owned(), setup.sqlite()]) {
+        let client = runtime.block_on(tenure::connect(&url)).unwrap();
+        let limit = client.rate_limit("k", 1, Duration::from_secs(1));
+        let expected = match runtime.block_on(limit.try_take(1)) {
+            Ok(_) => " yes",
+            Err(error) if error.kind() == ErrorKind::Unsupported => " no",
+            Err(error) => panic!("{error}"),
+        };
+        let name = format!("{} ", client.guarantees().engine);
+        let row = table.lines().find(|row| row.starts_with(&name)).unwrap();
+        assert!(row.ends_with(expected), "{row}");
     }
 }
 

@@ -49,3 +49,16 @@ class FromRedisPy(unittest.TestCase):
             may_finish.set()
             running.result(HANG)
         self.assertFalse(self.locks.lock("import").locked())
+
+    def test_an_import_that_never_starts_keeps_no_lock(self) -> None:
+        start_import = self.examples["start_import"]
+        may_finish = threading.Event()
+        with ThreadPoolExecutor(max_workers=1) as pool:
+            pool.submit(may_finish.wait, HANG)
+            self.assertTrue(start_import(pool, self.fail).cancel())
+            may_finish.set()
+        self.assertFalse(self.locks.lock("import").locked())
+
+        with self.assertRaises(RuntimeError):
+            start_import(pool, self.fail)
+        self.assertFalse(self.locks.lock("import").locked())

@@ -24,6 +24,9 @@ const ttl = 30 * time.Second
 // value.
 const unreachedLimit = 1_000_000
 
+// rueidisWaitLimit is how long a waiter of rueidislock waits before it starts again.
+const rueidisWaitLimit = time.Second
+
 // A client waits for a lock, or takes a unit of a rate limit, and returns the function that releases it.
 type client func(key string) (unlock func())
 
@@ -82,9 +85,20 @@ func connectRueidislock(hosts []string) client {
 	})
 	check(err)
 	return func(key string) func() {
-		_, cancel, err := locks.WithContext(context.Background(), key)
-		check(err)
-		return cancel
+		// A waiter can miss its wakeup, and would then wait forever. A deadline would also shorten the lock's
+		// validity, so a timer cancels the wait instead.
+		for {
+			waiting, cancel := context.WithCancel(context.Background())
+			timer := time.AfterFunc(rueidisWaitLimit, cancel)
+			_, unlock, err := locks.WithContext(waiting, key)
+			if timer.Stop() {
+				check(err)
+				return unlock
+			}
+			if err == nil {
+				unlock()
+			}
+		}
 	}
 }
 

@@ -101,8 +101,10 @@ impl Lease {
         }
         let body = self.body().map(|body| body.as_bytes().to_vec());
         let native_holder = self.holder();
+        let created_at = self.0["metadata"]["creationTimestamp"].as_str().and_then(parse_time);
         let mut cell = Cell::new(self.into_version(), body);
         cell.native_holder = native_holder;
+        cell.created_at = created_at;
         Ok(cell)
     }
 

@@ -118,6 +118,18 @@ async fn a_deleted_lease_is_lost_and_not_created_again_by_its_holder() {
 }
 
 #[tokio::test]
+async fn a_read_reports_when_the_lease_was_created() {
+    let site = Site::new().await;
+    let tenure = site.client().await;
+    let store = LeaseStore::open(&format!("{}&timeout=60s", site.direct_url())).await.unwrap();
+    let before = store.read("key").await.unwrap().time;
+    let _lease = acquire(&tenure, "key", HOUR).await;
+    let after = store.read("key").await.unwrap();
+    let created_at = after.cell.unwrap().created_at.unwrap();
+    assert!((before..=after.time).contains(&created_at), "{created_at:?}");
+}
+
+#[tokio::test]
 async fn a_release_that_discovers_a_deletion_leaves_a_free_lease() {
     let site = Site::new().await;
     let tenure = site.client().await;

@@ -29,6 +29,7 @@ impl LeaseStore {
         let lease = parse(&stored);
         let mut cell = Cell::new(stored.version, lease["body"].as_str().map(Vec::from));
         cell.native_holder = native_holder(&lease["holder"]);
+        cell.created_at = stored.created_at;
         Some(cell)
     }
 

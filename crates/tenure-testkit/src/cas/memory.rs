@@ -78,6 +78,7 @@ impl MemoryStore {
     /// Stores a body if the cell has the expected version, or is absent and none is expected. Returns the new version.
     #[must_use]
     pub fn put(&self, name: &str, expected: Option<&Version>, body: &str) -> Option<Version> {
+        let now = self.time();
         // The comparison and the write happen under one lock. A real store must make them one atomic request.
         let mut state = self.state();
         if state.cells.get(name).map(|cell| &cell.version) != expected {
@@ -85,7 +86,9 @@ impl MemoryStore {
         }
         state.writes += 1;
         let version = Version::new(state.writes.to_string());
-        state.cells.insert(name.to_owned(), Cell::new(version.clone(), Some(body.into())));
+        let mut cell = Cell::new(version.clone(), Some(body.into()));
+        cell.created_at = state.cells.get(name).map_or(Some(now), |replaced| replaced.created_at);
+        state.cells.insert(name.to_owned(), cell);
         Some(version)
     }
 

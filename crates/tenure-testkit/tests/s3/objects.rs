@@ -95,6 +95,19 @@ tests! {
         assert!(tenure.mutex("key").try_acquire().await.unwrap().unwrap().token() > lease.token());
     }
 
+    async fn a_read_reports_when_the_object_was_created() {
+        let minio = Minio::shared();
+        let url = minio.url(minio.address());
+        let tenure = connect(&url).await;
+        let background = Background::threads().unwrap();
+        let store = S3Store::open(&crate::patient(&url), &background).await.unwrap();
+        let before = store.read("key").await.unwrap().time;
+        let _lease = tenure.mutex("key").ttl(HOUR).acquire().await.unwrap();
+        let after = store.read("key").await.unwrap();
+        let created_at = after.cell.unwrap().created_at.unwrap();
+        assert!((before..=after.time).contains(&created_at), "{created_at:?}");
+    }
+
     async fn a_holder_does_not_overwrite_the_successor_of_its_deleted_object() {
         let minio = Minio::shared();
         let url = minio.url(minio.address());

@@ -136,25 +136,6 @@ async fn a_release_reports_a_deletion() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_create_that_outlasts_another_life_of_the_cell_grants_nothing() {
-    let fixture = Fixture::new();
-    let slow = fixture.client_with(|options| options.timeout = HOUR);
-    slow.script.writes([WriteFault::Slow(MINUTE * 2)]);
-    let creating = tokio::spawn(slow.lock().ttl(HOUR).try_acquire());
-    let other = fixture.client();
-    sleep(seconds(1)).await;
-    release(other.acquire().await).await;
-    sleep(MINUTE).await;
-    let lease = other.acquire().await;
-    let token = lease.token();
-    release(lease).await;
-    fixture.memory.delete(KEY);
-    let error = creating.await.unwrap().unwrap_err();
-    assert!(error.kind() == ErrorKind::Unavailable && error.may_have_taken_effect(), "{error}");
-    assert!(other.lock().acquire_within(TTL).await.unwrap().token() > token);
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_new_cell_has_the_same_first_token_whatever_skew_is() {
     for skew in [None, Some(Duration::ZERO), Some(HOUR)] {
         let fixture = Fixture::new();

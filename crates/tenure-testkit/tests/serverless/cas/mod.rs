@@ -3,6 +3,7 @@
 mod contention;
 mod costs;
 mod expiry;
+mod late_creates;
 mod late_writes;
 mod lost_data;
 mod options;

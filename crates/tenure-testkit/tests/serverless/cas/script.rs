@@ -18,6 +18,8 @@ pub(super) enum ReadFault {
     Stale(Option<Cell>),
     /// The request takes this long to reach the store.
     Slow(Duration),
+    /// The reply takes this long to reach the client.
+    SlowReply(Duration),
     /// The store rejects the request with a transient error.
     Throttled,
 }
@@ -104,6 +106,11 @@ impl CellStore for Script {
         match fault {
             Some(ReadFault::Stale(cell)) => return Ok(Reading::new(cell, self.store.read(name).await?.time)),
             Some(ReadFault::Slow(delay)) => sleep(delay).await,
+            Some(ReadFault::SlowReply(delay)) => {
+                let reply = self.store.read(name).await;
+                sleep(delay).await;
+                return reply;
+            }
             Some(ReadFault::Throttled) => return Err(Error::new(ErrorKind::Unavailable, "slow down")),
             None => {}
         }

@@ -50,3 +50,9 @@ fn a_run_is_withdrawn_after_a_skip_and_its_tick_runs_elsewhere() {
         assert!(report.verdict.is_sound(), "{report}");
     }
 }
+
+#[test]
+fn a_create_arrives_after_a_deletion() {
+    let report = Simulation::new(519_834_598).run();
+    assert!(report.verdict.is_sound(), "{report}");
+}

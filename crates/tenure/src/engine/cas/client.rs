@@ -28,6 +28,7 @@ use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::{Key, Owner};
 use crate::base::request_slots::RequestSlots;
+use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
 use crate::contract::events::{EventSender, StoreEvent};
 use crate::contract::interest::{AttemptKind, Interest, not_needed};
@@ -65,10 +66,11 @@ struct Proposal<T> {
     write: Write,
     body: Box<Body>,
     native_holder: Option<NativeHolder>,
+    creation_deadline: Option<Moment>,
     reply: T,
 }
 
-/// A write of this call that the store has rejected, and that may have been executed nevertheless.
+/// A write of this call whose outcome a read must decide. Even a rejected write may have been executed.
 struct Rejected<T> {
     id: WriteId,
     /// The sequence number that the write would have stored.
@@ -143,9 +145,12 @@ impl Client {
     /// Reads a cell into the client's knowledge.
     pub(super) async fn read(&self, cell: &KnownCell, lane: Lane) -> Result<()> {
         let generation = cell.knowledge().generation();
-        let sent = self.background.now();
-        let reading = self.request(lane, self.store.read(&cell.name), |error| error).await;
-        let reading = reading.map_err(Error::surely)?;
+        // The wait for a slot must not count toward the deadline of a create.
+        let read = async {
+            let sent = self.background.now();
+            Ok((sent, self.store.read(&cell.name).await?))
+        };
+        let (sent, reading) = self.request(lane, read, |error| error).await.map_err(Error::surely)?;
         let clock = ClockReading { time: reading.time, sent, received: self.background.now() };
         let snapshot = match reading.cell {
             None => Snapshot::default(),
@@ -153,6 +158,8 @@ impl Client {
                 version: Some(found.version),
                 body: found.body.as_deref().map(Body::decode).transpose()?,
                 native_holder: found.native_holder,
+                // A date in the future would raise the key's tokens for good.
+                created_at: found.created_at.map(|created_at| created_at.min(reading.time)),
             },
         };
         cell.knowledge().on_read(snapshot, clock, generation);
@@ -283,17 +290,18 @@ impl Client {
                 knowledge.change_standing(owner, Standing::Holding, Standing::Lost);
             }
         }
-        Ok(Next::Write(Box::new(Proposal { write, body, native_holder, reply })))
+        let creation_deadline = knowledge.creation_deadline();
+        Ok(Next::Write(Box::new(Proposal { write, body, native_holder, creation_deadline, reply })))
     }
 
-    /// Sends a write. Returns its reply, together with the pause that the store asks for if it was rejected.
+    /// Sends a write. Returns its reply, together with a pause if a read must decide the outcome.
     async fn write<T>(
         &self,
         call: &Call<'_>,
         proposal: Proposal<T>,
         is_first: bool,
     ) -> Result<(T, Option<Duration>)> {
-        let Proposal { write, body, native_holder, reply } = proposal;
+        let Proposal { write, body, native_holder, creation_deadline, reply } = proposal;
         let sent = self.background.now();
         call.cell.knowledge().has_unanswered_write = true;
         let written = self.request(call.lane, self.store.write(&write), Error::maybe).await;
@@ -301,8 +309,13 @@ impl Client {
         let mut knowledge = call.cell.knowledge();
         knowledge.has_unanswered_write = written.as_ref().is_err_and(Error::may_have_taken_effect);
         match written {
+            // The next write needs the time at which a late create arrived, and only a read reports that.
+            Ok(Written::Done { .. }) if creation_deadline.is_some_and(|deadline| received > deadline) => {
+                Ok((reply, Some(Duration::ZERO)))
+            }
             Ok(Written::Done { version, time }) => {
-                let snapshot = Snapshot { version: Some(version), body: Some(*body), native_holder };
+                let snapshot =
+                    Snapshot { version: Some(version), body: Some(*body), native_holder, created_at: None };
                 knowledge.on_written(
                     snapshot,
                     received,

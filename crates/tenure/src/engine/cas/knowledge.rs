@@ -24,6 +24,9 @@ use crate::base::time::Moment;
 
 /// How long reads may show an earlier body before the client assumes that the store was rolled back.
 const MAX_STALENESS: Duration = Duration::from_secs(5);
+/// How long the creation of a cell may take, from the read that found none. Unlike a version, absence can return: after
+/// a longer time, another client could have created the cell and issued higher tokens, and it could have been deleted.
+const MAX_CREATION_TIME: Duration = Duration::from_secs(45);
 /// How long knowledge is kept after it has stopped being useful.
 const RETENTION: Duration = Duration::from_secs(60);
 /// How long the client remembers another client's heartbeat without reading it. Forgetting only delays a takeover.
@@ -35,6 +38,8 @@ pub(super) struct Snapshot {
     pub(super) version: Option<Version>,
     pub(super) body: Option<Body>,
     pub(super) native_holder: Option<NativeHolder>,
+    /// When the store created the cell. Only a read reports it, and it is exact only for the first body.
+    pub(super) created_at: Option<Duration>,
 }
 
 /// The state of one of this client's acquisitions.
@@ -102,6 +107,11 @@ impl Knowledge {
 
     pub(super) fn clock(&self) -> Option<ClockReading> {
         self.clock
+    }
+
+    /// Returns the moment by which a create that is decided now must be confirmed, or `None` if the cell exists.
+    pub(super) fn creation_deadline(&self) -> Option<Moment> {
+        self.clock.filter(|_| self.snapshot.version.is_none()).map(|clock| clock.sent + MAX_CREATION_TIME)
     }
 
     pub(super) fn generation(&self) -> Generation {

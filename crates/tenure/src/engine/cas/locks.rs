@@ -15,9 +15,6 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(750);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(1250);
 /// The maximum random delay after an expiry, which keeps the waiters from all writing at the same moment.
 const MAX_TAKEOVER_JITTER: Duration = Duration::from_millis(100);
-/// How long the creation of a cell may take. Unlike a version, absence can return: after a longer time, another client
-/// could have created the cell and issued higher tokens, and the cell could have been deleted again.
-const MAX_CREATION_TIME: Duration = Duration::from_secs(45);
 
 impl Client {
     /// Runs an acquire request that the caller has registered with the cell's knowledge.
@@ -40,7 +37,7 @@ impl Client {
         };
         let mut knowledge = cell.knowledge();
         let (holder, remaining) = match acquired {
-            Ok(Acquired::Created(_, at)) if self.background.now().since(at) > MAX_CREATION_TIME => {
+            Ok(Acquired::Created(_, deadline)) if self.background.now() > deadline => {
                 knowledge.change_standing(owner, Standing::Holding, Standing::Abandoned);
                 let what = "the key's record was created too late for its first fencing token to be safe";
                 return Err(Error::new(ErrorKind::Unavailable, what).maybe().inconclusive());

@@ -44,7 +44,7 @@ pub(super) enum Step<T> {
 /// The reply to an acquire request.
 pub(super) enum Acquired {
     Granted(Grant),
-    /// The grant also creates the cell. Its token was chosen at this moment.
+    /// The grant also creates the cell. Its token is safe only if the write is confirmed by this moment.
     Created(Grant, Moment),
     /// Another holder has the key, for at most `remaining` unless it renews.
     Busy {
@@ -92,9 +92,9 @@ impl Rules<'_> {
         let shown = self.shown(&entry);
         body.holders = vec![entry];
         let grant = Grant { raw: token, term: claim.term, made: true };
-        let reply = match self.knowledge.snapshot().version {
-            Some(_) => Acquired::Granted(grant),
-            None => Acquired::Created(grant, self.now.local),
+        let reply = match self.knowledge.creation_deadline() {
+            Some(deadline) => Acquired::Created(grant, deadline),
+            None => Acquired::Granted(grant),
         };
         Ok(Step::Write { body, shown, reply })
     }
@@ -225,6 +225,13 @@ impl Rules<'_> {
         // The cell may have existed before. Its tokens were at most the time of a clock that may have been ahead.
         let new = || Body::new(self.key, self.write, to_micros(self.now.estimate + self.token_head_start()));
         let mut body = self.body().cloned().unwrap_or_else(new);
+        // The create may have been in transit during an earlier life of the cell, so the head start must count from
+        // its arrival.
+        if body.seq == 1
+            && let Some(created_at) = self.knowledge.snapshot().created_at
+        {
+            body.last = body.last.max(to_micros(created_at + self.token_head_start()));
+        }
         body.seq += 1;
         body.write = self.write;
         body.written_at = self.now.estimate;

@@ -177,13 +177,18 @@ pub struct Cell {
     pub body: Option<Vec<u8>>,
     /// The holder that the store's own field names, whoever wrote it.
     pub native_holder: Option<NativeHolder>,
+    /// When the store created the cell, by its own clock. The engine needs it only until the body changes, so a store
+    /// without native holders may report the time of the latest write instead.
+    ///
+    /// Without it, a create that arrives just after a deletion can lower a token if the store's clocks differ.
+    pub created_at: Option<Duration>,
 }
 
 impl Cell {
     /// Creates a cell without a native holder.
     #[must_use]
     pub fn new(version: Version, body: Option<Vec<u8>>) -> Cell {
-        Cell { version, body, native_holder: None }
+        Cell { version, body, native_holder: None, created_at: None }
     }
 }
 

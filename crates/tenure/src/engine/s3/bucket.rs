@@ -9,7 +9,8 @@ use object_store::aws::{AmazonS3, AmazonS3Builder, Checksum};
 use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::path::Path;
 use object_store::{
-    ClientOptions, GetOptions, ObjectStore, ObjectStoreExt, PutMode, PutOptions, RetryConfig, UpdateVersion,
+    ClientOptions, GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, PutOptions, RetryConfig,
+    UpdateVersion,
 };
 
 use super::connector::{Connector, MAX_REPLY_BYTES, Outcome, describe};
@@ -105,7 +106,11 @@ impl Bucket {
         let path = self.path(name)?;
         let (result, reply) = send(|extensions| self.download(&path, extensions)).await?;
         let cell = match result {
-            Ok((etag, body)) => Some(Cell::new(version(etag)?, Some(body.to_vec()))),
+            Ok((metadata, body)) => {
+                let mut cell = Cell::new(version(metadata.e_tag)?, Some(body.to_vec()));
+                cell.created_at = metadata.last_modified.timestamp().try_into().ok().map(Duration::from_secs);
+                Some(cell)
+            }
             // A missing bucket and a server that is not S3 also answer 404.
             Err(_) if reply.code == "NoSuchKey" => None,
             Err(_) if reply.status.is_success() && reply.is_too_large => {
@@ -118,15 +123,14 @@ impl Bucket {
         Ok(Reading::new(cell, reply.time()?))
     }
 
-    /// Returns an object's ETag and its content.
+    /// Returns an object's metadata and its content.
     async fn download(
         &self,
         path: &Path,
         extensions: Extensions,
-    ) -> object_store::Result<(Option<String>, Bytes)> {
+    ) -> object_store::Result<(ObjectMeta, Bytes)> {
         let object = self.client.get_opts(path, GetOptions { extensions, ..GetOptions::default() }).await?;
-        let etag = object.meta.e_tag.clone();
-        Ok((etag, object.bytes().await?))
+        Ok((object.meta.clone(), object.bytes().await?))
     }
 
     /// Replaces an object if it has the `expected` version, or creates it if none is expected and it does not exist.

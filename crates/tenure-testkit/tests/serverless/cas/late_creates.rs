@@ -5,7 +5,7 @@ use std::time::Duration;
 use tenure::{ErrorKind, Token};
 use tokio::time::sleep;
 
-use super::script::{ReadFault, Script, WriteFault};
+use super::script::{ReadFault, WriteFault};
 use super::{Fixture, HOUR, KEY, TTL, release, seconds};
 
 const CELL_LIFETIME: Duration = seconds(70);
@@ -37,10 +37,11 @@ async fn token_of_fast_clock(fixture: &Fixture) -> Token {
     }
 }
 
-async fn grants_nothing_and_lowers_no_token(delay: impl FnOnce(&Script)) {
+#[tokio::test(start_paused = true)]
+async fn a_slow_create_grants_nothing_and_lowers_no_token() {
     let fixture = Fixture::new();
     let slow = fixture.client_with(|options| options.timeout = HOUR);
-    delay(&slow.script);
+    slow.script.writes([WriteFault::Slow(DELAY)]);
     let creating = tokio::spawn(slow.lock().ttl(HOUR).try_acquire());
     let token = use_and_delete_cell(&fixture).await;
     let error = creating.await.unwrap().unwrap_err();
@@ -49,13 +50,27 @@ async fn grants_nothing_and_lowers_no_token(delay: impl FnOnce(&Script)) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_create_grants_nothing_and_lowers_no_token() {
-    grants_nothing_and_lowers_no_token(|script| script.writes([WriteFault::Slow(DELAY)])).await;
+async fn an_outdated_read_is_repeated_before_a_create() {
+    let fixture = Fixture::new();
+    let slow = fixture.client_with(|options| options.timeout = HOUR);
+    slow.script.reads([ReadFault::SlowReply(DELAY)]);
+    let creating = tokio::spawn(slow.lock().ttl(HOUR).try_acquire());
+    let token = use_and_delete_cell(&fixture).await;
+    assert!(creating.await.unwrap().unwrap().unwrap().token() > token);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_create_after_a_slow_read_grants_nothing_and_lowers_no_token() {
-    grants_nothing_and_lowers_no_token(|script| script.reads([ReadFault::SlowReply(DELAY)])).await;
+async fn a_duplicate_of_the_create_lowers_no_token() {
+    let fixture = Fixture::new();
+    fixture.store.change(|faults| faults.content_as_version = true);
+    let first = fixture.client().acquire().await;
+    let body = String::from_utf8(fixture.cell().body.unwrap()).unwrap();
+    let witness = fixture.client();
+    witness.tenure.inspect(KEY).await.unwrap();
+    release(first).await;
+    let token = use_and_delete_cell(&fixture).await;
+    fixture.memory.put(KEY, None, &body).unwrap();
+    assert!(witness.acquire().await.token() > token);
 }
 
 #[tokio::test(start_paused = true)]

@@ -270,6 +270,11 @@ impl Client {
             let is_contended = rejected.last().is_some_and(|last| last.seq != body.seq);
             return Err(still_rejected(self.options.timeout, is_contended));
         }
+        // An overdue create could grant nothing, and would store a token from too uncertain a time.
+        let creation_deadline = knowledge.creation_deadline();
+        if creation_deadline.is_some_and(|deadline| self.background.now() > deadline) {
+            return if is_late && has_read { Err(no_reply(self.options.timeout)) } else { Ok(Next::Read) };
+        }
         let native_holder = match &shown {
             _ if !self.profile.shows_holder => None,
             Shown::Unchanged => known.native_holder.clone(),
@@ -290,7 +295,6 @@ impl Client {
                 knowledge.change_standing(owner, Standing::Holding, Standing::Lost);
             }
         }
-        let creation_deadline = knowledge.creation_deadline();
         Ok(Next::Write(Box::new(Proposal { write, body, native_holder, creation_deadline, reply })))
     }
 

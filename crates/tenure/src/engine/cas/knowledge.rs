@@ -208,6 +208,8 @@ impl Knowledge {
     fn replace(&mut self, snapshot: Snapshot, received: Moment) {
         self.behind_since = None;
         if snapshot.version == self.snapshot.version {
+            // After a deletion, a duplicate of the create restores a version that is a hash of the body.
+            self.snapshot.created_at = self.snapshot.created_at.max(snapshot.created_at);
             return;
         }
         let entries = snapshot.body.iter().flat_map(|body| &body.holders);

@@ -225,8 +225,10 @@ impl MariadbServer {
 
     fn kill_and_count(&self) -> usize {
         let database = self.database();
+        // MySQL 8.0.19 can keep listing an idle TLS session that it has killed. That session runs no further statement.
         let open = self.sql(&format!(
-            "select id from information_schema.processlist where db = '{database}' and user = '{USER}'"
+            "select id from information_schema.processlist where db = '{database}' and user = '{USER}' \
+             and (command <> 'Killed' or info is not null)"
         ));
         for id in open.iter().flatten().flatten() {
             // The connection may have closed meanwhile.

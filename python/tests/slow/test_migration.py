@@ -7,6 +7,7 @@ import threading
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import Mock
 
 from support import HANG, until
 
@@ -48,6 +49,14 @@ class FromRedisPy(unittest.TestCase):
             self.assertIsNone(start_import(pool, self.fail))
             may_finish.set()
             running.result(HANG)
+        self.assertFalse(self.locks.lock("import").locked())
+
+    def test_the_lock_is_free_when_the_result_is_ready(self) -> None:
+        pool = Mock()
+        self.examples["start_import"](pool, lambda: "imported")
+        # A future has its result when this function returns, and runs its callbacks only later.
+        (work,) = pool.submit.call_args.args
+        self.assertEqual(work(), "imported")
         self.assertFalse(self.locks.lock("import").locked())
 
     def test_an_import_that_never_starts_keeps_no_lock(self) -> None:

@@ -20,7 +20,7 @@ use crate::contract::Cursor;
 /// - A write is atomic. If it is answered with [`Written::Done`], it is also durable.
 /// - A version identifies one state of one cell. It may be a hash of the body, because the engine never repeats a body.
 /// - A read returns only durable writes. The engine accepts a read that shows its own write as proof of that write.
-/// - A read may be stale, although that causes needless retries.
+/// - A read may be stale, although that causes needless retries. It must not miss a cell that is over 14 s old.
 /// - Times are durations since the Unix epoch, by the store's clock. The store must have read its clock between the
 ///   request and the reply. It may round down by up to [`Profile::tick`].
 /// - If a write fails although it may have been executed, or may still be, the error must
@@ -114,8 +114,9 @@ impl Profile {
             wakes: Wakes::Poll,
             notes: true,
             ends: Ends::Term,
-            token: "the store's clocks agree to within 10 s; no record is deleted within a minute of its \
-                    creation; no record is rolled back within a minute of its last grant",
+            token: "the store's clocks agree to within 10 s; no record is deleted within a minute of \
+                    Tenure's first write to it, or of a rollback; no record is rolled back or restored within \
+                    a minute of its last grant",
             exclusion: self.exclusion,
             shortest_term: self.min_ttl,
             longest_term: MAX_TTL,

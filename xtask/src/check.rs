@@ -104,8 +104,9 @@ fn run_one(root: &Path, name: &str) -> Result<(), String> {
         "semver" => script("scripts/check-semver.sh", &[]),
         "licenses" => run_steps(root, &[cargo_deny(&["licenses", "sources"])]),
         "musl" => run_steps(root, &[lint_for("x86_64-unknown-linux-musl", &MUSL_FEATURES)]),
-        "windows" => script("scripts/packages.sh", &["windows"])
-            .and_then(|()| run_steps(root, &[lint_for("x86_64-pc-windows-gnu", &WINDOWS_FEATURES)])),
+        "windows" => {
+            script("scripts/packages.sh", &["windows"]).and_then(|()| run_steps(root, &[windows_lint()]))
+        }
         "macos" => script("scripts/check-macos.sh", &[]),
         "posix" => run_steps(root, &posix_tests()),
         "advisories" => run_steps(root, &[cargo_deny(&["advisories"])]),
@@ -158,6 +159,11 @@ fn lint_for(target: &str, features: &[&str]) -> Step {
     let lint =
         Step::new("scripts/cross.sh", &[target, "clippy", "--package=tenure", "--no-default-features"]);
     lint.args(features).args(&DENY_WARNINGS)
+}
+
+fn windows_lint() -> Step {
+    // On this target, Clippy also reports initializers that are already `const`. The other targets keep the lint.
+    lint_for("x86_64-pc-windows-gnu", &WINDOWS_FEATURES).args(&["-Aclippy::missing_const_for_thread_local"])
 }
 
 fn posix_tests() -> [Step; 2] {

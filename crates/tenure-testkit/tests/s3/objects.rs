@@ -108,6 +108,29 @@ tests! {
         assert!((before..=after.time).contains(&created_at), "{created_at:?}");
     }
 
+    /// A restored object has a new date, so a restored first body looks like a late create.
+    async fn a_deletion_right_after_a_restoration_leaves_a_margin_for_a_slower_clock() {
+        const MAX_CLOCK_SPREAD_MICROS: u64 = 10_000_000;
+        let minio = Minio::shared();
+        let url = minio.url(minio.address());
+        let next_token = async || {
+            let tenure = connect(&url).await;
+            let lease = tenure.mutex("key").ttl(HOUR).acquire().await.unwrap();
+            let token = lease.token().raw();
+            assert_eq!(lease.release().await.unwrap(), Released::Released);
+            token
+        };
+        next_token().await;
+        let object = minio.get("key").unwrap();
+        let mut backup: serde_json::Value = object.body.as_ref().unwrap().parse().unwrap();
+        backup["seq"] = 1.into();
+        backup["last"] = 1.into();
+        assert!(minio.put("key", Some(&object.version), &backup.to_string(), None));
+        let after_restoration = next_token().await;
+        minio.delete("key");
+        assert!(next_token().await > after_restoration + MAX_CLOCK_SPREAD_MICROS);
+    }
+
     async fn a_holder_does_not_overwrite_the_successor_of_its_deleted_object() {
         let minio = Minio::shared();
         let url = minio.url(minio.address());

@@ -210,7 +210,7 @@ impl Rules<'_> {
     pub(super) fn is_unused(&self, idle: Duration) -> bool {
         let Some(body) = self.body() else { return false };
         let age = self.now.earliest.saturating_sub(body.written_at);
-        age >= idle.max(MIN_IDLE + self.token_head_start())
+        age >= idle.max(MIN_IDLE + token_head_start(self.profile))
             && body.last < to_micros(self.now.earliest)
             && self.holders().is_empty()
             && self.record().is_none_or(|(record, age)| record.is_expired(age))
@@ -222,24 +222,19 @@ impl Rules<'_> {
 
     /// Returns the known body as the next write would store it without any other change.
     fn next_body(&self) -> Box<Body> {
-        // The cell may have existed before. Its tokens were at most the time of a clock that may have been ahead.
-        let new = || Body::new(self.key, self.write, to_micros(self.now.estimate + self.token_head_start()));
+        let new = || Body::new(self.key, self.write, initial_token(self.now, self.profile));
         let mut body = self.body().cloned().unwrap_or_else(new);
         // The create may have been in transit during an earlier life of the cell, so the head start must count from
         // its arrival.
         if body.seq == 1
             && let Some(created_at) = self.knowledge.snapshot().created_at
         {
-            body.last = body.last.max(to_micros(created_at + self.token_head_start()));
+            body.last = body.last.max(to_micros(created_at + token_head_start(self.profile)));
         }
         body.seq += 1;
         body.write = self.write;
         body.written_at = self.now.estimate;
         Box::new(body)
-    }
-
-    fn token_head_start(&self) -> Duration {
-        self.profile.tick + DEFAULT_SKEW
     }
 
     /// Tokens follow the store's clock, so that they also grow after a deletion or a restored backup.
@@ -317,7 +312,38 @@ impl Rules<'_> {
     }
 }
 
+/// Returns how far another clock of the store can be ahead of a reported time.
+fn token_head_start(profile: &Profile) -> Duration {
+    profile.tick + DEFAULT_SKEW
+}
+
+/// Returns the token after which a new cell starts. The cell may have existed before, with tokens from a faster clock.
+fn initial_token(now: Now, profile: &Profile) -> u64 {
+    let head_start = token_head_start(profile);
+    if !profile.dates_latest_write {
+        return to_micros(now.estimate + head_start);
+    }
+    // A slow read and a fast wall clock must not use up the minute in which the store's clock has to catch up.
+    let time = now.estimate.min(now.earliest + profile.tick);
+    // A rollback to the first body looks like a late create, so the earlier tokens may have had a head start too.
+    to_micros(time + head_start * 2)
+}
+
 fn replace_entry(body: &mut Body, entry: Entry) {
     body.holders.retain(|other| other.owner != entry.owner);
     body.holders.push(entry);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fast_wall_clock_adds_only_a_tick_to_a_double_head_start() {
+        let seconds = Duration::from_secs;
+        let profile = Profile { dates_latest_write: true, ..Profile::new("store", seconds(5), seconds(1)) };
+        let latest = seconds(140);
+        let now = Now { local: Moment::default(), earliest: seconds(100), latest, estimate: latest };
+        assert_eq!(initial_token(now, &profile), to_micros(seconds(100 + 1 + 22)));
+    }
 }

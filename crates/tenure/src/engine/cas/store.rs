@@ -90,6 +90,8 @@ pub struct Profile {
     pub can_remove: bool,
     /// The conditions under which mutual exclusion can fail. The default lists those of every such store.
     pub exclusion: &'static str,
+    /// Whether [`Cell::created_at`] is the time of the latest write, because the store keeps no other date.
+    pub(crate) dates_latest_write: bool,
 }
 
 impl Profile {
@@ -99,7 +101,15 @@ impl Profile {
         let exclusion = "a lock's record is deleted, edited or rolled back while it is held; the clocks of the \
                          store, or of a proxy in front of it, differ or step by more than `skew`; two copies of \
                          the store both accept writes";
-        Profile { name, min_ttl, tick, shows_holder: false, can_remove: false, exclusion }
+        Profile {
+            name,
+            min_ttl,
+            tick,
+            shows_holder: false,
+            can_remove: false,
+            exclusion,
+            dates_latest_write: false,
+        }
     }
 
     /// Returns the guarantees of an engine on this store.
@@ -114,8 +124,8 @@ impl Profile {
             wakes: Wakes::Poll,
             notes: true,
             ends: Ends::Term,
-            token: "the store's clocks agree to within 10 s; no record is deleted within a minute of \
-                    Tenure's first write to it, or of a rollback; no record is rolled back or restored within \
+            token: "the store's clocks agree to within 10 s; no record is deleted within a minute of its \
+                    creation, or of Tenure's first write to it; no record is rolled back or restored within \
                     a minute of its last grant",
             exclusion: self.exclusion,
             shortest_term: self.min_ttl,
@@ -178,8 +188,7 @@ pub struct Cell {
     pub body: Option<Vec<u8>>,
     /// The holder that the store's own field names, whoever wrote it.
     pub native_holder: Option<NativeHolder>,
-    /// When the store created the cell, by its own clock. The engine needs it only until the body changes, so a store
-    /// without native holders may report the time of the latest write instead.
+    /// When the store created the cell, by its own clock. Replacing the cell must not change it.
     ///
     /// Without it, a create that arrives just after a deletion can lower a token if the store's clocks differ.
     pub created_at: Option<Duration>,

@@ -58,7 +58,8 @@ pub(crate) const URLS: &[&str] = &["s3://BUCKET[/PREFIX]"];
 const MIN_TTL: Duration = Duration::from_secs(10);
 /// The store's clock is the `Date` header, which counts whole seconds.
 const TICK: Duration = Duration::from_secs(1);
-const PROFILE: Profile = Profile { exclusion: EXCLUSION, ..Profile::new(ENGINE, MIN_TTL, TICK) };
+const PROFILE: Profile =
+    Profile { exclusion: EXCLUSION, dates_latest_write: true, ..Profile::new(ENGINE, MIN_TTL, TICK) };
 const EXCLUSION: &str = "a lock's record is deleted, edited or rolled back while it is held; the clocks of \
                          the store, or of a proxy in front of it, differ or step by more than `skew`; two \
                          copies of the store both accept writes; the store accepts two concurrent creates of \

@@ -58,7 +58,7 @@ impl SaleRepair<'_> {
             self.service.wait_for_creations().await;
             // Another node may be loading the sale. Each further epoch would reject the orders of the previous one.
             let can_wait = self.has_later_rounds && self.cache.has_epochs();
-            if can_wait && !self.should_replace_epoch(0).await? {
+            if can_wait && !self.should_replace_epoch(None).await? {
                 return Ok(None);
             }
             if self.cache.filled(id).await?.is_none() {
@@ -71,7 +71,7 @@ impl SaleRepair<'_> {
             self.service.copy_hours(self.cache, id).await?;
         }
         if let Some(epoch) = snapshot.stock.epoch.filter(|_| self.cache.has_epochs())
-            && self.should_replace_epoch(epoch).await?
+            && self.should_replace_epoch(Some(epoch)).await?
         {
             // One stuck item prevents a new epoch, but must not keep the other items' reservations from ending.
             if let Err(error) = self.reload(None).await {
@@ -108,19 +108,22 @@ impl SaleRepair<'_> {
     }
 
     /// An epoch that this node has never seen may be in use in another cache, so only a buyer's request replaces it.
-    async fn should_replace_epoch(&self, cached: i64) -> Result<bool, RepairError> {
+    /// The exception is a sale that this node has used and its cache lacks, because that epoch's load may have failed.
+    async fn should_replace_epoch(&self, cached: Option<i64>) -> Result<bool, RepairError> {
         let id = &self.sale.id;
         let seen = self.service.seen_epochs();
-        seen.record(id, cached);
+        if let Some(cached) = cached {
+            seen.record(id, cached);
+        }
         let stored = self.service.books().epoch(id).await?;
         let is_entitled = match stored {
             // A single round is an operator's request for a repair.
             _ if !self.has_later_rounds => true,
-            Some(stored) => seen.includes(id, stored.number),
+            Some(stored) => seen.latest(id).is_some_and(|latest| cached.is_none() || stored.number <= latest),
             // The node that creates a sale opens its first epoch.
             None => self.known_for >= MIN_LOAD_ALLOWANCE,
         };
-        Ok(is_entitled && self.service.is_outdated(id, cached, stored))
+        Ok(is_entitled && self.service.is_outdated(id, cached.unwrap_or(0), stored))
     }
 
     /// Returns the reservations for which no write can commit any more. Their deadlines have passed, but a write that

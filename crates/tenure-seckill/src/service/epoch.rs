@@ -111,7 +111,8 @@ impl EpochView {
     }
 }
 
-/// The latest epoch of each sale that this node has opened, or has seen in its cache.
+/// The latest epoch of each sale that this node has opened, or has seen in its cache. It is 0 if the node has only
+/// tried to open one.
 #[derive(Default)]
 pub(crate) struct SeenEpochs(Mutex<HashMap<Name, i64>>);
 
@@ -122,8 +123,8 @@ impl SeenEpochs {
         *seen = epoch.max(*seen);
     }
 
-    pub(crate) fn includes(&self, sale: &Name, epoch: i64) -> bool {
-        self.0.lock().get(sale).is_some_and(|seen| epoch <= *seen)
+    pub(crate) fn latest(&self, sale: &Name) -> Option<i64> {
+        self.0.lock().get(sale).copied()
     }
 
     pub(crate) fn forget(&self, sale: &Name) {

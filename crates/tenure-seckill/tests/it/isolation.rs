@@ -1,7 +1,7 @@
 //! A node that starts, or that loses one of its stores, does not harm the other nodes.
 
 use tenure_testkit::proxy::{Direction, Proxy, Resp, Verdict};
-use tenure_testkit::server::Data;
+use tenure_testkit::server::{Data, RedisServer};
 
 use crate::support::served::{FAR_FUTURE, Served, free_port, new_sale, serve, wait_until};
 use crate::support::shop::Shop;
@@ -142,9 +142,7 @@ fn an_idle_node_with_another_cache_leaves_the_epoch_alone() {
     assert_eq!(database.count(EPOCH), epoch);
 
     caches[0].restart(Data::Dropped).unwrap();
-    wait_until("the sale is loaded again without a buyer", || {
-        !caches[0].raw(0).unwrap().demand(&["KEYS", "seckill:{s}*"]).unwrap().texts().is_empty()
-    });
+    wait_until_the_sale_is_cached(&caches[0]);
 }
 
 #[test]
@@ -162,5 +160,37 @@ fn old_and_new_nodes_share_the_cache_after_the_database_came_back_empty() {
         [(&old, "x-buyer: ann"), (&new, "x-buyer: bob")]
             .iter()
             .all(|(node, buyer)| node.buy_of(&id, &[("tea", 1)], buyer).unwrap().0 == 201)
+    });
+}
+
+#[test]
+fn a_lost_sale_is_loaded_again_although_its_newest_epoch_was_never_loaded() {
+    let database = Database::sqlite();
+    let cache = redis();
+    let node = Served::start(&database.url(), &redis_url(&cache));
+    node.open(1);
+    // A node has opened an epoch, and has lost the database before it loaded the cache.
+    database.run("update seckill_epochs set epoch = epoch + 1, opened_at = 0");
+    cache.restart(Data::Dropped).unwrap();
+    wait_until_the_sale_is_cached(&cache);
+}
+
+#[test]
+fn the_reconciler_repeats_the_failed_load_of_a_sale_that_it_has_never_seen() {
+    let database = Database::postgres();
+    let cache = redis();
+    Served::start(&database.url(), &redis_url(&cache)).open(1);
+    cache.restart(Data::Dropped).unwrap();
+    let node = Served::start(&database.url(), &redis_url(&cache));
+    let epoch = database.count(EPOCH);
+    database.run(&format!("alter table seckill_epochs add constraint frozen check (epoch <= {epoch})"));
+    assert_eq!(node.buy_until_decided("ann").0, 201);
+    database.run("alter table seckill_epochs drop constraint frozen");
+    wait_until_the_sale_is_cached(&cache);
+}
+
+fn wait_until_the_sale_is_cached(cache: &RedisServer) {
+    wait_until("the sale is loaded again without a buyer", || {
+        !cache.raw(0).unwrap().demand(&["KEYS", "seckill:{s}*"]).unwrap().texts().is_empty()
     });
 }

@@ -270,7 +270,7 @@ impl Client {
             let is_contended = rejected.last().is_some_and(|last| last.seq != body.seq);
             return Err(still_rejected(self.options.timeout, is_contended));
         }
-        // An overdue create could grant nothing, and would store a token from too uncertain a time.
+        // An overdue create could grant nothing.
         let creation_deadline = knowledge.creation_deadline();
         if creation_deadline.is_some_and(|deadline| self.background.now() > deadline) {
             return if is_late && has_read { Err(no_reply(self.options.timeout)) } else { Ok(Next::Read) };

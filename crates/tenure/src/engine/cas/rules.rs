@@ -319,14 +319,11 @@ fn token_head_start(profile: &Profile) -> Duration {
 
 /// Returns the token after which a new cell starts. The cell may have existed before, with tokens from a faster clock.
 fn initial_token(now: Now, profile: &Profile) -> u64 {
-    let head_start = token_head_start(profile);
-    if !profile.dates_latest_write {
-        return to_micros(now.estimate + head_start);
-    }
     // A slow read and a fast wall clock must not use up the minute in which the store's clock has to catch up.
     let time = now.estimate.min(now.earliest + profile.tick);
-    // A rollback to the first body looks like a late create, so the earlier tokens may have had a head start too.
-    to_micros(time + head_start * 2)
+    // Where a rollback to the first body looks like a late create, the earlier tokens may have had a head start too.
+    let head_starts = if profile.dates_latest_write { 2 } else { 1 };
+    to_micros(time + token_head_start(profile) * head_starts)
 }
 
 fn replace_entry(body: &mut Body, entry: Entry) {
@@ -339,11 +336,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fast_wall_clock_adds_only_a_tick_to_a_double_head_start() {
+    fn a_fast_wall_clock_adds_only_a_tick_to_the_head_start() {
         let seconds = Duration::from_secs;
-        let profile = Profile { dates_latest_write: true, ..Profile::new("store", seconds(5), seconds(1)) };
         let latest = seconds(140);
         let now = Now { local: Moment::default(), earliest: seconds(100), latest, estimate: latest };
-        assert_eq!(initial_token(now, &profile), to_micros(seconds(100 + 1 + 22)));
+        for (dates_latest_write, head_start) in [(false, 11), (true, 22)] {
+            let profile = Profile { dates_latest_write, ..Profile::new("store", seconds(5), seconds(1)) };
+            assert_eq!(initial_token(now, &profile), to_micros(seconds(100 + 1 + head_start)));
+        }
     }
 }

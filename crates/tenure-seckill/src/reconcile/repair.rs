@@ -108,7 +108,8 @@ impl SaleRepair<'_> {
     }
 
     /// An epoch that this node has never seen may be in use in another cache, so only a buyer's request replaces it.
-    /// The exception is a sale that this node has used and its cache lacks, because that epoch's load may have failed.
+    /// The exception is a missing sale that an earlier round has seen, or that this node has tried to load. The node
+    /// that opened the epoch may have failed before it loaded the cache.
     async fn should_replace_epoch(&self, cached: Option<i64>) -> Result<bool, RepairError> {
         let id = &self.sale.id;
         let seen = self.service.seen_epochs();

@@ -132,7 +132,7 @@ impl Service {
         let mut epoch = None;
         let mut hold = Duration::ZERO;
         if changes.is_none() && cache.has_epochs() {
-            // If this load fails, the reconciler must repeat it.
+            // If this load fails and the cache lacks the sale, the reconciler repeats it.
             self.seen_epochs().record(id, 0);
             let new = books.open_epoch(id).await?;
             epoch = Some(new.number);

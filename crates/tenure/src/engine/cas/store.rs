@@ -188,7 +188,7 @@ pub struct Cell {
     pub body: Option<Vec<u8>>,
     /// The holder that the store's own field names, whoever wrote it.
     pub native_holder: Option<NativeHolder>,
-    /// When the store created the cell, by its own clock. Replacing the cell must not change it.
+    /// When the store created the cell, by its own clock. A custom store must keep it when it replaces the cell.
     ///
     /// Without it, a create that arrives just after a deletion can lower a token if the store's clocks differ.
     pub created_at: Option<Duration>,

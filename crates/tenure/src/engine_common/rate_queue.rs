@@ -57,10 +57,10 @@ struct Entry<T> {
     demand: Demand,
     queued: Moment,
     is_passed_over: bool,
-    turn: oneshot::Sender<Turn<T>>,
+    outcome: oneshot::Sender<Outcome<T>>,
 }
 
-enum Turn<T> {
+enum Outcome<T> {
     /// The request has a slot, and must make the call.
     Slot,
     Done(Result<T>),
@@ -69,7 +69,7 @@ enum Turn<T> {
 impl<T> Entry<T> {
     fn finish(self, result: Result<T>) {
         // The request may have been dropped.
-        let _ = self.turn.send(Turn::Done(result));
+        let _ = self.outcome.send(Outcome::Done(result));
     }
 }
 
@@ -79,7 +79,7 @@ impl<T> State<T> {
         let is_for_oldest = self.turns.is_multiple_of(TURNS_PER_ROUND);
         loop {
             let entry = if is_for_oldest { self.waiting.pop_front() } else { self.waiting.pop_back() }?;
-            if !entry.turn.is_closed() && entry.demand.confirm() {
+            if !entry.outcome.is_closed() && entry.demand.confirm() {
                 self.turns += 1;
                 return Some(entry);
             }
@@ -89,7 +89,7 @@ impl<T> State<T> {
 
     fn pass_slot_on(&mut self) {
         while let Some(entry) = self.pop() {
-            if entry.turn.send(Turn::Slot).is_ok() {
+            if entry.outcome.send(Outcome::Slot).is_ok() {
                 return;
             }
         }
@@ -145,7 +145,7 @@ impl<T> RateQueue<T> {
         F: Future<Output = Result<Vec<T>>>,
     {
         if let Some(mut waiting) = self.enter(request)?
-            && let Turn::Done(result) = (&mut waiting.turn).await.map_err(|_| interrupted())?
+            && let Outcome::Done(result) = (&mut waiting.outcome).await.map_err(|_| interrupted())?
         {
             return result;
         }
@@ -185,16 +185,16 @@ impl<T> RateQueue<T> {
         if state.waiting.len() >= MAX_REQUESTS {
             return Err(too_many_requests());
         }
-        let (turn, receiver) = oneshot::channel();
+        let (outcome, receiver) = oneshot::channel();
         let queued = self.background.now();
         state.waiting.push_back(Entry {
             request: request.clone(),
             demand,
             queued,
             is_passed_over: false,
-            turn,
+            outcome,
         });
-        Ok(Some(Waiting { queue: self, turn: receiver }))
+        Ok(Some(Waiting { queue: self, outcome: receiver }))
     }
 
     /// Removes the requests that join a call which already has this many takes, and sorts them.
@@ -249,13 +249,13 @@ impl<T> Drop for Slot<'_, T> {
 /// Dropping this frees a slot that the request has got but not seen.
 struct Waiting<'a, T> {
     queue: &'a RateQueue<T>,
-    turn: oneshot::Receiver<Turn<T>>,
+    outcome: oneshot::Receiver<Outcome<T>>,
 }
 
 impl<T> Drop for Waiting<'_, T> {
     fn drop(&mut self) {
-        self.turn.close();
-        if matches!(self.turn.try_recv(), Ok(Turn::Slot)) {
+        self.outcome.close();
+        if matches!(self.outcome.try_recv(), Ok(Outcome::Slot)) {
             drop(Slot(self.queue));
         }
     }

@@ -23,6 +23,7 @@
 mod answers;
 mod ballots;
 mod batch_queue;
+mod bid_delay;
 mod inspect;
 mod options;
 #[doc(hidden)]
@@ -31,7 +32,6 @@ mod server;
 mod silence;
 mod subscriber;
 mod tally;
-mod turn;
 mod voters;
 mod waiters;
 
@@ -267,7 +267,7 @@ impl Redlock {
             return Ok(Answer::Busy(waiting.into_busy(deferral, Some(holder))));
         }
         let straggler_timeout = match &waiting {
-            Some(waiting) => Some(waiting.turn().begin_bid()),
+            Some(waiting) => Some(waiting.bid_delay().begin_bid()),
             None => waits.then_some(FIRST_STRAGGLER_TIMEOUT),
         };
         let mut outcome = self.bid(claim, kind, straggler_timeout).await?;
@@ -327,7 +327,7 @@ impl Redlock {
         };
         if was_split {
             let jitter = |longest| self.background.jitter(Duration::ZERO..longest);
-            waiting.turn().vote_was_split(self.background.now(), jitter);
+            waiting.bid_delay().vote_was_split(self.background.now(), jitter);
         } else {
             waiting.reserve_if_overtaken();
         }

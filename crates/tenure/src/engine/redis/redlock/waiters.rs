@@ -16,7 +16,7 @@
 //!
 //! # Lock order
 //!
-//! The table comes first, then any lock of a voter, then a key's [`Turn`]. Voters are told to subscribe and
+//! The table comes first, then any lock of a voter, then a key's [`BidDelay`]. Voters are told to subscribe and
 //! unsubscribe under the table's lock, so that they see those calls in the order of the table's changes.
 
 use std::collections::HashMap;
@@ -25,8 +25,8 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
+use super::bid_delay::{BidDelay, RESERVATION_TTL, end_of_reservation};
 use super::protocol::Listener;
-use super::turn::{RESERVATION_TTL, Turn, end_of_reservation};
 use super::voters::Voters;
 use crate::base::key::Key;
 use crate::base::time::Moment;
@@ -59,7 +59,7 @@ struct Table {
 }
 
 struct Entry {
-    turn: Arc<SharedTurn>,
+    bid_delay: Arc<SharedBidDelay>,
     /// The number of [`Waiting`] guards.
     guards: usize,
     /// When the last guard was dropped.
@@ -73,14 +73,14 @@ struct Announcement {
     at: Moment,
 }
 
-struct SharedTurn {
-    turn: Mutex<Turn>,
+struct SharedBidDelay {
+    bid_delay: Mutex<BidDelay>,
     changed: Notify,
 }
 
-impl SharedTurn {
-    fn lock(&self) -> MutexGuard<'_, Turn> {
-        self.turn.lock()
+impl SharedBidDelay {
+    fn lock(&self) -> MutexGuard<'_, BidDelay> {
+        self.bid_delay.lock()
     }
 }
 
@@ -112,7 +112,7 @@ impl Waiters {
             return None;
         }
         let waiting = self.wait_for(key);
-        waiting.turn().give_way(release.waiters, release.at);
+        waiting.bid_delay().give_way(release.waiters, release.at);
         Some(waiting)
     }
 
@@ -139,29 +139,34 @@ impl Waiters {
 
     fn guard(self: &Arc<Self>, key: &Key, entry: &mut Entry) -> Waiting {
         entry.guards += 1;
-        entry.turn.lock().set_round_trip(self.voters.round_trip());
-        Waiting { waiters: self.clone(), key: key.clone(), turn: entry.turn.clone(), is_granted: false }
+        entry.bid_delay.lock().set_round_trip(self.voters.round_trip());
+        Waiting {
+            waiters: self.clone(),
+            key: key.clone(),
+            bid_delay: entry.bid_delay.clone(),
+            is_granted: false,
+        }
     }
 
     fn subscribe(&self, key: &Key) -> Entry {
-        let turn = Turn::new(self.voters.all.len());
-        let turn = Arc::new(SharedTurn { turn: Mutex::new(turn), changed: Notify::new() });
+        let bid_delay = BidDelay::new(self.voters.all.len());
+        let bid_delay = Arc::new(SharedBidDelay { bid_delay: Mutex::new(bid_delay), changed: Notify::new() });
         for (index, voter) in self.voters.all.iter().enumerate() {
-            let shared = turn.clone();
+            let shared = bid_delay.clone();
             let background = self.voters.background.clone();
             let listener = Listener::new(move |notice| {
-                let mut turn = shared.lock();
-                let before = turn.due();
-                turn.hear(index, notice, background.now());
-                let has_changed = turn.due() != before;
-                drop(turn);
+                let mut bid_delay = shared.lock();
+                let before = bid_delay.due();
+                bid_delay.hear(index, notice, background.now());
+                let has_changed = bid_delay.due() != before;
+                drop(bid_delay);
                 if has_changed {
                     shared.changed.notify_waiters();
                 }
             });
             voter.subscribe(key, listener);
         }
-        Entry { turn, guards: 0, idle_since: self.voters.background.now() }
+        Entry { bid_delay, guards: 0, idle_since: self.voters.background.now() }
     }
 
     /// Ends the wait for a key that has had no guard for `idle`.
@@ -182,25 +187,25 @@ impl Waiters {
 pub(super) struct Waiting {
     waiters: Arc<Waiters>,
     key: Key,
-    turn: Arc<SharedTurn>,
+    bid_delay: Arc<SharedBidDelay>,
     is_granted: bool,
 }
 
 impl Waiting {
-    pub(super) fn turn(&self) -> MutexGuard<'_, Turn> {
-        self.turn.lock()
+    pub(super) fn bid_delay(&self) -> MutexGuard<'_, BidDelay> {
+        self.bid_delay.lock()
     }
 
     /// Ends the wait because the key was granted.
     pub(super) fn granted(mut self) {
-        self.turn().go_last();
+        self.bid_delay().go_last();
         self.is_granted = true;
     }
 
     /// Handles a bid that found the key held. A reservation is only a hint, so its replies are not awaited.
     pub(super) fn reserve_if_overtaken(&self) {
         let voters = &self.waiters.voters;
-        let Some(period) = self.turn().reserve(voters.background.now()) else { return };
+        let Some(period) = self.bid_delay().reserve(voters.background.now()) else { return };
         drop(voters.broadcast(self.key.clone(), |voter, key| async move {
             voter.reserve(&key, period, RESERVATION_TTL).await
         }));
@@ -209,13 +214,13 @@ impl Waiting {
     /// Returns for how long to wait without a bid, if it is still the turn of other clients.
     pub(super) fn deferral(&self) -> Option<Duration> {
         let background = &self.waiters.voters.background;
-        let since_release = self.turn().pending_for(background.now())?;
+        let since_release = self.bid_delay().pending_for(background.now())?;
         (since_release < GIVE_WAY_PERIOD).then(|| background.jitter(LISTENING_POLL_INTERVAL) - since_release)
     }
 
     /// Returns the time until the next poll.
     pub(super) fn poll_interval(&self) -> Duration {
-        let interval = if self.turn().is_listening() { LISTENING_POLL_INTERVAL } else { POLL_INTERVAL };
+        let interval = if self.bid_delay().is_listening() { LISTENING_POLL_INTERVAL } else { POLL_INTERVAL };
         self.waiters.voters.background.jitter(interval)
     }
 
@@ -227,8 +232,8 @@ impl Waiting {
     async fn until_due(self) -> Woken {
         let background = &self.waiters.voters.background;
         loop {
-            let changed = self.turn.changed.notified();
-            let due = self.turn().due();
+            let changed = self.bid_delay.changed.notified();
+            let due = self.bid_delay().due();
             let Some(due) = due else {
                 changed.await;
                 continue;

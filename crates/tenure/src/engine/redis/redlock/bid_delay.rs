@@ -36,8 +36,8 @@ pub(super) fn end_of_reservation(released_at: Moment, period: Duration) -> Momen
     released_at + period.min(MAX_RESERVED_PERIOD)
 }
 
-/// One client's turn for one key.
-pub(super) struct Turn {
+/// When one client bids next for one key.
+pub(super) struct BidDelay {
     majority: usize,
     /// Whether each voter has confirmed the subscription.
     subscribed: Vec<bool>,
@@ -77,9 +77,9 @@ struct Release {
     reserved: Duration,
 }
 
-impl Turn {
-    pub(super) fn new(voters: usize) -> Turn {
-        Turn {
+impl BidDelay {
+    pub(super) fn new(voters: usize) -> BidDelay {
+        BidDelay {
             majority: voters / 2 + 1,
             subscribed: vec![false; voters],
             releases: VecDeque::new(),
@@ -240,29 +240,29 @@ mod tests {
     const NOW: Moment = Moment::from_nanos(1_000_000_000);
 
     /// Returns the turn of a client that was the third to subscribe to three voters.
-    fn third() -> Turn {
-        let mut turn = Turn::new(3);
+    fn third() -> BidDelay {
+        let mut bid_delay = BidDelay::new(3);
         for voter in 0..3 {
-            turn.hear(voter, Notice::Subscribed { waiters: 3 }, NOW);
+            bid_delay.hear(voter, Notice::Subscribed { waiters: 3 }, NOW);
         }
-        assert_eq!(turn.due(), Some(NOW + MIN_SLOT * 3), "a release may have been missed");
-        turn.begin_bid();
-        turn
+        assert_eq!(bid_delay.due(), Some(NOW + MIN_SLOT * 3), "a release may have been missed");
+        bid_delay.begin_bid();
+        bid_delay
     }
 
-    fn announce(turn: &mut Turn, voters: &[usize], ballot: u64, waiters: usize) -> Option<Moment> {
-        turn.begin_bid();
+    fn announce(bid_delay: &mut BidDelay, voters: &[usize], ballot: u64, waiters: usize) -> Option<Moment> {
+        bid_delay.begin_bid();
         for voter in voters {
-            turn.hear(*voter, Notice::Released { ballot, waiters }, NOW);
+            bid_delay.hear(*voter, Notice::Released { ballot, waiters }, NOW);
         }
-        turn.due()
+        bid_delay.due()
     }
 
     #[test]
     fn each_release_moves_a_waiter_forward() {
-        let mut turn = third();
+        let mut bid_delay = third();
         for (ballot, slots) in [(1, 3), (2, 1), (3, 0), (4, 0)] {
-            assert_eq!(announce(&mut turn, &[0, 1, 2], ballot, 9), Some(NOW + MIN_SLOT * slots));
+            assert_eq!(announce(&mut bid_delay, &[0, 1, 2], ballot, 9), Some(NOW + MIN_SLOT * slots));
         }
     }
 
@@ -273,48 +273,48 @@ mod tests {
 
     #[test]
     fn a_release_counts_once_and_only_with_a_majority() {
-        let mut turn = third();
-        assert_eq!(announce(&mut turn, &[0, 0], 1, 3), None);
-        assert_eq!(announce(&mut turn, &[0], 2, 3), None);
-        assert!(announce(&mut turn, &[1], 1, 3).is_some());
-        assert_eq!(announce(&mut turn, &[2], 1, 3), None);
+        let mut bid_delay = third();
+        assert_eq!(announce(&mut bid_delay, &[0, 0], 1, 3), None);
+        assert_eq!(announce(&mut bid_delay, &[0], 2, 3), None);
+        assert!(announce(&mut bid_delay, &[1], 1, 3).is_some());
+        assert_eq!(announce(&mut bid_delay, &[2], 1, 3), None);
     }
 
     #[test]
     fn a_reservation_delays_other_clients_once_and_within_a_bound() {
-        let mut turn = third();
-        turn.hear(0, Notice::Reserved { ballot: 1, waiters: 3, period: MAX_DELAY }, NOW);
-        assert_eq!(announce(&mut turn, &[1], 1, 3), Some(NOW + MAX_RESERVED_PERIOD + MIN_SLOT * 3));
-        assert_eq!(announce(&mut turn, &[0, 1], 2, 3), Some(NOW + MIN_SLOT));
+        let mut bid_delay = third();
+        bid_delay.hear(0, Notice::Reserved { ballot: 1, waiters: 3, period: MAX_DELAY }, NOW);
+        assert_eq!(announce(&mut bid_delay, &[1], 1, 3), Some(NOW + MAX_RESERVED_PERIOD + MIN_SLOT * 3));
+        assert_eq!(announce(&mut bid_delay, &[0, 1], 2, 3), Some(NOW + MIN_SLOT));
     }
 
     #[test]
     fn only_a_distant_client_that_was_overtaken_reserves() {
-        let mut turn = third();
-        turn.set_round_trip(MIN_SLOT * 10);
+        let mut bid_delay = third();
+        bid_delay.set_round_trip(MIN_SLOT * 10);
         for ballot in 1..=3 {
-            announce(&mut turn, &[0, 1], ballot, 3);
-            assert_eq!(turn.reserve(NOW), None, "it has not bid in its turn");
+            announce(&mut bid_delay, &[0, 1], ballot, 3);
+            assert_eq!(bid_delay.reserve(NOW), None, "it has not bid in its turn");
         }
-        turn.begin_bid();
-        turn.set_round_trip(MIN_SLOT / 10);
-        assert_eq!(turn.reserve(NOW), None);
-        turn.set_round_trip(MIN_SLOT * 10);
-        let period = turn.reserve(NOW).unwrap();
-        assert_eq!(turn.reserve(NOW), None);
-        assert_eq!(turn.reserve(NOW + RESERVATION_TTL / 2), Some(period));
-        turn.hear(0, Notice::Reserved { ballot: 4, waiters: 3, period }, NOW);
-        assert_eq!(announce(&mut turn, &[1], 4, 3), Some(NOW));
+        bid_delay.begin_bid();
+        bid_delay.set_round_trip(MIN_SLOT / 10);
+        assert_eq!(bid_delay.reserve(NOW), None);
+        bid_delay.set_round_trip(MIN_SLOT * 10);
+        let period = bid_delay.reserve(NOW).unwrap();
+        assert_eq!(bid_delay.reserve(NOW), None);
+        assert_eq!(bid_delay.reserve(NOW + RESERVATION_TTL / 2), Some(period));
+        bid_delay.hear(0, Notice::Reserved { ballot: 4, waiters: 3, period }, NOW);
+        assert_eq!(announce(&mut bid_delay, &[1], 4, 3), Some(NOW));
     }
 
     #[test]
     fn split_votes_are_retried_early_only_a_few_times() {
-        let mut turn = third();
-        let first_timeout = turn.begin_bid();
+        let mut bid_delay = third();
+        let first_timeout = bid_delay.begin_bid();
         for split in 1..100 {
-            turn.vote_was_split(NOW, |longest| longest);
-            assert_eq!(turn.due().is_some(), split <= MAX_EARLY_RETRIES);
-            assert!(turn.begin_bid() > first_timeout);
+            bid_delay.vote_was_split(NOW, |longest| longest);
+            assert_eq!(bid_delay.due().is_some(), split <= MAX_EARLY_RETRIES);
+            assert!(bid_delay.begin_bid() > first_timeout);
         }
     }
 }

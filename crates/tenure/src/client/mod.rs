@@ -58,8 +58,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub struct Tenure(Arc<Handle>);
 
-/// Stops the client when the last user-facing handle is dropped. Background jobs refer to the `Core` alone, so they do
-/// not keep the client running.
+/// Stops the client when the last user-facing handle is dropped. Background operations refer to the `Core` alone, so
+/// they do not keep the client running.
 struct Handle {
     core: Arc<Core>,
     withdrawn_runs: WithdrawnRuns,

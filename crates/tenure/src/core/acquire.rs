@@ -1,7 +1,7 @@
 //! Acquires a key from the engine for the tasks of one local queue.
 //!
-//! An [`Acquisition`] runs inside the queue's job, so it is polled to completion even if every caller goes away. It
-//! shares state only through its [`Waiters`] and a [`QueueEntry`], and holds no mutex across an await.
+//! An [`Acquisition`] runs inside the queue's operation, so it is polled to completion even if every caller goes away.
+//! It shares state only through its [`Waiters`] and a [`QueueEntry`], and holds no mutex across an await.
 //!
 //! Each attempt uses a new owner ID and ends in one of these ways:
 //!
@@ -307,7 +307,8 @@ impl<W: Waiters> Acquisition<'_, W> {
                     leave_queue(self.core, stake).await;
                     break Ok(Step::Done(Outcome::Abandoned));
                 }
-                // A job that the request runtime had not started outlives it, and the renewer would keep its entry.
+                // An operation that the request runtime had not started outlives it, and the renewer would keep its
+                // entry.
                 () = self.core.background.request_runtime_shut_down(), if !uses_fallback => {
                     leave_queue(self.core, stake).await;
                     break Err(self.core.closed_error());

@@ -1,16 +1,16 @@
 //! The engine-independent core below every primitive. An acquire passes through these modules in order:
 //!
 //! 1. [`local_queue`]: the task joins the client's other tasks that want the same key in the same mode.
-//! 2. [`acquire`]: one job requests the key from the engine for all of them, and waits in the store's queue if
+//! 2. [`acquire`]: one operation requests the key from the engine for all of them, and waits in the store's queue if
 //!    necessary. It knows the tasks only as [`waiters`].
 //! 3. [`hold`]: the grant becomes a hold, which leases refer to.
 //! 4. [`renewer`]: the hold is renewed until it is released, and its loss is reported.
 //!
-//! [`jobs`] completes requests whose caller has gone away, [`releases`] tracks the releases in flight, and [`undo`]
-//! retries those that failed. [`release_limit`] keeps a mass of releases from flooding the engine. [`queue_entry`]
-//! connects a waiting acquisition to the renewer. [`work`] keeps a lock until the work under it has ended, and
-//! [`store_events`] remembers failed connections and changes of server. [`runtime_bound`] ends the requests of a client
-//! whose runtime has shut down. [`rate`] serves rate limits, which hold no lock.
+//! [`operations`] completes requests whose caller has gone away, [`releases`] tracks the releases in flight, and
+//! [`undo`] retries those that failed. [`release_limit`] keeps a mass of releases from flooding the engine.
+//! [`queue_entry`] connects a waiting acquisition to the renewer. [`work`] keeps a lock until the work under it has
+//! ended, and [`store_events`] remembers failed connections and changes of server. [`runtime_bound`] ends the requests
+//! of a client whose runtime has shut down. [`rate`] serves rate limits, which hold no lock.
 //!
 //! # Terms
 //!
@@ -25,8 +25,8 @@
 
 pub(crate) mod acquire;
 pub(crate) mod hold;
-pub(crate) mod jobs;
 pub(crate) mod local_queue;
+pub(crate) mod operations;
 mod pause;
 mod queue_entry;
 pub(crate) mod rate;
@@ -140,9 +140,9 @@ impl Core {
         Ok(())
     }
 
-    /// Returns the error for a call that the client can no longer serve, or whose job was dropped.
+    /// Returns the error for a call that the client can no longer serve, or whose operation was dropped.
     pub(crate) fn closed_error(&self) -> Error {
-        // A runtime drops its tasks in any order, so a job can end before the shutdown has been noticed.
+        // A runtime drops its tasks in any order, so an operation can end before the shutdown has been noticed.
         if !self.is_closed() && self.background.callers_runtime().is_some() {
             runtime_shut_down()
         } else {

@@ -45,7 +45,7 @@ impl ReleaseLimit {
         }
         // `Background::sleep_until` would wake every task of the backlog once per second.
         let max_wait = deadline.since(self.background.now());
-        // Boxed, so that the job of a release stays small.
+        // Boxed, so that the operation of a release stays small.
         let _slot = Box::pin(tokio::time::timeout(max_wait, self.slots.acquire())).await;
         let outcome = release().await?;
         self.released_from_backlog.fetch_add(1, Ordering::Relaxed);

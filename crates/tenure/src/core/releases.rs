@@ -80,7 +80,7 @@ impl Releases {
             };
             // The releasing task may never be polled again.
             if let Some(queue) = queue.upgrade() {
-                queue.move_job_to_background(core);
+                queue.move_operation_to_background(core);
             }
             ended.await;
         }

@@ -1,7 +1,7 @@
 //! Enforces a policy before acquire requests.
 //!
 //! An acquire passes its gate twice. [`Gate::begin`] applies the concurrency and rate limits once per call, in the
-//! caller's task. [`Gate::admit`] applies the circuit breaker before each request, in the local queue's job.
+//! caller's task. [`Gate::admit`] applies the circuit breaker before each request, in the local queue's operation.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -13,43 +13,43 @@
 //! | --- | --- | --- |
 //! | `Idle` | The first task joins, or a converted hold is adopted. | `Working` |
 //! | `Idle` | A private queue starts a degraded lease. | `Degraded`, which is final |
-//! | `Working` | The job acquires the lock, and a waiter accepts it. | `Held` |
-//! | `Working` | The job finds no waiter, or is dropped with its runtime. | `Idle` |
+//! | `Working` | The operation acquires the lock, and a waiter accepts it. | `Held` |
+//! | `Working` | The operation finds no waiter, or is dropped with its runtime. | `Idle` |
 //! | `Held` | A turn ends, and the next waiter takes over the hold. | `Held` |
-//! | `Held` | A turn ends without a local handoff. A job releases the lock, then serves the waiters. | `Working` |
-//! | `Held` | The renewer reports a loss, the hold is converted, or the client closes. A job serves the waiters. | `Working` |
+//! | `Held` | A turn ends without a local handoff. An operation releases the lock, then serves the waiters. | `Working` |
+//! | `Held` | The renewer reports a loss, the hold is converted, or the client closes. An operation serves the waiters. | `Working` |
 //!
 //! # Threads
 //!
-//! A `Working` queue has one job, and a held lock needs no task. The task that starts a job polls it, which saves a
-//! thread switch for an uncontended lock. The job moves to the request runtime when that task goes away, when other
-//! tasks depend on the job, or when it waits in the store's queue. The renewer's thread enters a queue only to report a
-//! loss.
+//! A `Working` queue has one operation, and a held lock needs no task. The task that starts an operation polls it,
+//! which saves a thread switch for an uncontended lock. The operation moves to the request runtime when that task goes
+//! away, when other tasks depend on the operation, or when it waits in the store's queue. The renewer's thread enters a
+//! queue only to report a loss.
 //!
 //! # Lock order
 //!
-//! The job slot comes first, then the queue's state, then its queue entry or the releases in flight. A job is polled
-//! with the slot locked, so it may take any other lock but must not use the slot. The registry and the renewer's
-//! schedule are never locked together with a queue's state. Dropping a queue locks the registry, and dropping an armed
-//! [`Turn`] locks the state, so neither may be dropped under that lock.
+//! The operation slot comes first, then the queue's state, then its queue entry or the releases in flight. An operation
+//! is polled with the slot locked, so it may take any other lock but must not use the slot. The registry and the
+//! renewer's schedule are never locked together with a queue's state. Dropping a queue locks the registry, and dropping
+//! an armed [`Turn`] locks the state, so neither may be dropped under that lock.
 //!
 //! # Invariants
 //!
 //! - At most one turn on a hold is active, and each turn has a greater fencing token than the one before.
 //! - Waiters get their turns in order of arrival.
 //! - Local handoffs are bounded in number and in time, so other clients are not starved (fairness, R8).
-//! - A grant that no waiter can use is released by the job that acquired it.
+//! - A grant that no waiter can use is released by the operation that acquired it.
 //! - A single attempt is told that the lock is held only if this client holds it or the store has said so. While the
-//!   job's request is unanswered, the attempt waits for that reply.
-//! - A job that releases, or whose last waiter has left, counts as a [release in flight](super::releases).
+//!   operation's request is unanswered, the attempt waits for that reply.
+//! - An operation that releases, or whose last waiter has left, counts as a [release in flight](super::releases).
 //! - No task joins a queue after the client has closed it.
 //!
 //! # Cancellation
 //!
-//! Dropping a waiting task removes it from the queue, but its job runs to completion (cancel safety, R3). Dropping a
-//! [`Turn`] ends it, and any release then runs on the request runtime.
+//! Dropping a waiting task removes it from the queue, but its operation runs to completion (cancel safety, R3).
+//! Dropping a [`Turn`] ends it, and any release then runs on the request runtime.
 
-mod job_slot;
+mod operation_slot;
 mod outage;
 mod progress;
 mod queue;

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot};
 
-use super::job_slot::{JobPoller, JobSlot};
+use super::operation_slot::{OperationPoller, OperationSlot};
 use super::outage::Outage;
 use super::progress::Progress;
 use super::registry::QueueId;
-use super::serve::{queue_job, release_and_serve, serve};
+use super::serve::{queue_operation, release_and_serve, serve};
 use super::turn::Turn;
 use super::waiting::Waiting;
 use crate::base::background::log_off_renewal_thread;
@@ -22,7 +22,7 @@ use crate::contract::{Released, Stake};
 use crate::core::Core;
 use crate::core::acquire::WaitMode;
 use crate::core::hold::{Hold, Settings};
-use crate::core::jobs::Job;
+use crate::core::operations::Operation;
 use crate::core::releases::PendingRelease;
 use crate::core::renewer::Ticket;
 use crate::core::undo::{ReleaseTime, undo_lost_hold};
@@ -41,7 +41,7 @@ const MAX_WAITERS: usize = 100_000;
 pub(crate) struct LocalQueue {
     pub(crate) id: QueueId,
     core: Weak<Core>,
-    pub(super) slot: JobSlot,
+    pub(super) slot: OperationSlot,
     state: Mutex<State>,
     /// Notified when the queue may have become empty.
     pub(super) waiter_left: Notify,
@@ -55,7 +55,7 @@ pub(super) struct State {
     pub(super) last_waiter_id: u64,
     /// Whether a waiter may only try once. This saves a scan of a long queue with every grant.
     may_have_single_attempts: bool,
-    /// Set while the job releases the lock, or cleans up after its last waiter has left.
+    /// Set while the operation releases the lock, or cleans up after its last waiter has left.
     cleanup: Option<PendingRelease>,
     pub(super) progress: Progress,
     pub(super) outage: Outage,
@@ -66,7 +66,7 @@ enum Phase {
     /// No task wants the key.
     #[default]
     Idle,
-    /// A job is acquiring or releasing the lock.
+    /// An operation is acquiring or releasing the lock.
     Working,
     /// One task has its turn on the hold.
     Held(ActiveHold),
@@ -98,7 +98,7 @@ impl LocalQueue {
         LocalQueue {
             id,
             core: Arc::downgrade(core),
-            slot: JobSlot::default(),
+            slot: OperationSlot::default(),
             state: Mutex::default(),
             waiter_left: Notify::new(),
         }
@@ -108,7 +108,7 @@ impl LocalQueue {
         self.state.lock()
     }
 
-    /// Adds the calling task to the queue, and starts a job if the queue was idle.
+    /// Adds the calling task to the queue, and starts an operation if the queue was idle.
     ///
     /// Returns `None` if the caller does not wait and the lock is known to be held.
     pub(crate) fn join<'a>(
@@ -140,24 +140,24 @@ impl LocalQueue {
         }
         drop(state);
         if was_idle {
-            self.slot.put(queue_job(core, self, serve(core.clone(), self.clone())));
+            self.slot.put(queue_operation(core, self, serve(core.clone(), self.clone())));
         } else {
-            // More than one task now depends on the job.
+            // More than one task now depends on the operation.
             self.slot.move_to_background_unless_polled(core);
         }
-        let poller = JobPoller::new(core, self, was_idle, 1);
+        let poller = OperationPoller::new(core, self, was_idle, 1);
         Ok(Some(Waiting { id, reply: answer, poller }))
     }
 
-    /// Returns whether the job must move to the request runtime, because it waits in the store's queue or because other
-    /// tasks depend on it. `own_waiters` is the number of waiters that belong to the polling task.
-    pub(super) fn needs_background_job(&self, own_waiters: usize) -> bool {
+    /// Returns whether the operation must move to the request runtime, because it waits in the store's queue or because
+    /// other tasks depend on it. `own_waiters` is the number of waiters that belong to the polling task.
+    pub(super) fn needs_background_operation(&self, own_waiters: usize) -> bool {
         let state = self.lock();
         state.waiting.len() > own_waiters || state.progress.is_queued()
     }
 
-    /// Moves the job to the request runtime, if a caller's task is polling it.
-    pub(crate) fn move_job_to_background(&self, core: &Core) {
+    /// Moves the operation to the request runtime, if a caller's task is polling it.
+    pub(crate) fn move_operation_to_background(&self, core: &Core) {
         self.slot.move_to_background(core);
     }
 
@@ -251,8 +251,8 @@ impl LocalQueue {
         }
     }
 
-    /// If `hold` is this queue's current hold, stops renewing it, starts a job for the waiters and returns true. The
-    /// hold is not released.
+    /// If `hold` is this queue's current hold, stops renewing it, starts an operation for the waiters and returns true.
+    /// The hold is not released.
     pub(crate) fn detach_hold(self: &Arc<Self>, core: &Arc<Core>, hold: &Arc<Hold>) -> bool {
         let mut state = self.lock();
         if !matches!(&state.phase, Phase::Held(held) if Arc::ptr_eq(&held.hold, hold)) {
@@ -261,20 +261,20 @@ impl LocalQueue {
         let Phase::Held(held) = std::mem::replace(&mut state.phase, Phase::Working) else { return false };
         drop(state);
         core.renewer.forget(held.ticket);
-        core.spawn_job(queue_job(core, self, serve(core.clone(), self.clone())));
+        core.spawn_operation(queue_operation(core, self, serve(core.clone(), self.clone())));
         true
     }
 
     /// Ends a turn, and sends the outcome to `result`.
     ///
     /// If the next waiter can take over the hold, its turn begins and no request is sent. Otherwise this returns the
-    /// job that releases the hold, which the caller must run.
+    /// operation that releases the hold, which the caller must run.
     pub(crate) fn end_turn(
         self: &Arc<Self>,
         core: &Arc<Core>,
         hold: &Arc<Hold>,
         result: oneshot::Sender<Result<Released>>,
-    ) -> Option<Job> {
+    ) -> Option<Operation> {
         let mut state = self.lock();
         let held = match &state.phase {
             Phase::Held(held) if Arc::ptr_eq(&held.hold, hold) => held.clone(),
@@ -295,9 +295,9 @@ impl LocalQueue {
         state.phase = Phase::Working;
         state.cleanup = Some(core.releases.begin(self));
         drop(state);
-        // The job may have to wait for a blocked request thread. The lock must then expire.
+        // The operation may have to wait for a blocked request thread. The lock must then expire.
         core.renewer.forget(held.ticket);
-        Some(queue_job(core, self, release_and_serve(core.clone(), self.clone(), held, result)))
+        Some(queue_operation(core, self, release_and_serve(core.clone(), self.clone(), held, result)))
     }
 
     /// Takes over a hold from another queue. This queue must be private and new.
@@ -335,7 +335,7 @@ impl LocalQueue {
         };
         self.dismiss(state, |_| true, || Err(closed()));
         self.waiter_left.notify_one();
-        // The task that owns the job may never be polled again.
+        // The task that owns the operation may never be polled again.
         self.slot.move_to_background(core);
         held
     }
@@ -366,8 +366,8 @@ impl LocalQueue {
         Some(Turn::new(core, self, &hold, Token::DEGRADED))
     }
 
-    /// Makes the queue idle after its job was dropped, and fails the tasks that depended on the job.
-    pub(super) fn job_was_dropped(&self) {
+    /// Makes the queue idle after its operation was dropped, and fails the tasks that depended on the operation.
+    pub(super) fn operation_was_dropped(&self) {
         let error = self.core.upgrade().map_or_else(closed, |core| core.closed_error());
         let mut state = self.lock();
         if matches!(state.phase, Phase::Working) {

@@ -20,7 +20,7 @@ pub(crate) struct QueueId {
     number: u64,
 }
 
-/// The local queues of a client. A queue lives as long as a lock, a lease or its job uses it.
+/// The local queues of a client. A queue lives as long as a lock, a lease or its operation uses it.
 #[derive(Default)]
 pub(crate) struct LocalQueues {
     by_id: Mutex<FastMap<QueueId, Weak<LocalQueue>>>,

@@ -1,4 +1,4 @@
-//! The jobs that acquire and release the lock for a local queue.
+//! The operations that acquire and release the lock for a local queue.
 
 use std::sync::Arc;
 
@@ -14,21 +14,22 @@ use crate::contract::Released;
 use crate::core::Core;
 use crate::core::acquire::{Acquisition, Outcome};
 use crate::core::hold::{Hold, LossCause};
-use crate::core::jobs::{Job, pending_job};
+use crate::core::operations::{Operation, pending_operation};
 use crate::core::undo::undo_hold;
 use crate::core::waiters::{Report, Waiters as _};
 
-/// Creates a job for a queue. If the job panics, or its runtime shuts down, no task is left waiting for it.
-pub(super) fn queue_job(
+/// Creates an operation for a queue. If the operation panics, or its runtime shuts down, no task is left waiting for
+/// it.
+pub(super) fn queue_operation(
     core: &Core,
     queue: &Arc<LocalQueue>,
     work: impl Future<Output = ()> + Send + 'static,
-) -> Job {
+) -> Operation {
     let unfinished = Unfinished(Some(queue.clone()));
-    pending_job(core, work.map(move |()| unfinished.finish()))
+    pending_operation(core, work.map(move |()| unfinished.finish()))
 }
 
-/// Tells a queue if its job is dropped before it has finished.
+/// Tells a queue if its operation is dropped before it has finished.
 struct Unfinished(Option<Arc<LocalQueue>>);
 
 impl Unfinished {
@@ -40,13 +41,13 @@ impl Unfinished {
 impl Drop for Unfinished {
     fn drop(&mut self) {
         if let Some(queue) = &self.0 {
-            queue.job_was_dropped();
+            queue.operation_was_dropped();
         }
     }
 }
 
-/// Acquires the lock for a queue's waiters, until one of them holds it or none is left. No other job acquires for a
-/// queue.
+/// Acquires the lock for a queue's waiters, until one of them holds it or none is left. No other operation acquires for
+/// a queue.
 pub(super) async fn serve(core: Arc<Core>, queue: Arc<LocalQueue>) {
     while let Some((settings, wait_mode)) = queue.next_or_idle() {
         let acquisition = Acquisition {
@@ -135,7 +136,7 @@ pub(super) async fn release_and_serve(
     let idle = queue.next_or_idle().is_none();
     let _ = result.send(answer);
     if !idle {
-        // Boxed, so that the job of a release stays small.
+        // Boxed, so that the operation of a release stays small.
         Box::pin(serve(core, queue)).await;
     }
 }

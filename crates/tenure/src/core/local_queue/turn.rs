@@ -6,13 +6,13 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use super::LocalQueue;
-use super::job_slot::JobPoller;
+use super::operation_slot::OperationPoller;
 use crate::base::error::{Error, Result};
 use crate::base::key::{Key, Token};
 use crate::base::time::Moment;
 use crate::contract::{Mode, Released, Stake};
 use crate::core::hold::{Hold, LossCause};
-use crate::core::jobs::pending_job;
+use crate::core::operations::pending_operation;
 use crate::core::undo::{ReleaseTime, undo_hold};
 use crate::core::{Core, renewer};
 
@@ -62,12 +62,12 @@ impl Turn {
     pub(crate) async fn end(mut self) -> Result<Released> {
         self.armed = false;
         let (result, mut answer) = oneshot::channel();
-        let job = self.queue.end_turn(&self.core, &self.hold, result);
-        let owns_job = job.is_some();
-        if let Some(job) = job {
-            self.queue.slot.put(job);
+        let operation = self.queue.end_turn(&self.core, &self.hold, result);
+        let owns_operation = operation.is_some();
+        if let Some(operation) = operation {
+            self.queue.slot.put(operation);
         }
-        let mut poller = JobPoller::new(&self.core, &self.queue, owns_job, 0);
+        let mut poller = OperationPoller::new(&self.core, &self.queue, owns_operation, 0);
         poller.wait_for(&mut answer).await.unwrap_or(Ok(Released::WasLost))
     }
 
@@ -127,7 +127,7 @@ async fn run_detached<T: Send + 'static>(
     work: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
     let (done, answer) = oneshot::channel();
-    core.spawn_job(pending_job(core, async move {
+    core.spawn_operation(pending_operation(core, async move {
         // If the receiver is gone, a returned turn is dropped here, which ends it.
         let _ = done.send(work.await);
     }));
@@ -166,9 +166,9 @@ impl Drop for Turn {
     fn drop(&mut self) {
         if self.armed {
             let (result, _) = oneshot::channel();
-            let job = self.queue.end_turn(&self.core, &self.hold, result);
-            if let Some(job) = job {
-                self.core.spawn_job(job);
+            let operation = self.queue.end_turn(&self.core, &self.hold, result);
+            if let Some(operation) = operation {
+                self.core.spawn_operation(operation);
             }
         }
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use super::job_slot::JobPoller;
+use super::operation_slot::OperationPoller;
 use super::queue::Reply;
 use super::timeout::MIN_STALL;
 use crate::base::error::{Error, ErrorKind};
@@ -14,7 +14,7 @@ use crate::base::process::has_own_pid;
 pub(crate) struct Waiting<'a> {
     pub(super) id: u64,
     pub(super) reply: oneshot::Receiver<Reply>,
-    pub(super) poller: JobPoller<'a>,
+    pub(super) poller: OperationPoller<'a>,
 }
 
 impl Waiting<'_> {
@@ -26,7 +26,7 @@ impl Waiting<'_> {
 
     /// Waits at most `timeout` for this task's turn.
     pub(crate) async fn turn_within(&mut self, timeout: Duration) -> Reply {
-        let JobPoller { core, queue, .. } = self.poller;
+        let OperationPoller { core, queue, .. } = self.poller;
         let began = core.background.now();
         if let Ok(reply) = tokio::time::timeout(timeout, self.turn()).await {
             return reply;
@@ -69,7 +69,7 @@ impl Waiting<'_> {
 
     /// Returns whether this client holds the key itself. `holder` is the `pid@host` that the store reported.
     fn is_blocked_by_own_client(&self, holder: Option<&str>) -> bool {
-        let JobPoller { core, queue, .. } = self.poller;
+        let OperationPoller { core, queue, .. } = self.poller;
         // Scan all queues only if the holder may be this process.
         queue.is_held() || (holder.is_none_or(has_own_pid) && core.holds(&queue.id.key))
     }
@@ -77,7 +77,8 @@ impl Waiting<'_> {
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        // This runs before the poller moves the job to the background, so the job sees that this task has left.
+        // This runs before the poller moves the operation to the background, so the operation sees that this task has
+        // left.
         self.poller.queue.remove_waiter(self.poller.core, self.id);
     }
 }

@@ -81,7 +81,7 @@ mod tests {
         assert_eq!(count("core/x.rs", "use crate::client::Tenure;\nuse crate::lease::Lease;\n"), 2);
         assert_eq!(count("engine/x.rs", "use crate::registry::find;\n"), 1);
         assert_eq!(count("core/x.rs", "use crate::engine::redis;\n"), 1);
-        assert_eq!(count("engine/x.rs", "use crate::policy::Gate;\n"), 1);
+        assert_eq!(count("engine/x.rs", "use crate::policy::PolicyState;\n"), 1);
         assert_eq!(count("engine/x.rs", "use crate::{core, time};\n"), 1);
     }
 

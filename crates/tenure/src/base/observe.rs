@@ -78,19 +78,19 @@ impl ClassMeters {
 
 /// The metrics of the policy of one class.
 #[derive(Debug)]
-pub(crate) struct GateMeters {
+pub(crate) struct PolicyMeters {
     pub(crate) refused_breaker: Counter,
     pub(crate) refused_waiting: Counter,
     pub(crate) refused_rate: Counter,
     pub(crate) breaker_open: Gauge,
 }
 
-impl GateMeters {
-    pub(crate) fn new(engine: &'static str, class: &'static str) -> GateMeters {
+impl PolicyMeters {
+    pub(crate) fn new(engine: &'static str, class: &'static str) -> PolicyMeters {
         let refused = |cause| {
             Counter::new("tenure_refused_total", &[("engine", engine), ("class", class), ("cause", cause)])
         };
-        GateMeters {
+        PolicyMeters {
             refused_breaker: refused("breaker"),
             refused_waiting: refused("waiting"),
             refused_rate: refused("rate"),

@@ -110,8 +110,9 @@ impl<W: Waiters> Acquisition<'_, W> {
         let mut last_busy_at = None;
         loop {
             let began = self.now();
-            // The gate comes first, so that a request that the policy rejects is never sent.
-            let probe = self.settings.gate.as_ref().map_or(Ok(None), |gate| gate.admit())?;
+            // The policy comes first, so that a request that it rejects is never sent.
+            let probe =
+                self.settings.policy_state.as_ref().map_or(Ok(None), |policy_state| policy_state.admit())?;
             match self.attempt(probe).await {
                 Ok(Step::Done(outcome)) => return Ok(outcome),
                 Ok(Step::Restart | Step::Woken | Step::LateGrant | Step::FailedDuringPause(_))
@@ -167,10 +168,10 @@ impl<W: Waiters> Acquisition<'_, W> {
                     retried_broken_connection = true;
                 }
                 Err(error) => {
-                    if let Some(gate) = &self.settings.gate
+                    if let Some(policy_state) = &self.settings.policy_state
                         && error.is_outage()
                     {
-                        gate.unanswered(began, &error);
+                        policy_state.unanswered(began, &error);
                     }
                     return Err(error);
                 }
@@ -191,7 +192,7 @@ impl<W: Waiters> Acquisition<'_, W> {
         self.waiters.report(Report::Sent(claim.owner, sent));
         let request = self.core.engine.claim(&claim);
         // Only a policy draws conclusions from an outage, so other locks save the timer.
-        let (answer, was_paused) = match &self.settings.gate {
+        let (answer, was_paused) = match &self.settings.policy_state {
             Some(_) => Box::pin(watch_for_pause(&self.core.background, request)).await,
             None => (request.await, false),
         };
@@ -200,10 +201,10 @@ impl<W: Waiters> Acquisition<'_, W> {
         }
         // The probe ends here, so that waiting in the store's queue does not occupy one of the breaker's probe slots.
         drop(probe);
-        if let Some(gate) = &self.settings.gate
+        if let Some(policy_state) = &self.settings.policy_state
             && store_replied(&answer)
         {
-            gate.answered();
+            policy_state.answered();
         }
         match answer {
             Ok(Answer::Granted(grant)) => {

@@ -35,7 +35,7 @@ use crate::base::observe::ClassMeters;
 use crate::base::time::{Moment, drift};
 use crate::base::unpoisoned::Mutex;
 use crate::contract::{Mode, Stake};
-use crate::policy::Gate;
+use crate::policy::PolicyState;
 
 /// The reason why a lease was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -56,13 +56,13 @@ pub(crate) struct Settings {
     pub(crate) renewal: bool,
     pub(crate) value: Arc<[u8]>,
     pub(crate) meters: Arc<ClassMeters>,
-    pub(crate) gate: Option<Arc<Gate>>,
+    pub(crate) policy_state: Option<Arc<PolicyState>>,
 }
 
 impl Settings {
     /// Returns how long a waiter keeps trying during an outage, or `None` if it fails immediately.
     pub(crate) fn outage_wait(&self) -> Option<Duration> {
-        self.gate.as_ref()?.policy.outage_wait()
+        self.policy_state.as_ref()?.policy.outage_wait()
     }
 
     /// Returns whether a task with these settings can use a grant that was made with `granted` and has had `turns`
@@ -385,7 +385,8 @@ mod tests {
             raw: None,
         };
         let meters = Arc::new(ClassMeters::new("memory", "default"));
-        let settings = Arc::new(Settings { ttl, renewal: true, value: Arc::default(), meters, gate: None });
+        let settings =
+            Arc::new(Settings { ttl, renewal: true, value: Arc::default(), meters, policy_state: None });
         let hold = Hold::new(stake, 1, settings, background.clone(), background.now(), ttl);
         tokio::time::sleep(Duration::from_millis(300)).await;
         let sent = background.now();

@@ -61,7 +61,7 @@ use crate::base::request_slots::RequestSlots;
 use crate::base::shutdown::runtime_shut_down;
 use crate::base::unpoisoned::Mutex;
 use crate::contract::{Doubt, Engine};
-use crate::policy::Gates;
+use crate::policy::PolicyStates;
 
 /// A map for the path of every acquire and release, where the default hasher took a tenth of all instructions. Each map
 /// has a random seed, and holds only the keys that are in use.
@@ -91,7 +91,7 @@ pub(crate) struct Core {
     pub(crate) default_ttl: Duration,
     queues: LocalQueues,
     rate_limits: RateLimits,
-    pub(crate) gates: Gates,
+    pub(crate) policy_states: PolicyStates,
     pub(crate) running_work: RunningWork,
     store_events: Arc<StoreEvents>,
     default_meters: Arc<ClassMeters>,
@@ -121,7 +121,7 @@ impl Core {
             guarantees,
             default_ttl,
             queues: LocalQueues::default(),
-            gates: Gates::default(),
+            policy_states: PolicyStates::default(),
             running_work: RunningWork::default(),
             meters: Mutex::default(),
             closed: AtomicBool::new(false),

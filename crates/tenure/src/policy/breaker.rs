@@ -10,8 +10,8 @@
 //! | Open | None is admitted. | Half-open after `open_for`, or closed if an earlier request gets a reply |
 //! | Half-open | Up to [`MAX_PROBES`] at a time are admitted. | Closed after a reply, or open after a failure |
 //!
-//! The operations of all local queues with the same gate share one breaker, from any thread. No other lock of the
-//! client is taken while its mutex is held. A cancelled probe frees its slot when its [`Probe`] is dropped.
+//! The operations of all local queues with the same policy state share one breaker, from any thread. No other lock of
+//! the client is taken while its mutex is held. A cancelled probe frees its slot when its [`Probe`] is dropped.
 
 use std::sync::MutexGuard;
 use std::time::Duration;

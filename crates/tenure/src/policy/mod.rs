@@ -1,18 +1,18 @@
 //! What a lock does during an outage or under overload, and how calls are retried.
 //!
-//! A [`Gate`] enforces a [`Policy`] before each acquire request. Renewals and releases never pass a gate, so a policy
-//! cannot cost a lease or strand a lock (R13 in `DESIGN.md`).
+//! A [`PolicyState`] enforces a [`Policy`] before each acquire request. Renewals and releases never pass a policy
+//! state, so a policy cannot cost a lease or strand a lock (R13 in `DESIGN.md`).
 
 mod breaker;
-mod gate;
 mod retry;
+mod state;
 
 use std::time::Duration;
 
 use self::breaker::BreakerSettings;
 pub(crate) use self::breaker::Probe;
-pub(crate) use self::gate::{Gate, Gates};
 pub use self::retry::Retry;
+pub(crate) use self::state::{PolicyState, PolicyStates};
 use crate::base::error::{Error, ErrorKind, Result};
 
 /// How long a queued waiter tolerates an unavailable store before it fails.

@@ -464,17 +464,18 @@ impl Lock {
             let what = format!("a value must be at most {max_length} bytes long, but this one has {length}");
             return Err(Error::new(ErrorKind::Invalid, what));
         }
-        let gate = |policy| core.gates.of(core.guarantees.engine, self.class, policy, &core.background);
+        let policy_state =
+            |policy| core.policy_states.of(core.guarantees.engine, self.class, policy, &core.background);
         let settings = Settings {
             ttl: check_ttl(self.ttl, &core.guarantees)?,
             renewal: self.renewal,
             value: self.value.clone(),
             meters: self.meters.clone(),
-            gate: self.policy.map(gate).transpose()?,
+            policy_state: self.policy.map(policy_state).transpose()?,
         };
         // Only exclusive holds can be passed from task to task.
         let queues = if self.mode == Mode::Exclusive && !self.for_election && !self.for_job {
-            Queues::Shared(core.queue(&key, self.mode, settings.gate.as_deref()))
+            Queues::Shared(core.queue(&key, self.mode, settings.policy_state.as_deref()))
         } else {
             Queues::Private(Arc::default())
         };
@@ -530,7 +531,8 @@ impl Lock {
     ) -> Result<Attempt> {
         let Prepared { queues, settings } = self.prepare()?;
         let core = self.tenure.core();
-        let _admission = settings.gate.as_ref().map_or(Ok(None), |gate| gate.begin())?;
+        let _admission =
+            settings.policy_state.as_ref().map_or(Ok(None), |policy_state| policy_state.begin())?;
         if wait_mode == WaitMode::TryOnce {
             core.releases.ended(core, self.key()?).await;
         }

@@ -9,7 +9,7 @@ use crate::base::observe::DEFAULT_CLASS;
 use crate::client::Tenure;
 use crate::contract::RateTake;
 use crate::core::rate::Limit;
-use crate::policy::{Gate, Policy};
+use crate::policy::{Policy, PolicyState};
 
 /// Users filter logs by target, so it does not follow the module path.
 const LOG_TARGET: &str = "tenure::rate_limit";
@@ -148,8 +148,8 @@ impl RateLimit {
     pub async fn try_take(&self, cost: u32) -> Result<RateDecision> {
         let decide = async {
             let take = self.take_of(cost)?;
-            let gate = self.gate()?;
-            let limit = self.limit(gate.as_ref())?;
+            let policy_state = self.policy_state()?;
+            let limit = self.limit(policy_state.as_ref())?;
             let reply = with_policy(&limit, limit.try_take(take)).await?;
             Ok(match reply {
                 Some(reply) => {
@@ -197,14 +197,14 @@ impl RateLimit {
     /// # Cancel safety
     /// The limit may have been reset.
     pub async fn reset(&self) -> Result<()> {
-        let reset = async { self.limit(self.gate()?.as_ref())?.reset().await };
+        let reset = async { self.limit(self.policy_state()?.as_ref())?.reset().await };
         reset.await.map_err(|error| self.with_context("reset", error))
     }
 
     async fn wait(&self, cost: u32, wait: Option<Duration>) -> Result<RateGrant> {
         let take = self.take_of(cost)?;
-        let gate = self.gate()?;
-        let limit = self.limit(gate.as_ref())?;
+        let policy_state = self.policy_state()?;
+        let limit = self.limit(policy_state.as_ref())?;
         let deadline = wait.map(|wait| limit.core.background.now() + wait);
         match with_policy(&limit, limit.take(take, deadline)).await? {
             Some(false) => {
@@ -232,14 +232,14 @@ impl RateLimit {
         take.check().map(|()| take)
     }
 
-    fn gate(&self) -> Result<Option<Arc<Gate>>> {
+    fn policy_state(&self) -> Result<Option<Arc<PolicyState>>> {
         let core = self.tenure.core();
-        let of = |policy| core.gates.of(core.guarantees.engine, self.class, policy, &core.background);
+        let of = |policy| core.policy_states.of(core.guarantees.engine, self.class, policy, &core.background);
         self.policy.map(of).transpose()
     }
 
-    fn limit<'a>(&'a self, gate: Option<&'a Arc<Gate>>) -> Result<Limit<'a>> {
-        Ok(Limit { core: self.tenure.core(), name: self.name.as_ref().map_err(Error::clone)?, gate })
+    fn limit<'a>(&'a self, policy_state: Option<&'a Arc<PolicyState>>) -> Result<Limit<'a>> {
+        Ok(Limit { core: self.tenure.core(), name: self.name.as_ref().map_err(Error::clone)?, policy_state })
     }
 
     fn with_context(&self, operation: &'static str, error: Error) -> Error {
@@ -253,10 +253,13 @@ impl RateLimit {
 
 /// Applies the policy's limits to a call. Returns `None` if the caller may continue without the store.
 async fn with_policy<T>(limit: &Limit<'_>, call: impl Future<Output = Result<T>>) -> Result<Option<T>> {
-    let _permit = limit.gate.map(|gate| gate.begin()).transpose()?;
+    let _permit = limit.policy_state.map(|policy_state| policy_state.begin()).transpose()?;
     match call.await {
         Err(error)
-            if error.is_outage() && limit.gate.is_some_and(|gate| gate.policy.degraded_limit().is_some()) =>
+            if error.is_outage()
+                && limit
+                    .policy_state
+                    .is_some_and(|policy_state| policy_state.policy.degraded_limit().is_some()) =>
         {
             tracing::warn!(target: LOG_TARGET, name = %limit.name, %error, "the store is unavailable; continuing without the rate limit");
             Ok(None)

@@ -8,15 +8,15 @@ use crate::base::key::Key;
 use crate::base::unpoisoned::Mutex;
 use crate::contract::Mode;
 use crate::core::{Core, FastMap};
-use crate::policy::Gate;
+use crate::policy::PolicyState;
 
 /// Identifies a local queue.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct QueueId {
     pub(crate) key: Key,
     pub(crate) mode: Mode,
-    /// Separates the queues of one key and mode. It is 0 for the shared queue of locks without a policy, the gate's
-    /// number for the shared queue of a policy, and unique for a private queue.
+    /// Separates the queues of one key and mode. It is 0 for the shared queue of locks without a policy, the policy
+    /// state's number for the shared queue of a policy, and unique for a private queue.
     number: u64,
 }
 
@@ -35,12 +35,17 @@ impl LocalQueues {
 }
 
 impl Core {
-    /// Returns the shared queue of a key, in which the tasks with the same gate take turns on one hold.
-    pub(crate) fn queue(self: &Arc<Self>, key: &Key, mode: Mode, gate: Option<&Gate>) -> Arc<LocalQueue> {
+    /// Returns the shared queue of a key, in which the tasks with the same policy state take turns on one hold.
+    pub(crate) fn queue(
+        self: &Arc<Self>,
+        key: &Key,
+        mode: Mode,
+        policy_state: Option<&PolicyState>,
+    ) -> Arc<LocalQueue> {
         self.get_or_create_queue(QueueId {
             key: key.clone(),
             mode,
-            number: gate.map_or(0, |gate| gate.number),
+            number: policy_state.map_or(0, |policy_state| policy_state.number),
         })
     }
 

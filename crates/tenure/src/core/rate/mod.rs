@@ -33,9 +33,9 @@ use crate::base::key::Key;
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
 use crate::contract::{RateReply, RateTake};
-use crate::policy::Gate;
+use crate::policy::PolicyState;
 
-/// A name, and the number of its policy's gate.
+/// A name, and the number of its policy's state.
 type QueueId = (Key, Option<u64>);
 
 pub(crate) struct RateLimits {
@@ -60,16 +60,16 @@ impl RateLimits {
 pub(crate) struct Limit<'a> {
     pub(crate) core: &'a Arc<Core>,
     pub(crate) name: &'a Key,
-    pub(crate) gate: Option<&'a Arc<Gate>>,
+    pub(crate) policy_state: Option<&'a Arc<PolicyState>>,
 }
 
 impl Limit<'_> {
     fn id(&self) -> QueueId {
-        (self.name.clone(), self.gate.map(|gate| gate.number))
+        (self.name.clone(), self.policy_state.map(|policy_state| policy_state.number))
     }
 
     fn outage_wait(&self) -> Duration {
-        self.gate.and_then(|gate| gate.policy.outage_wait()).unwrap_or_default()
+        self.policy_state.and_then(|policy_state| policy_state.policy.outage_wait()).unwrap_or_default()
     }
 
     /// Adds something to the name's queue, and makes sure that a task serves it.
@@ -82,7 +82,7 @@ impl Limit<'_> {
             task = Some(Task {
                 core: self.core.clone(),
                 id: id.clone(),
-                gate: self.gate.cloned(),
+                policy_state: self.policy_state.cloned(),
                 wakeup: wakeup.clone(),
             });
             Queue::new(wakeup, self.outage_wait())

@@ -14,7 +14,7 @@ use crate::contract::demand::{Callers, Demand};
 use crate::contract::{RateReply, RateRequest};
 use crate::core::Core;
 use crate::core::pause::watch_for_pause;
-use crate::policy::Gate;
+use crate::policy::PolicyState;
 
 /// The delay between two attempts during an outage. Jitter shortens it by up to half.
 const OUTAGE_RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -23,7 +23,7 @@ const OUTAGE_RETRY_DELAY: Duration = Duration::from_millis(200);
 pub(super) struct Task {
     pub(super) core: Arc<Core>,
     pub(super) id: QueueId,
-    pub(super) gate: Option<Arc<Gate>>,
+    pub(super) policy_state: Option<Arc<PolicyState>>,
     /// Also identifies the queue, which another may have replaced when this task is dropped.
     pub(super) wakeup: Arc<Notify>,
 }
@@ -63,15 +63,15 @@ impl Task {
     /// more. That can only waste units, unless it repeats a reset.
     async fn send(self: &Arc<Self>) {
         let background = &self.core.background;
-        let mut may_retry = self.gate.is_some();
+        let mut may_retry = self.policy_state.is_some();
         loop {
             let sent = background.now();
             let Some(request) = self.with_queue(|queue| queue.request(&self.id.0, sent)).flatten() else {
                 return;
             };
-            let replies = match &self.gate {
+            let replies = match &self.policy_state {
                 // The box keeps the tasks of other limits small.
-                Some(gate) => Box::pin(self.execute_under(gate, &request)).await,
+                Some(policy_state) => Box::pin(self.execute_under(policy_state, &request)).await,
                 None => self.execute(&request).await,
             };
             match replies {
@@ -94,18 +94,22 @@ impl Task {
     }
 
     /// Applies the circuit breaker to a request. A denial is a reply like any other.
-    async fn execute_under(self: &Arc<Self>, gate: &Gate, request: &RateRequest) -> Result<Vec<RateReply>> {
-        let _probe = gate.admit()?;
+    async fn execute_under(
+        self: &Arc<Self>,
+        policy_state: &PolicyState,
+        request: &RateRequest,
+    ) -> Result<Vec<RateReply>> {
+        let _probe = policy_state.admit()?;
         let sent = self.core.background.now();
         match watch_for_pause(&self.core.background, self.execute(request)).await {
             (Err(error), _) if self.is_withdrawn() => Err(error),
             (Err(error), true) if error.is_outage() => Err(error.inconclusive()),
             (Err(error), false) if error.is_outage() => {
-                gate.unanswered(sent, &error);
+                policy_state.unanswered(sent, &error);
                 Err(error)
             }
             (reply, _) => {
-                gate.answered();
+                policy_state.answered();
                 reply
             }
         }

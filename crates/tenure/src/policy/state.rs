@@ -1,7 +1,8 @@
 //! Enforces a policy before acquire requests.
 //!
-//! An acquire passes its gate twice. [`Gate::begin`] applies the concurrency and rate limits once per call, in the
-//! caller's task. [`Gate::admit`] applies the circuit breaker before each request, in the local queue's operation.
+//! An acquire consults its policy twice. [`PolicyState::begin`] applies the concurrency and rate limits once per
+//! call, in the caller's task. [`PolicyState::admit`] applies the circuit breaker before each request, in the local
+//! queue's operation.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,56 +13,57 @@ use super::breaker::{Breaker, Probe};
 use super::{Policy, QUEUE_OUTAGE_TIMEOUT};
 use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::observe::GateMeters;
+use crate::base::observe::PolicyMeters;
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
 
-/// The maximum number of gates per client. Policies should be constants, so a caller that creates one per attempt gets
-/// an error.
-const MAX_GATES: usize = 1000;
+/// The maximum number of policy states per client. Policies should be constants, so a caller that creates one per
+/// attempt gets an error.
+const MAX_POLICIES: usize = 1000;
 
-/// The gates of a client.
+/// The policy states of a client.
 #[derive(Debug, Default)]
-pub(crate) struct Gates(Mutex<HashMap<(&'static str, Policy), Arc<Gate>>>);
+pub(crate) struct PolicyStates(Mutex<HashMap<(&'static str, Policy), Arc<PolicyState>>>);
 
 /// The breaker and limits that the locks of one class and policy share.
 #[derive(Debug)]
-pub(crate) struct Gate {
+pub(crate) struct PolicyState {
     pub(crate) policy: Policy,
-    /// Part of the ID of this gate's local queues, so that tasks with different policies wait in different queues.
+    /// Part of the ID of this policy state's local queues, so that tasks with different policies wait in different
+    /// queues.
     pub(crate) number: u64,
     class: &'static str,
     background: Background,
-    meters: GateMeters,
+    meters: PolicyMeters,
     waiting: Option<Semaphore>,
     breaker: Option<Breaker>,
     #[cfg(feature = "rate-limit")]
     rate: Option<rate::Rate>,
 }
 
-impl Gates {
-    /// Returns the gate of a class and a policy, and creates it on first use.
+impl PolicyStates {
+    /// Returns the policy state of a class and a policy, and creates it on first use.
     pub(crate) fn of(
         &self,
         engine: &'static str,
         class: &'static str,
         policy: Policy,
         background: &Background,
-    ) -> Result<Arc<Gate>> {
+    ) -> Result<Arc<PolicyState>> {
         policy.check()?;
-        let mut gates = self.0.lock();
-        if let Some(gate) = gates.get(&(class, policy)) {
-            return Ok(gate.clone());
+        let mut policy_states = self.0.lock();
+        if let Some(policy_state) = policy_states.get(&(class, policy)) {
+            return Ok(policy_state.clone());
         }
-        if gates.len() >= MAX_GATES {
-            let what = format!("this client has {MAX_GATES} distinct policies, which is the maximum");
+        if policy_states.len() >= MAX_POLICIES {
+            let what = format!("this client has {MAX_POLICIES} distinct policies, which is the maximum");
             return Err(Error::new(ErrorKind::Full, what).advice("define each policy once, as a constant"));
         }
-        let meters = GateMeters::new(engine, class);
-        let gate = Arc::new(Gate {
+        let meters = PolicyMeters::new(engine, class);
+        let policy_state = Arc::new(PolicyState {
             policy,
             // These numbers count down, so that they do not collide with the numbers of private queues.
-            number: u64::MAX - gates.len() as u64,
+            number: u64::MAX - policy_states.len() as u64,
             class,
             background: background.clone(),
             waiting: policy.max_waiters.map(|limit| Semaphore::new(limit as usize)),
@@ -70,12 +72,12 @@ impl Gates {
             rate: policy.max_per_second.map(|limit| rate::new(limit, background)),
             meters,
         });
-        gates.insert((class, policy), gate.clone());
-        Ok(gate)
+        policy_states.insert((class, policy), policy_state.clone());
+        Ok(policy_state)
     }
 }
 
-impl Gate {
+impl PolicyState {
     /// Admits an attempt, which counts as in progress until the returned permit is dropped.
     pub(crate) fn begin(&self) -> Result<Option<SemaphorePermit<'_>>> {
         let permit = match &self.waiting {

@@ -13,7 +13,12 @@ from typing import Any
 Item = dict[str, Any]
 
 # Released types that have a new name. Their earlier names remain as aliases.
-RENAMED = {"Promises": "Guarantees"}
+RENAMED = {
+    "Promises": "Guarantees",
+    "Claim": "AcquireRequest",
+    "Doubt": "LossHints",
+    "Stake": "LockEntry",
+}
 
 
 def read_crate(path: str) -> Item:

@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tenure::engine::{
-    Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, RateReply, RateRequest, Record,
-    RecordPage, Released, Renewed, Stake, View,
+    AcquireRequest, Answer, Busy, Cursor, Engine, Grant, LockEntry, LossHints, Page, PrunePage, RateReply,
+    RateRequest, Record, RecordPage, Released, Renewed, View,
 };
 use tenure::{Guarantees, Key, Result};
 
@@ -84,47 +84,54 @@ impl Engine for Chaos {
         self.inner.promises()
     }
 
-    async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        let request = (claim.clone(), self.connection.clone(), self.connection.draw_wake_fault());
-        let answer = self.send(Copies::Immediate, request, |inner, (claim, connection, fault)| async move {
-            Ok(match inner.claim(&claim).await? {
-                Answer::Busy(busy) => {
-                    Answer::Busy(Busy { wake: with_fault(connection, busy.wake, fault), ..busy })
-                }
-                granted => granted,
-            })
-        });
+    async fn claim(&self, acquire: &AcquireRequest) -> Result<Answer> {
+        let request = (acquire.clone(), self.connection.clone(), self.connection.draw_wake_fault());
+        let answer =
+            self.send(Copies::Immediate, request, |inner, (acquire, connection, fault)| async move {
+                Ok(match inner.claim(&acquire).await? {
+                    Answer::Busy(busy) => {
+                        Answer::Busy(Busy { wake: with_fault(connection, busy.wake, fault), ..busy })
+                    }
+                    granted => granted,
+                })
+            });
         answer.await?
     }
 
-    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
-        let update = |inner: Arc<dyn Engine>, (stake, value): (Stake, Vec<u8>)| async move {
-            inner.update_lock(&stake, &value).await
+    async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
+        let update = |inner: Arc<dyn Engine>, (entry, value): (LockEntry, Vec<u8>)| async move {
+            inner.update_lock(&entry, &value).await
         };
-        self.send(Copies::Immediate, (stake.clone(), value.to_vec()), update).await?
+        self.send(Copies::Immediate, (entry.clone(), value.to_vec()), update).await?
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {
-        let answers = self
-            .send(Copies::Late, stakes.to_vec(), |inner, stakes| async move { inner.renew(&stakes).await });
-        answers.await.unwrap_or_else(|error| stakes.iter().map(|_| Renewed::Unknown(error.clone())).collect())
+    async fn renew(&self, entries: &[LockEntry]) -> Vec<Renewed> {
+        let answers =
+            self.send(
+                Copies::Late,
+                entries.to_vec(),
+                |inner, entries| async move { inner.renew(&entries).await },
+            );
+        answers
+            .await
+            .unwrap_or_else(|error| entries.iter().map(|_| Renewed::Unknown(error.clone())).collect())
     }
 
-    async fn renew_once(&self, stakes: &[Stake]) -> Vec<Renewed> {
+    async fn renew_once(&self, entries: &[LockEntry]) -> Vec<Renewed> {
         let renew =
-            |inner: Arc<dyn Engine>, stakes: Vec<Stake>| async move { inner.renew_once(&stakes).await };
-        let answers = self.send(Copies::Late, stakes.to_vec(), renew).await;
-        answers.unwrap_or_else(|error| stakes.iter().map(|_| Renewed::Unknown(error.clone())).collect())
+            |inner: Arc<dyn Engine>, entries: Vec<LockEntry>| async move { inner.renew_once(&entries).await };
+        let answers = self.send(Copies::Late, entries.to_vec(), renew).await;
+        answers.unwrap_or_else(|error| entries.iter().map(|_| Renewed::Unknown(error.clone())).collect())
     }
 
-    async fn release(&self, stake: &Stake) -> Result<Released> {
-        self.send(Copies::Late, stake.clone(), |inner, stake| async move { inner.release(&stake).await })
+    async fn release(&self, entry: &LockEntry) -> Result<Released> {
+        self.send(Copies::Late, entry.clone(), |inner, entry| async move { inner.release(&entry).await })
             .await?
     }
 
-    async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        let note = |inner: Arc<dyn Engine>, (stake, record)| async move { inner.note(&stake, &record).await };
-        self.send(Copies::Late, (stake.clone(), record.clone()), note).await?
+    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+        let note = |inner: Arc<dyn Engine>, (entry, record)| async move { inner.note(&entry, &record).await };
+        self.send(Copies::Late, (entry.clone(), record.clone()), note).await?
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
@@ -162,8 +169,8 @@ impl Engine for Chaos {
         self.inner.prune(idle, after).await
     }
 
-    fn renewal_group(&self, stake: &Stake) -> u64 {
-        self.inner.renewal_group(stake)
+    fn renewal_group(&self, entry: &LockEntry) -> u64 {
+        self.inner.renewal_group(entry)
     }
 
     async fn rate_limit(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
@@ -178,7 +185,7 @@ impl Engine for Chaos {
         self.inner.takeover_delay()
     }
 
-    fn on_doubt(&self, doubt: Doubt) {
-        self.inner.on_doubt(doubt);
+    fn on_doubt(&self, hints: LossHints) {
+        self.inner.on_doubt(hints);
     }
 }

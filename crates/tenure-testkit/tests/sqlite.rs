@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 use tenure::engine::sqlite::{Sqlite, url_of};
-use tenure::engine::{Answer, Claim, Engine, Mode};
+use tenure::engine::{AcquireRequest, Answer, Engine, Mode};
 use tenure::{Background, ErrorKind, Key, Lease, Lock, Owner, Tenure};
 use tenure_testkit::harness::{Harness as _, SqliteHarness};
 use tenure_testkit::patience::{HANG, until};
@@ -101,8 +101,9 @@ async fn a_copied_liveness_descriptor_keeps_the_lock() {
     let engine = Sqlite::at(file.path(), &background).await.unwrap();
     let key = Key::new(KEY).unwrap();
     let owner = Owner::from_id(7);
-    let claim = Claim { key, owner, mode: Mode::Exclusive, term: LONG, value: Vec::new(), join: false };
-    assert!(matches!(engine.claim(&claim).await, Ok(Answer::Granted(_))));
+    let request =
+        AcquireRequest { key, owner, mode: Mode::Exclusive, term: LONG, value: Vec::new(), join: false };
+    assert!(matches!(engine.claim(&request).await, Ok(Answer::Granted(_))));
     let copy = engine.liveness().as_fd().try_clone_to_owned().unwrap();
     let mut child = Command::new("sleep").arg("600").stdin(Stdio::from(copy)).spawn().unwrap();
     drop(engine);

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use tenure::engine::{Mode, Stake};
+use tenure::engine::{LockEntry, Mode};
 use tenure::{Lease, Result, Tenure};
 
 const TTL: Duration = Duration::from_millis(600);
@@ -47,8 +47,8 @@ async fn remove(tenure: &Tenure, lease: &Lease) {
     tokio::time::sleep(TTL / 2).await;
     let key = lease.key().clone();
     let owner = lease.owner();
-    let stake = Stake { key, owner, mode: Mode::Exclusive, term: TTL, raw: Some(lease.token().raw()) };
-    match tenure.engine().release(&stake).await {
+    let entry = LockEntry { key, owner, mode: Mode::Exclusive, term: TTL, raw: Some(lease.token().raw()) };
+    match tenure.engine().release(&entry).await {
         Ok(_) => println!("an operator removed the lock"),
         Err(error) => println!("the operator failed: {error}"),
     }

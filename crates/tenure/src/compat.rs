@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use crate::contract::{AcquireRequest, LockEntry};
 use crate::primitives::once::run::final_state;
 use crate::testing::Store;
 use crate::{
@@ -12,8 +13,10 @@ use crate::{
     Released, Result, Retry, Run, RwLock, Tenure, View,
 };
 
-// This alias stays visible, because semver checks take a trait for sealed if it returns a type with a hidden path.
+// These aliases stay visible, because semver checks take a trait for sealed if it uses a type with a hidden path.
 pub use crate::Guarantees as Promises;
+pub use crate::engine::{AcquireRequest as Claim, LockEntry as Stake, LossHints as Doubt};
+
 pub use crate::Leadership as Office;
 // The documentation shows these items only in `engine`.
 pub use crate::engine::{
@@ -89,6 +92,15 @@ impl Tenure {
     #[must_use]
     pub fn promises(&self) -> &Guarantees {
         self.guarantees()
+    }
+}
+
+impl AcquireRequest {
+    /// The earlier name of [`lock_entry`](AcquireRequest::lock_entry).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stake(&self) -> LockEntry {
+        self.lock_entry()
     }
 }
 

@@ -9,19 +9,6 @@
 //! - To list the engines of this build and their guarantees, call [`known`].
 //! - To write or wrap an engine, implement [`Engine`], and run the suite of `tenure-testkit` against it. A store
 //!   with compare-and-swap needs only the smaller trait of the module `cas`. [`register`] gives the engine a URL.
-//!
-//! # Terms
-//!
-//! | Usual term | In this module |
-//! | --- | --- |
-//! | acquire request | [`Claim`] |
-//! | a held lock or a queue entry | [`Stake`] |
-//! | TTL | the `term` fields |
-//! | fencing token, as the store issues it | the `raw` fields |
-//! | wakeup | [`Wake`], [`Woken`] |
-//! | loss hint | [`Doubt`] |
-//! | run record | [`Record`], [`Engine::note`] |
-//! | inspecting a key | [`Engine::look`], [`View`] |
 
 // This file only gathers the public paths. No other module of the crate imports anything from it but an engine.
 
@@ -49,10 +36,12 @@ pub use crate::base::key::Owner;
 pub use crate::base::time::{Moment, drift, pushed_term, refresh_interval};
 #[doc(hidden)]
 pub use crate::compat::MAX_OFFICE_VALUE_BYTES;
+#[doc(no_inline)]
+pub use crate::compat::{Claim, Doubt, Stake};
 pub use crate::contract::{
-    Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Holder, MAX_LEADER_VALUE_BYTES, MOST_RENEWED, Mode,
-    Page, PrunePage, RateReply, RateRequest, RateTake, Record, RecordPage, Released, Renewed, Stake, View,
-    Wake, Woken,
+    AcquireRequest, Answer, Busy, Cursor, Engine, Grant, Holder, LockEntry, LossHints,
+    MAX_LEADER_VALUE_BYTES, MOST_RENEWED, Mode, Page, PrunePage, RateReply, RateRequest, RateTake, Record,
+    RecordPage, Released, Renewed, View, Wake, Woken,
 };
 #[cfg(feature = "_servers")]
 pub use crate::engine_common::credentials::Credentials;

@@ -26,8 +26,8 @@ use async_trait::async_trait;
 
 use crate::base::unpoisoned::Mutex;
 use crate::contract::{
-    Answer, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, RateReply, RateRequest, Record,
-    RecordPage, Released, Renewed, Stake, View,
+    AcquireRequest, Answer, Cursor, Engine, Grant, LockEntry, LossHints, Mode, Page, PrunePage, RateReply,
+    RateRequest, Record, RecordPage, Released, Renewed, View,
 };
 use crate::engine::memory::Memory;
 use crate::{Background, Error, ErrorKind, Guarantees, Key, Result, Tenure};
@@ -42,7 +42,7 @@ struct Shared {
     memory: Memory,
     answers: AtomicBool,
     clients: AtomicU64,
-    loss_hint_callbacks: Mutex<Vec<Doubt>>,
+    loss_hint_callbacks: Mutex<Vec<LossHints>>,
 }
 
 impl Store {
@@ -98,9 +98,9 @@ impl Store {
     pub async fn take_away(&self, key: &str) -> Result<()> {
         let key = Key::new(key)?;
         for owner in self.0.memory.peek(&key).0 {
-            let stake =
-                Stake { key: key.clone(), owner, mode: Mode::Exclusive, term: Duration::ZERO, raw: None };
-            let _ = self.0.memory.release(&stake).await?;
+            let entry =
+                LockEntry { key: key.clone(), owner, mode: Mode::Exclusive, term: Duration::ZERO, raw: None };
+            let _ = self.0.memory.release(&entry).await?;
             let loss_hint_callbacks = self.0.loss_hint_callbacks.lock();
             for callback in loss_hint_callbacks.iter() {
                 callback.tell(owner);
@@ -133,27 +133,27 @@ impl Engine for Connection {
         self.memory.promises()
     }
 
-    async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        self.if_available()?.claim(claim).await
+    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
+        self.if_available()?.claim(request).await
     }
 
-    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
-        self.if_available()?.update_lock(stake, value).await
+    async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
+        self.if_available()?.update_lock(entry, value).await
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {
+    async fn renew(&self, entries: &[LockEntry]) -> Vec<Renewed> {
         match self.if_available() {
-            Ok(memory) => memory.renew(stakes).await,
-            Err(error) => stakes.iter().map(|_| Renewed::Unknown(error.clone())).collect(),
+            Ok(memory) => memory.renew(entries).await,
+            Err(error) => entries.iter().map(|_| Renewed::Unknown(error.clone())).collect(),
         }
     }
 
-    async fn release(&self, stake: &Stake) -> Result<Released> {
-        self.if_available()?.release(stake).await
+    async fn release(&self, entry: &LockEntry) -> Result<Released> {
+        self.if_available()?.release(entry).await
     }
 
-    async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        self.if_available()?.note(stake, record).await
+    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+        self.if_available()?.note(entry, record).await
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
@@ -184,7 +184,7 @@ impl Engine for Connection {
         self.if_available()?.time(key).await
     }
 
-    fn on_doubt(&self, doubt: Doubt) {
-        self.store.loss_hint_callbacks.lock().push(doubt);
+    fn on_doubt(&self, hints: LossHints) {
+        self.store.loss_hint_callbacks.lock().push(hints);
     }
 }

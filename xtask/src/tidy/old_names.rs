@@ -7,7 +7,8 @@ use super::report_lines;
 const COMPAT_MODULE: &str = "crates/tenure/src/compat.rs";
 
 /// The constants and the aliases. Clippy can ban only functions, and types under all their names.
-const NAMES: [&str; 4] = ["DEFAULT_TERM", "MAX_OFFICE_VALUE_BYTES", "Office", "Promises"];
+const NAMES: [&str; 7] =
+    ["Claim", "DEFAULT_TERM", "Doubt", "MAX_OFFICE_VALUE_BYTES", "Office", "Promises", "Stake"];
 
 /// A released variant, which cannot get another name.
 const PUBLIC_VARIANT: &str = "Guise::Office";

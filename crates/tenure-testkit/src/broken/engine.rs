@@ -11,8 +11,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::FutureExt as _;
 use tenure::engine::{
-    Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, RateReply, RateRequest, Record,
-    RecordPage, Released, Renewed, Stake, View, Wake, Woken,
+    AcquireRequest, Answer, Busy, Cursor, Engine, Grant, LockEntry, LossHints, Mode, Page, PrunePage,
+    RateReply, RateRequest, Record, RecordPage, Released, Renewed, View, Wake, Woken,
 };
 use tenure::unpoisoned::Mutex;
 use tenure::{Error, Guarantees, Key, Owner, Result, pushed_term, refresh_interval};
@@ -25,7 +25,7 @@ use super::Broken;
 #[derive(Default)]
 pub(super) struct State {
     /// The last acquire request of each owner.
-    claims: HashMap<Owner, Claim>,
+    requests: HashMap<Owner, AcquireRequest>,
     /// The owners whose later requests the mistake changes.
     affected: HashSet<Owner>,
     /// The waiters that the mistake wakes itself, in order.
@@ -42,7 +42,7 @@ pub(super) struct State {
     counters: HashMap<Key, Counter>,
 }
 
-type Waiter = (Claim, oneshot::Sender<Woken>);
+type Waiter = (AcquireRequest, oneshot::Sender<Woken>);
 
 #[derive(Default)]
 struct Counter {
@@ -73,67 +73,67 @@ impl Engine for BrokenEngine {
         self.inner.promises()
     }
 
-    async fn claim(&self, claim: &Claim) -> Result<Answer> {
+    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
         if self.broken == Broken::DowngradeWithGap
-            && claim.mode == Mode::Shared
-            && mode_of(claim.owner, &self.inner.look(&claim.key).await?) == Some(Mode::Exclusive)
+            && request.mode == Mode::Shared
+            && mode_of(request.owner, &self.inner.look(&request.key).await?) == Some(Mode::Exclusive)
         {
-            return self.release_and_claim(claim).await;
+            return self.release_and_claim(request).await;
         }
         let sent = Instant::now();
-        let reply = self.inner.claim(&self.before_claim(claim)).await;
+        let reply = self.inner.claim(&self.before_claim(request)).await;
         if matches!(self.broken, Broken::NoUndoAfterTimeout | Broken::OwnerReusedAfterUndo)
             && reply.as_ref().is_err_and(Error::may_have_taken_effect)
         {
-            self.state().affected.insert(claim.owner);
+            self.state().affected.insert(request.owner);
         }
-        Ok(self.after_claim(claim, reply?, sent))
+        Ok(self.after_claim(request, reply?, sent))
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {
+    async fn renew(&self, entries: &[LockEntry]) -> Vec<Renewed> {
         let mut replies = Vec::new();
         if self.broken == Broken::ReadersPassWriter {
-            for stake in stakes {
-                if self.is_waiter(stake) && self.admit_writer(&stake.key).await.is_ok() {
-                    replies.push(still_waiting(stake));
+            for entry in entries {
+                if self.is_waiter(entry) && self.admit_writer(&entry.key).await.is_ok() {
+                    replies.push(still_waiting(entry));
                 } else {
-                    replies.extend(self.inner.renew(std::slice::from_ref(stake)).await);
+                    replies.extend(self.inner.renew(std::slice::from_ref(entry)).await);
                 }
             }
             return replies;
         }
         let sent = Instant::now();
-        let aliased: Vec<Stake> = stakes.iter().map(|stake| self.aliased(stake)).collect();
-        for (stake, reply) in stakes.iter().zip(self.inner.renew(&aliased).await) {
-            replies.push(self.after_renewal(stake, reply, sent).await);
+        let aliased: Vec<LockEntry> = entries.iter().map(|entry| self.aliased(entry)).collect();
+        for (entry, reply) in entries.iter().zip(self.inner.renew(&aliased).await) {
+            replies.push(self.after_renewal(entry, reply, sent).await);
         }
         replies
     }
 
     /// The mistakes in renewals apply here too, even though `renew` makes a lock on SQLite last longer.
-    async fn renew_once(&self, stakes: &[Stake]) -> Vec<Renewed> {
-        self.renew(stakes).await
+    async fn renew_once(&self, entries: &[LockEntry]) -> Vec<Renewed> {
+        self.renew(entries).await
     }
 
-    async fn release(&self, stake: &Stake) -> Result<Released> {
+    async fn release(&self, entry: &LockEntry) -> Result<Released> {
         match self.broken {
             // The client assumes that a request that timed out had no effect.
-            Broken::NoUndoAfterTimeout if self.is_affected(stake) => return Ok(Released::WasLost),
-            Broken::ReadersPassWriter if self.remove_waiter(stake).is_some() => {
+            Broken::NoUndoAfterTimeout if self.is_affected(entry) => return Ok(Released::WasLost),
+            Broken::ReadersPassWriter if self.remove_waiter(entry).is_some() => {
                 return Ok(Released::Released);
             }
             _ => {}
         }
-        for owner in self.wrongly_released(stake).await? {
-            let _ = self.inner.release(&Stake { owner, ..stake.clone() }).await?;
+        for owner in self.wrongly_released(entry).await? {
+            let _ = self.inner.release(&LockEntry { owner, ..entry.clone() }).await?;
         }
-        let reply = self.inner.release(&self.aliased(stake)).await?;
-        self.after_release(stake).await?;
+        let reply = self.inner.release(&self.aliased(entry)).await?;
+        self.after_release(entry).await?;
         Ok(if self.broken == Broken::ReleaseWithoutOwnerCheck { Released::Released } else { reply })
     }
 
-    async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        self.inner.note(stake, record).await
+    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+        self.inner.note(entry, record).await
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
@@ -156,8 +156,8 @@ impl Engine for BrokenEngine {
         self.inner.prune(idle, after).await
     }
 
-    fn renewal_group(&self, stake: &Stake) -> u64 {
-        self.inner.renewal_group(stake)
+    fn renewal_group(&self, entry: &LockEntry) -> u64 {
+        self.inner.renewal_group(entry)
     }
 
     async fn rate_limit(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
@@ -172,47 +172,47 @@ impl Engine for BrokenEngine {
         self.inner.takeover_delay()
     }
 
-    fn on_doubt(&self, doubt: Doubt) {
-        self.inner.on_doubt(doubt);
+    fn on_doubt(&self, hints: LossHints) {
+        self.inner.on_doubt(hints);
     }
 }
 
 impl BrokenEngine {
     /// Returns the acquire request that the store receives.
-    fn before_claim(&self, claim: &Claim) -> Claim {
-        let mut claim = claim.clone();
+    fn before_claim(&self, request: &AcquireRequest) -> AcquireRequest {
+        let mut request = request.clone();
         let mut state = self.state();
-        match (self.broken, claim.mode) {
+        match (self.broken, request.mode) {
             (Broken::PushedGrantWithoutShortTerm | Broken::ClaimResentAfterRelease, _) => {
-                state.claims.insert(claim.owner, claim.clone());
+                state.requests.insert(request.owner, request.clone());
             }
             // Writers are not queued: each retries after a departure, and readers enter meanwhile.
-            (Broken::ReadersPassWriter, Mode::Exclusive) => claim.join = false,
+            (Broken::ReadersPassWriter, Mode::Exclusive) => request.join = false,
             (Broken::PermitsWithoutWeight, Mode::Permits { of, .. }) => {
-                claim.mode = Mode::Permits { take: 1, of }
+                request.mode = Mode::Permits { take: 1, of }
             }
             // This imitates a plain counter, to which the permits of a dead holder never return.
-            (Broken::PermitsWithoutTerm, Mode::Permits { .. }) => claim.term = self.promises().longest_term,
+            (Broken::PermitsWithoutTerm, Mode::Permits { .. }) => request.term = self.promises().longest_term,
             // The client uses one owner ID per key instead of one per acquisition.
             (Broken::OwnerReusedAfterUndo, _) => {
-                let undone = state.undone.get_mut(&claim.key).and_then(Vec::pop);
-                let alias = state.aliases.entry(claim.owner).or_insert(claim.owner);
+                let undone = state.undone.get_mut(&request.key).and_then(Vec::pop);
+                let alias = state.aliases.entry(request.owner).or_insert(request.owner);
                 *alias = undone.unwrap_or(*alias);
-                claim.owner = *alias;
+                request.owner = *alias;
             }
             // Tokens follow the order of the requests, which can differ from the order of the grants.
             (Broken::TokenMintedBeforeTheGrant, _) => {
                 let next = state.tokens.len() as u64 + 1;
-                state.tokens.entry(claim.owner).or_insert(next);
+                state.tokens.entry(request.owner).or_insert(next);
             }
             _ => {}
         }
-        claim
+        request
     }
 
     /// Returns the reply that the client receives.
-    fn after_claim(&self, claim: &Claim, reply: Answer, sent: Instant) -> Answer {
-        let takes_permits = matches!(claim.mode, Mode::Permits { .. });
+    fn after_claim(&self, request: &AcquireRequest, reply: Answer, sent: Instant) -> Answer {
+        let takes_permits = matches!(request.mode, Mode::Permits { .. });
         match (self.broken, reply) {
             // Counting from the reply is equivalent to a TTL that is longer by the round trip.
             (Broken::ValidityAfterReply, Answer::Granted(grant)) => {
@@ -223,7 +223,7 @@ impl BrokenEngine {
             }
             (Broken::CounterRestarts, reply) => {
                 let engine = self.clone();
-                let key = claim.key.clone();
+                let key = request.key.clone();
                 change_grants(reply, move |grant| {
                     let mut state = engine.state();
                     let counter = state.counters.entry(key).or_default();
@@ -232,31 +232,31 @@ impl BrokenEngine {
                 })
             }
             (Broken::TokenMintedBeforeTheGrant, reply) => {
-                let raw = self.state().tokens[&claim.owner];
+                let raw = self.state().tokens[&request.owner];
                 change_grants(reply, move |grant| Grant { raw, ..grant })
             }
             (Broken::PermitsWithoutTerm, Answer::Granted(grant)) if takes_permits => {
-                self.state().affected.insert(claim.owner);
-                Answer::Granted(Grant { term: claim.term, ..grant })
+                self.state().affected.insert(request.owner);
+                Answer::Granted(Grant { term: request.term, ..grant })
             }
             (Broken::ReadersPassWriter, Answer::Busy(busy))
-                if claim.mode == Mode::Exclusive && claim.join =>
+                if request.mode == Mode::Exclusive && request.join =>
             {
-                Answer::Busy(Busy { ahead: Some(0), wake: self.add_waiter(claim), ..busy })
+                Answer::Busy(Busy { ahead: Some(0), wake: self.add_waiter(request), ..busy })
             }
             (Broken::PermitWakesEveryone, reply) if !takes_permits => reply,
             (_, Answer::Busy(busy)) if busy.ahead.is_some() => {
-                Answer::Busy(Busy { wake: self.change_wake(claim, busy.wake), ..busy })
+                Answer::Busy(Busy { wake: self.change_wake(request, busy.wake), ..busy })
             }
             (_, reply) => reply,
         }
     }
 
     /// Returns the wakeup that a waiter's client receives.
-    fn change_wake(&self, claim: &Claim, mut wake: Wake) -> Wake {
+    fn change_wake(&self, request: &AcquireRequest, mut wake: Wake) -> Wake {
         let engine = self.clone();
-        let key = claim.key.clone();
-        let owner = claim.owner;
+        let key = request.key.clone();
+        let owner = request.owner;
         match self.broken {
             // The wakeup is received but not passed on.
             Broken::WaiterNotWoken => {
@@ -267,7 +267,7 @@ impl BrokenEngine {
                 })
             }
             Broken::EveryoneWoken | Broken::PermitWakesEveryone => {
-                let departure = self.add_waiter(claim);
+                let departure = self.add_waiter(request);
                 Wake::new(async move {
                     tokio::select! {
                         biased;
@@ -281,7 +281,7 @@ impl BrokenEngine {
             }
             // Two waiters share a channel, and neither checks whom a message is for.
             Broken::PushCountedTwice => {
-                let misdelivered = self.add_waiter(claim);
+                let misdelivered = self.add_waiter(request);
                 Wake::new(async move {
                     tokio::select! {
                         biased;
@@ -300,45 +300,45 @@ impl BrokenEngine {
     }
 
     /// Returns the renewal's reply that the client receives.
-    async fn after_renewal(&self, stake: &Stake, reply: Renewed, sent: Instant) -> Renewed {
+    async fn after_renewal(&self, entry: &LockEntry, reply: Renewed, sent: Instant) -> Renewed {
         match (self.broken, reply) {
             (Broken::ValidityAfterReply, Renewed::Kept(ttl)) => Renewed::Kept(ttl + sent.elapsed()),
             (Broken::NoAllowance, Renewed::Kept(ttl)) => Renewed::Kept(without_allowance(ttl)),
-            (Broken::RenewalAlwaysKept, Renewed::Lost) => Renewed::Kept(stake.term),
+            (Broken::RenewalAlwaysKept, Renewed::Lost) => Renewed::Kept(entry.term),
             // This imitates a renewal with `SET` instead of `PEXPIRE`.
             (Broken::RenewalRecreates, Renewed::Lost) => {
-                let Stake { key, owner, mode, term: ttl, .. } = stake.clone();
-                let claim = Claim { key, owner, mode, term: ttl, value: Vec::new(), join: false };
-                match self.inner.claim(&claim).await {
+                let LockEntry { key, owner, mode, term: ttl, .. } = entry.clone();
+                let request = AcquireRequest { key, owner, mode, term: ttl, value: Vec::new(), join: false };
+                match self.inner.claim(&request).await {
                     Ok(Answer::Granted(grant)) => Renewed::Kept(grant.term),
                     _ => Renewed::Lost,
                 }
             }
-            (Broken::PermitsWithoutTerm, Renewed::Kept(_)) if self.is_affected(stake) => {
-                Renewed::Kept(stake.term)
+            (Broken::PermitsWithoutTerm, Renewed::Kept(_)) if self.is_affected(entry) => {
+                Renewed::Kept(entry.term)
             }
-            (Broken::WaiterNotWoken, Renewed::Kept(_)) if self.is_affected(stake) => still_waiting(stake),
+            (Broken::WaiterNotWoken, Renewed::Kept(_)) if self.is_affected(entry) => still_waiting(entry),
             (_, reply) => reply,
         }
     }
 
     /// Returns the owners that a release wrongly removes before its own.
-    async fn wrongly_released(&self, stake: &Stake) -> Result<Vec<Owner>> {
+    async fn wrongly_released(&self, entry: &LockEntry) -> Result<Vec<Owner>> {
         let holders = |view: View| view.holders.into_iter().filter_map(|holder| holder.owner);
         Ok(match self.broken {
             // This imitates a release with a plain `DEL`.
-            Broken::ReleaseWithoutOwnerCheck => holders(self.inner.look(&stake.key).await?).collect(),
+            Broken::ReleaseWithoutOwnerCheck => holders(self.inner.look(&entry.key).await?).collect(),
             // The first reader that leaves deletes the whole set of readers.
             Broken::OneReaderFreesAll => {
-                let view = self.inner.look(&stake.key).await?;
-                let reads = mode_of(stake.owner, &view) == Some(Mode::Shared);
-                holders(view).filter(|owner| reads && *owner != stake.owner).collect()
+                let view = self.inner.look(&entry.key).await?;
+                let reads = mode_of(entry.owner, &view) == Some(Mode::Shared);
+                holders(view).filter(|owner| reads && *owner != entry.owner).collect()
             }
             // The head is removed from the queue before the handoff.
             Broken::HeadIsSkipped => {
-                let view = self.inner.look(&stake.key).await?;
+                let view = self.inner.look(&entry.key).await?;
                 match view.waiters[..] {
-                    [head, _, ..] if mode_of(stake.owner, &view).is_some() => vec![head],
+                    [head, _, ..] if mode_of(entry.owner, &view).is_some() => vec![head],
                     _ => Vec::new(),
                 }
             }
@@ -346,49 +346,51 @@ impl BrokenEngine {
         })
     }
 
-    async fn after_release(&self, stake: &Stake) -> Result<()> {
+    async fn after_release(&self, entry: &LockEntry) -> Result<()> {
         match self.broken {
             // The handoff grants the full TTL, so a dead waiter blocks the key for all of it.
             Broken::PushedGrantWithoutShortTerm => {
-                for holder in self.inner.look(&stake.key).await?.holders {
+                for holder in self.inner.look(&entry.key).await?.holders {
                     let Some(owner) = holder.owner else { continue };
-                    let Some(ttl) = self.state().claims.get(&owner).map(|claim| claim.term) else {
+                    let Some(ttl) = self.state().requests.get(&owner).map(|request| request.term) else {
                         continue;
                     };
-                    self.inner.renew(&[Stake { owner, mode: holder.mode, term: ttl, ..stake.clone() }]).await;
+                    self.inner
+                        .renew(&[LockEntry { owner, mode: holder.mode, term: ttl, ..entry.clone() }])
+                        .await;
                 }
             }
             // This imitates a retry that is unaware of the release.
             Broken::ClaimResentAfterRelease => {
-                let Some(claim) = self.state().claims.remove(&stake.owner) else { return Ok(()) };
-                self.inner.claim(&Claim { join: false, ..claim }).await?;
+                let Some(request) = self.state().requests.remove(&entry.owner) else { return Ok(()) };
+                self.inner.claim(&AcquireRequest { join: false, ..request }).await?;
             }
-            Broken::OwnerReusedAfterUndo if self.state().affected.remove(&stake.owner) => {
-                let Stake { key, owner, .. } = self.aliased(stake);
+            Broken::OwnerReusedAfterUndo if self.state().affected.remove(&entry.owner) => {
+                let LockEntry { key, owner, .. } = self.aliased(entry);
                 self.state().undone.entry(key).or_default().push(owner);
             }
             // The counter is stored in the lock, and is deleted with it.
-            Broken::CounterRestarts if self.inner.look(&stake.key).await?.holders.is_empty() => {
+            Broken::CounterRestarts if self.inner.look(&entry.key).await?.holders.is_empty() => {
                 let mut state = self.state();
-                let counter = state.counters.entry(stake.key.clone()).or_default();
+                let counter = state.counters.entry(entry.key.clone()).or_default();
                 counter.base = counter.last;
             }
             Broken::EveryoneWoken | Broken::PermitWakesEveryone => {
-                for (_, sender) in self.state().waiters.remove(&stake.key).unwrap_or_default() {
+                for (_, sender) in self.state().waiters.remove(&entry.key).unwrap_or_default() {
                     // The waiter may be gone.
                     let _ = sender.send(Woken::Ask);
                 }
             }
-            Broken::ReadersPassWriter => self.admit_writer(&stake.key).await?,
+            Broken::ReadersPassWriter => self.admit_writer(&entry.key).await?,
             _ => {}
         }
         Ok(())
     }
 
     /// Releases the write lock, and then acquires a read lock.
-    async fn release_and_claim(&self, claim: &Claim) -> Result<Answer> {
-        let _ = self.inner.release(&claim.stake()).await?;
-        let grant = match self.inner.claim(&Claim { join: true, ..claim.clone() }).await? {
+    async fn release_and_claim(&self, request: &AcquireRequest) -> Result<Answer> {
+        let _ = self.inner.release(&request.lock_entry()).await?;
+        let grant = match self.inner.claim(&AcquireRequest { join: true, ..request.clone() }).await? {
             Answer::Granted(grant) => grant,
             Answer::Busy(busy) => match busy.wake.await {
                 Woken::Granted(grant) => grant,
@@ -401,12 +403,12 @@ impl BrokenEngine {
     /// Tries to acquire the key for the first of the writers that wait outside the store's queue.
     async fn admit_writer(&self, key: &Key) -> Result<()> {
         let next = self.state().waiters.get(key).and_then(|waiters| Some(waiters.first()?.0.clone()));
-        let Some(claim) = next else { return Ok(()) };
-        let short = Claim { term: pushed_term(claim.term), join: false, ..claim };
+        let Some(request) = next else { return Ok(()) };
+        let short = AcquireRequest { term: pushed_term(request.term), join: false, ..request };
         let Answer::Granted(grant) = self.inner.claim(&short).await? else { return Ok(()) };
         let woken = Woken::Granted(Grant { made: false, ..grant });
-        if self.remove_waiter(&short.stake()).is_none_or(|(_, sender)| sender.send(woken).is_err()) {
-            let _ = self.inner.release(&short.stake()).await?;
+        if self.remove_waiter(&short.lock_entry()).is_none_or(|(_, sender)| sender.send(woken).is_err()) {
+            let _ = self.inner.release(&short.lock_entry()).await?;
         }
         Ok(())
     }
@@ -414,16 +416,16 @@ impl BrokenEngine {
     fn notify_another(&self, key: &Key, owner: Owner, woken: Woken) {
         let mut state = self.state();
         let Some(waiters) = state.waiters.get_mut(key) else { return };
-        waiters.retain(|(claim, sender)| claim.owner != owner && !sender.is_closed());
+        waiters.retain(|(request, sender)| request.owner != owner && !sender.is_closed());
         if !waiters.is_empty() {
             let (_, sender) = waiters.remove(0);
             let _ = sender.send(woken);
         }
     }
 
-    fn add_waiter(&self, claim: &Claim) -> Wake {
+    fn add_waiter(&self, request: &AcquireRequest) -> Wake {
         let (sender, receiver) = oneshot::channel();
-        self.state().waiters.entry(claim.key.clone()).or_default().push((claim.clone(), sender));
+        self.state().waiters.entry(request.key.clone()).or_default().push((request.clone(), sender));
         Wake::new(async {
             match receiver.await {
                 Ok(woken) => woken,
@@ -432,30 +434,30 @@ impl BrokenEngine {
         })
     }
 
-    fn remove_waiter(&self, stake: &Stake) -> Option<Waiter> {
+    fn remove_waiter(&self, entry: &LockEntry) -> Option<Waiter> {
         let mut state = self.state();
-        let waiters = state.waiters.get_mut(&stake.key)?;
-        let at = waiters.iter().position(|(claim, _)| claim.owner == stake.owner)?;
+        let waiters = state.waiters.get_mut(&entry.key)?;
+        let at = waiters.iter().position(|(request, _)| request.owner == entry.owner)?;
         Some(waiters.remove(at))
     }
 
-    fn is_waiter(&self, stake: &Stake) -> bool {
+    fn is_waiter(&self, entry: &LockEntry) -> bool {
         self.state()
             .waiters
-            .get(&stake.key)
+            .get(&entry.key)
             .into_iter()
             .flatten()
-            .any(|(claim, _)| claim.owner == stake.owner)
+            .any(|(request, _)| request.owner == entry.owner)
     }
 
-    fn is_affected(&self, stake: &Stake) -> bool {
-        self.state().affected.contains(&stake.owner)
+    fn is_affected(&self, entry: &LockEntry) -> bool {
+        self.state().affected.contains(&entry.owner)
     }
 
     /// Returns the lock entry with the owner ID that the store knows.
-    fn aliased(&self, stake: &Stake) -> Stake {
-        let owner = self.state().aliases.get(&stake.owner).copied().unwrap_or(stake.owner);
-        Stake { owner, ..stake.clone() }
+    fn aliased(&self, entry: &LockEntry) -> LockEntry {
+        let owner = self.state().aliases.get(&entry.owner).copied().unwrap_or(entry.owner);
+        LockEntry { owner, ..entry.clone() }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -473,8 +475,8 @@ fn without_allowance(ttl: Duration) -> Duration {
     (ttl + Duration::from_millis(2)).mul_f64(1.0 / 0.98)
 }
 
-fn still_waiting(stake: &Stake) -> Renewed {
-    let ask_within = refresh_interval(stake.term);
+fn still_waiting(entry: &LockEntry) -> Renewed {
+    let ask_within = refresh_interval(entry.term);
     Renewed::Waiting(Busy { ahead: Some(0), wake: Wake::never(), ask_within, holder: None })
 }
 

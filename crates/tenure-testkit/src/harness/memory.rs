@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use rand::Rng;
 use tenure::engine::memory::Memory;
-use tenure::engine::{Claim, Engine, Holder, Mode, Stake};
+use tenure::engine::{AcquireRequest, Engine, Holder, LockEntry, Mode};
 use tenure::{Background, Guarantees, Key, Owner, Tenure};
 
 use super::{Harness, background, guarantees_of};
@@ -68,15 +68,15 @@ impl Harness for MemoryHarness {
     async fn evict(&self, key: &Key) {
         for holder in self.holders(key).await {
             let Some(owner) = holder.owner else { continue };
-            let stake = Stake { key: key.clone(), owner, mode: holder.mode, term: self.ttl(), raw: None };
-            let _ = self.store.release(&stake).await.expect("the memory engine answers");
+            let entry = LockEntry { key: key.clone(), owner, mode: holder.mode, term: self.ttl(), raw: None };
+            let _ = self.store.release(&entry).await.expect("the memory engine answers");
         }
     }
 
     async fn usurp(&self, key: &Key, ttl: Duration) {
         self.evict(key).await;
         let owner = Owner::from_id(rand::rng().random());
-        let claim = Claim {
+        let request = AcquireRequest {
             key: key.clone(),
             owner,
             mode: Mode::Exclusive,
@@ -84,7 +84,7 @@ impl Harness for MemoryHarness {
             value: Vec::new(),
             join: false,
         };
-        self.store.claim(&claim).await.expect("the memory engine answers");
+        self.store.claim(&request).await.expect("the memory engine answers");
     }
 
     async fn leftovers(&self) -> Vec<String> {

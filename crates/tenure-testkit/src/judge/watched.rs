@@ -7,8 +7,8 @@ use async_trait::async_trait;
 use futures_util::FutureExt as _;
 use tenure::engine::simulated_network::observe_server_changes;
 use tenure::engine::{
-    Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, RateReply, RateRequest, Record,
-    RecordPage, Released, Renewed, Stake, View, Wake, Woken,
+    AcquireRequest, Answer, Busy, Cursor, Engine, Grant, LockEntry, LossHints, Page, PrunePage, RateReply,
+    RateRequest, Record, RecordPage, Released, Renewed, View, Wake, Woken,
 };
 use tenure::{Guarantees, Key, Moment, Owner, Result};
 
@@ -36,30 +36,30 @@ impl Watched {
     }
 
     /// Logs that renewals are being sent, and returns the time.
-    fn begin_renewals(&self, stakes: &[Stake]) -> Moment {
+    fn begin_renewals(&self, entries: &[LockEntry]) -> Moment {
         let sent = self.recorder.now();
         if let Some(log) = &mut *self.recorder.lock_renewals() {
-            log.extend(stakes.iter().map(|stake| Renewal { owner: stake.owner, sent, confirmed: None }));
+            log.extend(entries.iter().map(|entry| Renewal { owner: entry.owner, sent, confirmed: None }));
         }
         sent
     }
 
-    fn record_renewals(&self, stakes: &[Stake], answers: &[Renewed], sent: Moment) {
-        for (stake, answer) in stakes.iter().zip(answers) {
+    fn record_renewals(&self, entries: &[LockEntry], answers: &[Renewed], sent: Moment) {
+        for (entry, answer) in entries.iter().zip(answers) {
             if matches!(answer, Renewed::Kept(_))
                 && let Some(log) = &mut *self.recorder.lock_renewals()
                 && let Some(renewal) =
-                    log.iter_mut().rfind(|one| one.owner == stake.owner && one.sent == sent)
+                    log.iter_mut().rfind(|one| one.owner == entry.owner && one.sent == sent)
             {
                 renewal.confirmed = Some(self.recorder.now());
             }
             let what = match answer {
-                Renewed::Kept(_) => What::Granted { owner: stake.owner },
-                Renewed::Waiting(_) => What::Queued { owner: stake.owner, sent },
-                Renewed::Lost => What::Gone { owner: stake.owner },
+                Renewed::Kept(_) => What::Granted { owner: entry.owner },
+                Renewed::Waiting(_) => What::Queued { owner: entry.owner, sent },
+                Renewed::Lost => What::Gone { owner: entry.owner },
                 Renewed::Unknown(_) => continue,
             };
-            self.record(&stake.key, what);
+            self.record(&entry.key, what);
         }
     }
 }
@@ -71,22 +71,22 @@ impl Engine for Watched {
         self.inner.promises()
     }
 
-    async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        let owner = claim.owner;
+    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
+        let owner = request.owner;
         let sent = self.recorder.now();
-        self.record(&claim.key, What::ClaimBegins { owner, mode: claim.mode });
-        let answer = self.inner.claim(claim).await;
+        self.record(&request.key, What::ClaimBegins { owner, mode: request.mode });
+        let answer = self.inner.claim(request).await;
         let what = match &answer {
             Ok(Answer::Granted(_)) => What::Granted { owner },
             Ok(Answer::Busy(busy)) if busy.ahead.is_some() => What::Queued { owner, sent },
             Err(error) if error.may_have_taken_effect() => What::ClaimUnknown { owner, sent },
             Ok(Answer::Busy(_)) | Err(_) => What::Gone { owner },
         };
-        self.record(&claim.key, what);
+        self.record(&request.key, what);
         match answer? {
             Answer::Busy(busy) if busy.ahead.is_some() => {
                 let recorder = self.recorder.clone();
-                let key = claim.key.clone();
+                let key = request.key.clone();
                 let listener = Listener { recorder, client: self.client, key, owner, woken: None };
                 // A wakeup that has fired may be polled again, and must then stay pending.
                 Ok(Answer::Busy(Busy { wake: Wake::new(listener.listen(busy.wake).fuse()), ..busy }))
@@ -95,45 +95,45 @@ impl Engine for Watched {
         }
     }
 
-    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
-        let owner = stake.owner;
+    async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
+        let owner = entry.owner;
         let sent = self.recorder.now();
-        self.record(&stake.key, What::ClaimBegins { owner, mode: stake.mode });
-        let grant = self.inner.update_lock(stake, value).await;
+        self.record(&entry.key, What::ClaimBegins { owner, mode: entry.mode });
+        let grant = self.inner.update_lock(entry, value).await;
         let what = match &grant {
             Ok(_) => What::Granted { owner },
             Err(error) if error.may_have_taken_effect() => What::ClaimUnknown { owner, sent },
             Err(_) => What::Gone { owner },
         };
-        self.record(&stake.key, what);
+        self.record(&entry.key, what);
         grant
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {
-        let sent = self.begin_renewals(stakes);
-        let answers = self.inner.renew(stakes).await;
-        self.record_renewals(stakes, &answers, sent);
+    async fn renew(&self, entries: &[LockEntry]) -> Vec<Renewed> {
+        let sent = self.begin_renewals(entries);
+        let answers = self.inner.renew(entries).await;
+        self.record_renewals(entries, &answers, sent);
         answers
     }
 
-    async fn renew_once(&self, stakes: &[Stake]) -> Vec<Renewed> {
-        let sent = self.begin_renewals(stakes);
-        let answers = self.inner.renew_once(stakes).await;
-        self.record_renewals(stakes, &answers, sent);
+    async fn renew_once(&self, entries: &[LockEntry]) -> Vec<Renewed> {
+        let sent = self.begin_renewals(entries);
+        let answers = self.inner.renew_once(entries).await;
+        self.record_renewals(entries, &answers, sent);
         answers
     }
 
-    async fn release(&self, stake: &Stake) -> Result<Released> {
-        let owner = stake.owner;
+    async fn release(&self, entry: &LockEntry) -> Result<Released> {
+        let owner = entry.owner;
         let sent = self.recorder.now();
-        self.record(&stake.key, What::GiveBegins { owner });
-        let answer = self.inner.release(stake).await?;
-        self.record(&stake.key, What::Given { owner, sent, answer });
+        self.record(&entry.key, What::GiveBegins { owner });
+        let answer = self.inner.release(entry).await?;
+        self.record(&entry.key, What::Given { owner, sent, answer });
         Ok(answer)
     }
 
-    async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        self.inner.note(stake, record).await
+    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+        self.inner.note(entry, record).await
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
@@ -160,8 +160,8 @@ impl Engine for Watched {
         self.inner.prune(idle, after).await
     }
 
-    fn renewal_group(&self, stake: &Stake) -> u64 {
-        self.inner.renewal_group(stake)
+    fn renewal_group(&self, entry: &LockEntry) -> u64 {
+        self.inner.renewal_group(entry)
     }
 
     async fn rate_limit(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
@@ -176,11 +176,11 @@ impl Engine for Watched {
         self.inner.takeover_delay()
     }
 
-    fn on_doubt(&self, doubt: Doubt) {
+    fn on_doubt(&self, hints: LossHints) {
         let recorder = self.recorder.clone();
         let client = self.client;
         let observer = move || recorder.noticed_server_changes().push((client, recorder.now()));
-        self.inner.on_doubt(observe_server_changes(doubt, observer));
+        self.inner.on_doubt(observe_server_changes(hints, observer));
     }
 }
 

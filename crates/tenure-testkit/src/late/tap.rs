@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tenure::engine::{
-    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, RateReply, RateRequest, Record, RecordPage,
-    Released, Renewed, Stake, View,
+    AcquireRequest, Answer, Cursor, Engine, Grant, LockEntry, LossHints, Page, PrunePage, RateReply,
+    RateRequest, Record, RecordPage, Released, Renewed, View,
 };
 use tenure::unpoisoned::Mutex;
 use tenure::{Error, ErrorKind, Guarantees, Key, Owner, Result};
@@ -194,54 +194,54 @@ impl Engine for Tap {
         self.inner.promises()
     }
 
-    async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        let call = self.unless_ignored(&claim.key, Call::Acquire);
+    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
+        let call = self.unless_ignored(&request.key, Call::Acquire);
         let inner = self.inner.clone();
-        let claim = claim.clone();
-        self.pass(call, async move { inner.claim(&claim).await }).await?
+        let request = request.clone();
+        self.pass(call, async move { inner.claim(&request).await }).await?
     }
 
-    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
-        let call = self.unless_ignored(&stake.key, Call::Acquire);
+    async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
+        let call = self.unless_ignored(&entry.key, Call::Acquire);
         let inner = self.inner.clone();
-        let stake = stake.clone();
+        let entry = entry.clone();
         let value = value.to_vec();
-        self.pass(call, async move { inner.update_lock(&stake, &value).await }).await?
+        self.pass(call, async move { inner.update_lock(&entry, &value).await }).await?
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {
-        let call = stakes.iter().find_map(|stake| {
-            self.unless_ignored(&stake.key, if stake.raw.is_some() { Call::Renew } else { Call::Refresh })
+    async fn renew(&self, entries: &[LockEntry]) -> Vec<Renewed> {
+        let call = entries.iter().find_map(|entry| {
+            self.unless_ignored(&entry.key, if entry.raw.is_some() { Call::Renew } else { Call::Refresh })
         });
         let inner = self.inner.clone();
-        let batch = stakes.to_vec();
+        let batch = entries.to_vec();
         let replies = self.pass(call, async move { inner.renew(&batch).await }).await;
-        replies.unwrap_or_else(|error| stakes.iter().map(|_| Renewed::Unknown(error.clone())).collect())
+        replies.unwrap_or_else(|error| entries.iter().map(|_| Renewed::Unknown(error.clone())).collect())
     }
 
     /// The scenario's locks are renewed automatically, so this is never one of its writes.
-    async fn renew_once(&self, stakes: &[Stake]) -> Vec<Renewed> {
-        self.inner.renew_once(stakes).await
+    async fn renew_once(&self, entries: &[LockEntry]) -> Vec<Renewed> {
+        self.inner.renew_once(entries).await
     }
 
-    async fn release(&self, stake: &Stake) -> Result<Released> {
+    async fn release(&self, entry: &LockEntry) -> Result<Released> {
         let mut gate = self.gate.subscribe();
-        if *gate.borrow() == Some(stake.owner) {
+        if *gate.borrow() == Some(entry.owner) {
             self.lock().is_release_at_gate = true;
             // The wait cannot fail, because `self` keeps the sender alive.
             let _ = gate.wait_for(Option::is_none).await;
         }
-        let call = self.unless_ignored(&stake.key, Call::Release);
+        let call = self.unless_ignored(&entry.key, Call::Release);
         let inner = self.inner.clone();
-        let stake = stake.clone();
-        self.pass(call, async move { inner.release(&stake).await }).await?
+        let entry = entry.clone();
+        self.pass(call, async move { inner.release(&entry).await }).await?
     }
 
-    async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
+    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
         let inner = self.inner.clone();
-        let stake = stake.clone();
+        let entry = entry.clone();
         let record = record.clone();
-        self.pass(Some(Call::Record), async move { inner.note(&stake, &record).await }).await?
+        self.pass(Some(Call::Record), async move { inner.note(&entry, &record).await }).await?
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
@@ -268,8 +268,8 @@ impl Engine for Tap {
         self.inner.prune(idle, after).await
     }
 
-    fn renewal_group(&self, stake: &Stake) -> u64 {
-        self.inner.renewal_group(stake)
+    fn renewal_group(&self, entry: &LockEntry) -> u64 {
+        self.inner.renewal_group(entry)
     }
 
     async fn rate_limit(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
@@ -284,7 +284,7 @@ impl Engine for Tap {
         self.inner.takeover_delay()
     }
 
-    fn on_doubt(&self, doubt: Doubt) {
-        self.inner.on_doubt(doubt);
+    fn on_doubt(&self, hints: LossHints) {
+        self.inner.on_doubt(hints);
     }
 }

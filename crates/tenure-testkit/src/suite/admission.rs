@@ -2,7 +2,7 @@
 //!
 //! Rust, Lua and two SQL dialects each implement the rule. One table of cases keeps them consistent.
 
-use tenure::engine::{Answer, Claim, Engine, Mode, Renewed, Stake};
+use tenure::engine::{AcquireRequest, Answer, Engine, LockEntry, Mode, Renewed};
 
 use super::tools::assertions::assert_no_leftovers;
 use super::tools::keys::{LONG_TTL, key};
@@ -32,15 +32,15 @@ const TABLE: &[(&[Mode], usize, usize, usize)] = &[
 ];
 
 /// Returns whether each entry holds the lock. It retries until the outcome of every renewal is known.
-async fn holding(engine: &dyn Engine, stakes: &[Stake]) -> Vec<bool> {
+async fn holding(engine: &dyn Engine, entries: &[LockEntry]) -> Vec<bool> {
     loop {
         let holds = |reply| match reply {
             Renewed::Kept(_) => Some(true),
             Renewed::Waiting(_) => Some(false),
             Renewed::Unknown(_) => None,
-            Renewed::Lost => panic!("one of {stakes:?} was lost"),
+            Renewed::Lost => panic!("one of {entries:?} was lost"),
         };
-        match engine.renew(stakes).await.into_iter().map(holds).collect() {
+        match engine.renew(entries).await.into_iter().map(holds).collect() {
             Some(holding) => return holding,
             None => settle().await,
         }
@@ -56,28 +56,28 @@ async fn grants_follow_the_admission_rule(h) needs [Queue, Shared, Permits] {
     for &(modes, granted, leaving, holders_after) in TABLE {
         // The replies are kept, because dropping a wakeup releases its grant.
         let key = key("admission");
-        let mut stakes = Vec::new();
+        let mut entries = Vec::new();
         let mut replies = Vec::new();
         for (index, &mode) in modes.iter().enumerate() {
-            let claim = Claim { mode, ..waiting_request(&key, LONG_TTL) };
-            replies.push(engine.claim(&claim).await.expect("a reply"));
+            let request = AcquireRequest { mode, ..waiting_request(&key, LONG_TTL) };
+            replies.push(engine.claim(&request).await.expect("a reply"));
             assert_eq!(matches!(replies[index], Answer::Granted(_)), index < granted, "{index} of {modes:?}");
-            stakes.push(claim.stake());
-            holding(&*engine, &stakes).await;
+            entries.push(request.lock_entry());
+            holding(&*engine, &entries).await;
         }
-        release(&*engine, &stakes.remove(leaving)).await;
+        release(&*engine, &entries.remove(leaving)).await;
         drop(replies.remove(leaving));
         // The wakeups are checked before any refresh, which would hide a lost one.
-        for (stake, reply) in stakes.iter().zip(replies.drain(..holders_after)) {
+        for (entry, reply) in entries.iter().zip(replies.drain(..holders_after)) {
             if let Answer::Busy(busy) = reply {
-                wait_for_handoff(&*engine, stake, busy).await;
+                wait_for_handoff(&*engine, entry, busy).await;
             }
         }
-        let expected: Vec<bool> = (0..stakes.len()).map(|index| index < holders_after).collect();
-        eventually(HANG, &format!("{modes:?} without {leaving}"), expected, || holding(&*engine, &stakes))
+        let expected: Vec<bool> = (0..entries.len()).map(|index| index < holders_after).collect();
+        eventually(HANG, &format!("{modes:?} without {leaving}"), expected, || holding(&*engine, &entries))
             .await;
-        for stake in stakes.iter().rev() {
-            release(&*engine, stake).await;
+        for entry in entries.iter().rev() {
+            release(&*engine, entry).await;
         }
     }
     assert_no_leftovers(h).await;

@@ -26,9 +26,9 @@ async fn r3_a_release_does_not_overtake_a_cancelled_acquire(h) {
     let engine = h.engine().await;
     let key = key("overtake");
     for round in 0..rounds(300) {
-        let claim = waiting_request(&key, LONG_TTL);
+        let acquire = waiting_request(&key, LONG_TTL);
         {
-            let mut request = engine.claim(&claim);
+            let mut request = engine.claim(&acquire);
             for _ in 0..round % 3 {
                 if poll_once(request.as_mut()).await {
                     break;
@@ -38,7 +38,7 @@ async fn r3_a_release_does_not_overtake_a_cancelled_acquire(h) {
                 tokio::time::sleep(Duration::from_micros(100)).await;
             }
         }
-        let _ = engine.release(&claim.stake()).await.expect("a reply");
+        let _ = engine.release(&acquire.lock_entry()).await.expect("a reply");
         if round % 20 == 0 {
             assert_free(h, &key).await;
         }
@@ -52,8 +52,8 @@ async fn r3_a_dropped_release_is_carried_out(h) {
     let tenure = h.tenure().await;
     let key = key("dropped-release");
     for _ in 0..rounds(50) {
-        let stake = acquire_free(&*engine, &key, LONG_TTL).await;
-        let mut request = engine.release(&stake);
+        let entry = acquire_free(&*engine, &key, LONG_TTL).await;
+        let mut request = engine.release(&entry);
         poll_once(request.as_mut()).await;
         drop(request);
         eventually(HANG, "the dropped release", Vec::<String>::new(), || h.truth(&key)).await;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use tenure::engine::{Answer, Claim, Engine, Mode, Released, Stake};
+use tenure::engine::{AcquireRequest, Answer, Engine, LockEntry, Mode, Released};
 use tenure::{ErrorKind, Token};
 
 use super::tools::assertions::{assert_free, assert_held_by, assert_no_leftovers};
@@ -34,15 +34,15 @@ async fn r5_a_ttl_out_of_bounds_is_rejected(h) {
 async fn a_free_key_is_granted(h) {
     let engine = h.engine().await;
     let key = key("free");
-    let claim = waiting_request(&key, LONG_TTL);
-    let grant = grant_of(engine.claim(&claim).await);
+    let request = waiting_request(&key, LONG_TTL);
+    let grant = grant_of(engine.claim(&request).await);
     assert!(grant.made);
     assert_eq!(grant.term, LONG_TTL);
     assert!((1..Token::RAW_END).contains(&grant.raw), "{grant:?}");
-    assert_held_by(h, &claim.stake()).await;
+    assert_held_by(h, &request.lock_entry()).await;
     let remaining = h.remaining(&key).await.expect("it is held");
     assert!(remaining <= LONG_TTL && remaining > LONG_TTL - HANG, "{remaining:?}");
-    release(&*engine, &claim.stake()).await;
+    release(&*engine, &request.lock_entry()).await;
     assert_free(h, &key).await;
     assert_no_leftovers(h).await;
 }
@@ -61,10 +61,10 @@ async fn excludes(h) {
         let mut attempts = tokio::task::JoinSet::new();
         for engine in &engines {
             let engine = engine.clone();
-            let claim = single_attempt(&key, LONG_TTL);
+            let request = single_attempt(&key, LONG_TTL);
             attempts.spawn(async move {
-                let reply = engine.claim(&claim).await.expect("a reply");
-                if let Answer::Granted(grant) = reply { Some((claim.stake(), grant)) } else { None }
+                let reply = engine.claim(&request).await.expect("a reply");
+                if let Answer::Granted(grant) = reply { Some((request.lock_entry(), grant)) } else { None }
             });
         }
         let granted: Vec<_> = attempts.join_all().await.into_iter().flatten().collect();
@@ -101,18 +101,18 @@ async fn repeating_an_acquire_keeps_the_ttl(h) {
     let key = key("twice");
     let first = waiting_request(&key, LONG_TTL / 2);
     let grant = grant_of(engine.claim(&first).await);
-    let again = Claim { value: b"changed".to_vec(), term: LONG_TTL, ..first.clone() };
+    let again = AcquireRequest { value: b"changed".to_vec(), term: LONG_TTL, ..first.clone() };
     let second = grant_of(engine.claim(&again).await);
     assert!(!second.made);
     let keeps_token = has_token_per_entry(&engine.promises()) && second.raw == grant.raw;
     assert!(second.raw > grant.raw || keeps_token, "{second:?} after {grant:?}");
-    assert_held_by(h, &first.stake()).await;
+    assert_held_by(h, &first.lock_entry()).await;
     let remaining = h.remaining(&key).await.expect("it is held");
     assert!(remaining <= first.term, "the repeated request lengthened the TTL to {remaining:?}");
     assert!(remaining > first.term - HANG, "the repeated request shortened the TTL to {remaining:?}");
     let view = engine.look(&key).await.expect("a view");
     assert_eq!(view.holders[0].value, b"changed");
-    release(&*engine, &first.stake()).await;
+    release(&*engine, &first.lock_entry()).await;
     assert_free(h, &key).await;
 }
 
@@ -130,12 +130,12 @@ async fn repeating_an_acquire_keeps_the_queue_position(h) needs [Queue] {
     assert_eq!(engine.look(&key).await.expect("a view").waiters, [waiter.owner, behind.owner]);
     release(&*engine, &holder).await;
     // There is only one notification, and the engine may deliver it through either wakeup.
-    let stake = waiter.stake();
+    let entry = waiter.lock_entry();
     tokio::select! {
-        _ = wait_for_handoff(&*engine, &stake, first) => {}
-        _ = wait_for_handoff(&*engine, &stake, again) => {}
+        _ = wait_for_handoff(&*engine, &entry, first) => {}
+        _ = wait_for_handoff(&*engine, &entry, again) => {}
     }
-    assert_held_by(h, &stake).await;
+    assert_held_by(h, &entry).await;
 }
 
 /// A lock expires soon after its TTL has passed, and never earlier.
@@ -164,12 +164,12 @@ async fn r6_tokens_grow_with_every_grant(h) {
     let mut last = 0;
     for round in 0..rounds(60) {
         let ttl = if round % 20 == 0 { h.ttl() } else { LONG_TTL };
-        let stake = acquire_free(&*engines[round % 3], &key, ttl).await;
-        let raw = stake.raw.expect("granted");
+        let entry = acquire_free(&*engines[round % 3], &key, ttl).await;
+        let raw = entry.raw.expect("granted");
         assert!(raw > last, "{raw} after {last} in round {round}");
         last = raw;
         if ttl == LONG_TTL {
-            release(&*engines[(round + 1) % 3], &stake).await;
+            release(&*engines[(round + 1) % 3], &entry).await;
         } else {
             wait_for_expiry(h, &*engines[round % 3], &key).await;
         }
@@ -214,19 +214,19 @@ async fn r9_similar_keys_do_not_collide(h) {
     .collect();
     names.push(format!("{base}/{}", "x".repeat(1024 - base.as_str().len() - 1)));
     names.push(format!("{base}/{}y", "x".repeat(1024 - base.as_str().len() - 2)));
-    let mut stakes = Vec::new();
+    let mut entries = Vec::new();
     for name in &names {
         let key = tenure::Key::new(name).expect("an allowed key");
-        stakes.push(acquire_free(&*engine, &key, LONG_TTL).await);
+        entries.push(acquire_free(&*engine, &key, LONG_TTL).await);
     }
-    for stake in &stakes {
-        assert_held_by(h, stake).await;
+    for entry in &entries {
+        assert_held_by(h, entry).await;
         if !h.promises().fifo {
-            release(&*engine, stake).await;
+            release(&*engine, entry).await;
             continue;
         }
-        let (waiter, wake) = join_queue(&*engine, &stake.key, LONG_TTL).await;
-        release(&*engine, stake).await;
+        let (waiter, wake) = join_queue(&*engine, &entry.key, LONG_TTL).await;
+        release(&*engine, entry).await;
         wait_for_handoff(&*engine, &waiter, wake).await;
         assert_held_by(h, &waiter).await;
         release(&*engine, &waiter).await;
@@ -240,18 +240,18 @@ async fn r5_a_ttl_at_either_bound_is_honored(h) {
     let engine = h.engine().await;
     let guarantees = engine.promises();
     for (name, ttl) in [("shortest", guarantees.shortest_term), ("longest", guarantees.longest_term)] {
-        let (stake, start) = loop {
-            let claim = waiting_request(&key(name), ttl);
+        let (entry, start) = loop {
+            let request = waiting_request(&key(name), ttl);
             let start = Instant::now();
-            match engine.claim(&claim).await {
+            match engine.claim(&request).await {
                 // A stall can outlast the minimum TTL.
                 Err(error) if error.kind() == ErrorKind::Unavailable && start.elapsed() > ttl / 2 => {}
-                reply => break (Stake { raw: Some(grant_of(reply).raw), ..claim.stake() }, start),
+                reply => break (LockEntry { raw: Some(grant_of(reply).raw), ..request.lock_entry() }, start),
             }
         };
-        let remaining = h.remaining(&stake.key).await;
+        let remaining = h.remaining(&entry.key).await;
         assert!(remaining.is_none_or(|left| left <= ttl), "{name}: {remaining:?}");
-        let released = engine.release(&stake).await.expect("released");
+        let released = engine.release(&entry).await.expect("released");
         assert!(released == Released::Released || start.elapsed() >= ttl, "{name}: {released:?}");
     }
     assert_no_leftovers(h).await;
@@ -263,7 +263,7 @@ async fn r5_a_ttl_at_either_bound_is_honored(h) {
 async fn shared_locks_are_shared_or_rejected(h) {
     let engine = h.engine().await;
     let key = key("shared");
-    let shared = || Claim { mode: Mode::Shared, ..waiting_request(&key, LONG_TTL) };
+    let shared = || AcquireRequest { mode: Mode::Shared, ..waiting_request(&key, LONG_TTL) };
     if !engine.promises().shared {
         return assert_mode_rejected(h, &*engine, &shared()).await;
     }
@@ -272,9 +272,9 @@ async fn shared_locks_are_shared_or_rejected(h) {
     grant_of(engine.claim(&one).await);
     grant_of(engine.claim(&two).await);
     busy_of(engine.claim(&single_attempt(&key, LONG_TTL)).await);
-    release(&*engine, &one.stake()).await;
+    release(&*engine, &one.lock_entry()).await;
     busy_of(engine.claim(&single_attempt(&key, LONG_TTL)).await);
-    release(&*engine, &two.stake()).await;
+    release(&*engine, &two.lock_entry()).await;
     grant_of(engine.claim(&single_attempt(&key, LONG_TTL)).await);
 }
 
@@ -283,7 +283,7 @@ async fn shared_locks_are_shared_or_rejected(h) {
 async fn permits_are_counted_or_rejected(h) {
     let engine = h.engine().await;
     let key = key("permits");
-    let permits = |take| Claim { mode: Mode::Permits { take, of: 3 }, ..single_attempt(&key, LONG_TTL) };
+    let permits = |take| AcquireRequest { mode: Mode::Permits { take, of: 3 }, ..single_attempt(&key, LONG_TTL) };
     if !engine.promises().permits {
         return assert_mode_rejected(h, &*engine, &permits(1)).await;
     }
@@ -292,16 +292,16 @@ async fn permits_are_counted_or_rejected(h) {
     busy_of(engine.claim(&permits(2)).await);
     grant_of(engine.claim(&permits(1)).await);
     busy_of(engine.claim(&permits(1)).await);
-    release(&*engine, &two.stake()).await;
+    release(&*engine, &two.lock_entry()).await;
     grant_of(engine.claim(&permits(2)).await);
 }
 
 }
 
 /// Asserts that the engine rejects an unsupported mode, names itself in the error, and writes nothing.
-async fn assert_mode_rejected(h: &dyn Harness, engine: &dyn Engine, claim: &Claim) {
-    let error = engine.claim(claim).await.expect_err("the engine does not support it");
+async fn assert_mode_rejected(h: &dyn Harness, engine: &dyn Engine, request: &AcquireRequest) {
+    let error = engine.claim(request).await.expect_err("the engine does not support it");
     assert_refused(&error, ErrorKind::Unsupported, engine.promises().engine);
-    assert_free(h, &claim.key).await;
+    assert_free(h, &request.key).await;
     assert_no_leftovers(h).await;
 }

@@ -68,17 +68,17 @@ async fn r19_a_late_write_never_replaces_a_newer_record(h) needs [Notes] {
     let stored = async || engine.look(&key).await.expect("a view").note.map(|(record, _)| record);
     // The second is the record of a run that was withdrawn.
     for (state, expiry) in [("done 5", ""), ("failed 5", ";keep=0"), ("done 5", ";keep=3600000")] {
-        let stake = acquire_free(&*engine, &key, LONG_TTL).await;
+        let entry = acquire_free(&*engine, &key, LONG_TTL).await;
         let record = |state: &str, write: u32, expiry: &str| {
-            Record(format!("run1 {state} 1@host;owner={};write={write:010}{expiry} 7", stake.owner).into())
+            Record(format!("run1 {state} 1@host;owner={};write={write:010}{expiry} 7", entry.owner).into())
         };
         let running = record("running 0", 9, "");
         let ended = record(state, 10, expiry);
         for (written, expected) in [(&running, &running), (&ended, &ended), (&running, &ended)] {
-            engine.note(&stake, written).await.expect("accepted");
+            engine.note(&entry, written).await.expect("accepted");
             assert_eq!(stored().await.as_ref(), Some(expected));
         }
-        release(&*engine, &stake).await;
+        release(&*engine, &entry).await;
     }
 }
 

@@ -101,9 +101,9 @@ pub async fn fill(h: &dyn Harness, count: usize) -> Vec<OldJob> {
     let run = |job: OldJob| {
         let engine = engine.clone();
         async move {
-            let stake = acquire_free(&*engine, &Key::new(&job.key).expect("a key"), LONG_TTL).await;
-            engine.note(&stake, &Record(job.record().into())).await.expect("stored");
-            release(&*engine, &stake).await;
+            let entry = acquire_free(&*engine, &Key::new(&job.key).expect("a key"), LONG_TTL).await;
+            engine.note(&entry, &Record(job.record().into())).await.expect("stored");
+            release(&*engine, &entry).await;
         }
     };
     stream::iter(jobs.clone()).for_each_concurrent(8, run).await;

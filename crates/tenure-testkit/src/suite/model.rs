@@ -47,9 +47,9 @@ pub async fn play(clients: &[Arc<dyn Engine>], seed: u64, steps: u32) -> Played 
     for _ in 0..MAX_ATTEMPTS {
         let mut run = Run::new(clients, seed);
         let stalled = run.execute(steps).await.is_err();
-        for (client, stake) in run.requests.iter().rev() {
+        for (client, entry) in run.requests.iter().rev() {
             // If a lock cannot be released, the caller's check for leftovers finds it.
-            let _ = clients[*client].release(stake).await;
+            let _ = clients[*client].release(entry).await;
         }
         if !stalled {
             return run.played;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use tenure::engine::{Claim, Mode};
+use tenure::engine::{AcquireRequest, Mode};
 use tenure::{ErrorKind, LossCause, Released, Wakes};
 
 use super::tools::assertions::{assert_free, assert_no_leftovers, release_and_assert_empty};
@@ -83,16 +83,16 @@ async fn a_forced_release_removes_all_shared_holders(h) {
     let operator = h.tenure().await;
     let key = key("shared");
     for mode in [Mode::Shared, Mode::Permits { take: 1, of: 2 }] {
-        let claims = [(); 2].map(|()| Claim { mode, ..single_attempt(&key, LONG_TTL) });
+        let requests = [(); 2].map(|()| AcquireRequest { mode, ..single_attempt(&key, LONG_TTL) });
         let is_supported =
             if mode == Mode::Shared { engine.promises().shared } else { engine.promises().permits };
         if !is_supported {
-            let error = engine.claim(&claims[0]).await.expect_err("the engine does not support it");
+            let error = engine.claim(&requests[0]).await.expect_err("the engine does not support it");
             assert_eq!(error.kind(), ErrorKind::Unsupported, "{error}");
             continue;
         }
-        for claim in &claims {
-            grant_of(engine.claim(claim).await);
+        for request in &requests {
+            grant_of(engine.claim(request).await);
         }
         let seen = operator.inspect(&key).await.expect("a view");
         assert_eq!(operator.force_release(&key, &seen.holders).await.expect("released").len(), 2);

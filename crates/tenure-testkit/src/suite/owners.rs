@@ -1,6 +1,6 @@
 //! The rules for an owner's requests: a holder's request never creates a lock, and no retry hides an unknown outcome.
 
-use tenure::engine::{Mode, Stake};
+use tenure::engine::{LockEntry, Mode};
 use tenure::{Ends, Released};
 
 use super::tools::assertions::{assert_held_by, assert_no_leftovers, assert_unknown};
@@ -19,14 +19,14 @@ cases! { owners:
 async fn an_update_changes_the_value_but_not_the_ttl(h) {
     let engine = h.engine().await;
     let key = key("update");
-    let stake = acquire_free(&*engine, &key, LONG_TTL / 2).await;
+    let entry = acquire_free(&*engine, &key, LONG_TTL / 2).await;
     let grant =
-        engine.update_lock(&Stake { term: LONG_TTL, ..stake.clone() }, b"changed").await.expect("updated");
-    assert!(!grant.made && Some(grant.raw) >= stake.raw, "{grant:?} after {stake:?}");
-    assert_held_by(h, &stake).await;
+        engine.update_lock(&LockEntry { term: LONG_TTL, ..entry.clone() }, b"changed").await.expect("updated");
+    assert!(!grant.made && Some(grant.raw) >= entry.raw, "{grant:?} after {entry:?}");
+    assert_held_by(h, &entry).await;
     assert!(h.remaining(&key).await.expect("it is held") <= LONG_TTL / 2);
     assert_eq!(engine.look(&key).await.expect("a view").holders[0].value, b"changed");
-    release(&*engine, &stake).await;
+    release(&*engine, &entry).await;
     assert_no_leftovers(h).await;
 }
 
@@ -38,13 +38,13 @@ async fn an_update_creates_no_lock(h) {
     release(&*engine, &released).await;
     let evicted = acquire_free(&*engine, &key, LONG_TTL).await;
     h.evict(&key).await;
-    for stake in [&evicted, &released, &waiting_request(&key, LONG_TTL).stake()] {
+    for entry in [&evicted, &released, &waiting_request(&key, LONG_TTL).lock_entry()] {
         // A store that ends a lock with its connection may first report that connection.
         let is_lost =
-            || async { engine.update_lock(stake, b"changed").await.expect_err("not held").is_lost() };
+            || async { engine.update_lock(entry, b"changed").await.expect_err("not held").is_lost() };
         eventually(HANG, "the loss", true, is_lost).await;
         if engine.promises().converts {
-            let shared = Stake { mode: Mode::Shared, ..stake.clone() };
+            let shared = LockEntry { mode: Mode::Shared, ..entry.clone() };
             assert!(engine.update_lock(&shared, b"").await.expect_err("not held").is_lost());
         }
         assert_eq!(h.truth(&key).await, Vec::<String>::new());
@@ -76,11 +76,11 @@ async fn an_acquire_request_is_not_repeated_after_a_lost_reply(h) needs [Faults,
     let key = key("once");
     let first = acquire_free(&*engine, &key, LONG_TTL).await;
     release(&*engine, &first).await;
-    let claim = waiting_request(&key, LONG_TTL);
+    let request = waiting_request(&key, LONG_TTL);
     intercept_reply(h, &key, 0, Verdict::Cut);
-    assert_unknown(&engine.claim(&claim).await.expect_err("the reply was lost"));
+    assert_unknown(&engine.claim(&request).await.expect_err("the reply was lost"));
     proxy(h).clear_rule();
-    eventually(HANG, "the undo", true, || async { engine.release(&claim.stake()).await.is_ok() }).await;
+    eventually(HANG, "the undo", true, || async { engine.release(&request.lock_entry()).await.is_ok() }).await;
     assert_no_leftovers(h).await;
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use tenure::engine::{Answer, Busy, Engine, MOST_RENEWED, Released, Renewed, Stake, Woken};
+use tenure::engine::{Answer, Busy, Engine, LockEntry, MOST_RENEWED, Released, Renewed, Woken};
 use tenure::{ErrorKind, Wakes, pushed_term, refresh_interval};
 
 use super::tools::assertions::{assert_free, assert_held_by, assert_no_leftovers};
@@ -21,12 +21,12 @@ use super::tools::requests::{
 use crate::patience::{HANG, check_bound, rounds};
 
 /// Refreshes queue entries as the core does. Otherwise they expire within seconds, whatever their TTL is.
-async fn refresh(waiting: &mut [(Arc<dyn Engine>, Stake, Busy)]) {
+async fn refresh(waiting: &mut [(Arc<dyn Engine>, LockEntry, Busy)]) {
     let mut refreshes = Vec::new();
-    for (engine, stake, _) in waiting {
+    for (engine, lock_entry, _) in waiting {
         refreshes.push(async move {
             loop {
-                match renew(&**engine, stake).await {
+                match renew(&**engine, lock_entry).await {
                     Renewed::Waiting(_) => break,
                     // Another transaction had locked the row.
                     Renewed::Unknown(_) => tokio::time::sleep(Duration::from_millis(5)).await,
@@ -41,7 +41,7 @@ async fn refresh(waiting: &mut [(Arc<dyn Engine>, Stake, Busy)]) {
 /// Waits until a short TTL that has just started has passed. It refreshes the queue entries so that they
 /// survive. It does not refresh in the last second, so that no refresh is the first request to find the lock
 /// expired.
-async fn outlast_short_ttl(engine: &dyn Engine, entries: &[Stake]) {
+async fn outlast_short_ttl(engine: &dyn Engine, entries: &[LockEntry]) {
     let start = tokio::time::Instant::now();
     for third in 1..3 {
         tokio::time::sleep_until(start + SHORT_TTL / 3 * third).await;
@@ -112,8 +112,8 @@ async fn r7_a_release_wakes_only_the_admitted_waiter(h) needs [Queue] {
     let mut holder = acquire_free(&*engine, &key, LONG_TTL).await;
     let mut waiting = Vec::new();
     for _ in 0..4 {
-        let (stake, busy) = join_queue(&*engine, &key, LONG_TTL).await;
-        waiting.push((engine.clone(), stake, busy));
+        let (lock_entry, busy) = join_queue(&*engine, &key, LONG_TTL).await;
+        waiting.push((engine.clone(), lock_entry, busy));
     }
     while !waiting.is_empty() {
         refresh(&mut waiting).await;
@@ -141,22 +141,22 @@ async fn r8_first_come_first_served(h) needs [Queue] {
     }
     for (position, engine) in engines.into_iter().enumerate() {
         refresh(&mut waiting).await;
-        let (stake, busy) = join_queue(&*engine, &key, LONG_TTL).await;
+        let (lock_entry, busy) = join_queue(&*engine, &key, LONG_TTL).await;
         assert_eq!(busy.ahead, Some(position));
-        waiting.push((engine, stake, busy));
+        waiting.push((engine, lock_entry, busy));
     }
     let mut last = holder.raw.expect("granted");
     // The clients are kept, because some stores release the locks of a client that ends.
     let mut served = Vec::new();
     while !waiting.is_empty() {
         refresh(&mut waiting).await;
-        let (engine, stake, busy) = waiting.remove(0);
+        let (engine, lock_entry, busy) = waiting.remove(0);
         release(&*first, &holder).await;
-        let grant = wait_for_handoff(&*engine, &stake, busy).await;
+        let grant = wait_for_handoff(&*engine, &lock_entry, busy).await;
         assert!(grant.raw > last, "{} after {last}", grant.raw);
-        assert_held_by(h, &stake).await;
+        assert_held_by(h, &lock_entry).await;
         last = grant.raw;
-        holder = stake;
+        holder = lock_entry;
         served.push(engine);
     }
 }
@@ -175,13 +175,13 @@ async fn r8_a_new_request_does_not_overtake_waiters_after_expiry(h) needs [Queue
             h.truth(&key).await.first() != Some(&_holder.owner.to_string())
         })
         .await;
-        let newcomer = tenure::engine::Claim { join, ..waiting_request(&key, LONG_TTL) };
+        let newcomer = tenure::engine::AcquireRequest { join, ..waiting_request(&key, LONG_TTL) };
         let reply = late.claim(&newcomer).await;
         assert!(matches!(reply, Ok(Answer::Busy(_))), "the new request overtook the waiter: {reply:?}");
         let grant = wait_for_handoff(&*engine, &waiter, busy).await;
         assert!(!grant.made);
         assert_held_by(h, &waiter).await;
-        let _ = late.release(&newcomer.stake()).await.expect("left");
+        let _ = late.release(&newcomer.lock_entry()).await.expect("left");
         release(&*engine, &waiter).await;
         assert_no_leftovers(h).await;
     }
@@ -214,12 +214,12 @@ async fn r7_a_refresh_recovers_an_unread_notification(h) needs [Queue] {
     // If the store cannot hand the lock off itself, the notified client acquires it.
     eventually(HANG, "the handoff", vec![request.owner.to_string()], || h.truth(&key)).await;
     // The wakeup is never polled, which simulates a lost notification.
-    renew_held(&*engine, &request.stake()).await;
+    renew_held(&*engine, &request.lock_entry()).await;
     let grant = grant_of(engine.claim(&request).await);
     assert!(!grant.made);
     assert!(grant.raw > holder.raw.expect("granted"));
     drop(busy);
-    release(&*engine, &request.stake()).await;
+    release(&*engine, &request.lock_entry()).await;
     assert_no_leftovers(h).await;
 }
 
@@ -293,7 +293,7 @@ async fn r7_an_extension_admits_no_waiter(h) needs [Queue] {
     // The wakeup is polled from now on, as the core would poll it.
     let early = tokio::time::timeout(Duration::from_millis(20), &mut busy.wake).await;
     assert!(early.is_err(), "{early:?}");
-    let longer = Stake { term: LONG_TTL, ..holder.clone() };
+    let longer = LockEntry { term: LONG_TTL, ..holder.clone() };
     renew_held(&*one, &longer).await;
     assert_not_granted(&mut busy).await;
     assert_held_by(h, &holder).await;
@@ -393,10 +393,10 @@ async fn waiters_that_give_up_leave_no_trace(h) needs [Queue] {
     let key = key("give-up");
     let holder = acquire_free(&*engine, &key, LONG_TTL).await;
     for _ in 0..rounds(50) {
-        let (stake, busy) = join_queue(&*engine, &key, LONG_TTL).await;
+        let (lock_entry, busy) = join_queue(&*engine, &key, LONG_TTL).await;
         assert_eq!(busy.ahead, Some(0));
         drop(busy);
-        release(&*engine, &stake).await;
+        release(&*engine, &lock_entry).await;
     }
     let (last, busy) = join_queue(&*engine, &key, LONG_TTL).await;
     assert_eq!(busy.ahead, Some(0));
@@ -410,7 +410,7 @@ async fn r14_a_queue_has_a_bound(h) needs [Queue, Processors] {
     let key = key("bound");
     let bound = engine.promises().longest_queue;
     let holder = acquire_free(&*engine, &key, LONG_TTL).await;
-    let mut waiting = Vec::<(Stake, _)>::new();
+    let mut waiting = Vec::<(LockEntry, _)>::new();
     let mut refreshed = Instant::now();
     let mut took = Duration::ZERO;
     let one_more = waiting_request(&key, LONG_TTL);
@@ -424,22 +424,22 @@ async fn r14_a_queue_has_a_bound(h) needs [Queue, Processors] {
                     assert!(refreshed.elapsed() >= entry_ttl, "the full queue accepted a waiter: {reply:?}")
                 }
             }
-            let _ = engine.release(&one_more.stake()).await.expect("a reply");
+            let _ = engine.release(&one_more.lock_entry()).await.expect("a reply");
         }
         let mut joins = tokio::task::JoinSet::new();
         for _ in 0..(bound - waiting.len()).min(32) {
             let engine = engine.clone();
             let key = key.clone();
             joins.spawn(async move {
-                let claim = waiting_request(&key, LONG_TTL);
-                match engine.claim(&claim).await {
+                let request = waiting_request(&key, LONG_TTL);
+                match engine.claim(&request).await {
                     // An overloaded store has not queued the request.
                     Err(error)
                         if error.kind() == ErrorKind::Unavailable && !error.may_have_taken_effect() =>
                     {
                         None
                     }
-                    reply => Some((claim.stake(), busy_of(reply))),
+                    reply => Some((request.lock_entry(), busy_of(reply))),
                 }
             });
         }
@@ -451,8 +451,8 @@ async fn r14_a_queue_has_a_bound(h) needs [Queue, Processors] {
         }
         let start = Instant::now();
         let mut replies = Vec::new();
-        let stakes: Vec<Stake> = waiting.iter().map(|(stake, _)| stake.clone()).collect();
-        for batch in stakes.chunks(MOST_RENEWED) {
+        let lock_entries: Vec<LockEntry> = waiting.iter().map(|(lock_entry, _)| lock_entry.clone()).collect();
+        for batch in lock_entries.chunks(MOST_RENEWED) {
             replies.extend(engine.renew(batch).await);
         }
         // Filling the queue may take longer than a TTL.
@@ -471,7 +471,7 @@ async fn r14_a_queue_has_a_bound(h) needs [Queue, Processors] {
         took = start.elapsed();
     };
     assert_refused(&error, ErrorKind::Full, "");
-    assert_eq!(engine.release(&one_more.stake()).await.expect("a reply"), Released::WasLost);
+    assert_eq!(engine.release(&one_more.lock_entry()).await.expect("a reply"), Released::WasLost);
     busy_of(engine.claim(&single_attempt(&key, LONG_TTL)).await);
     let (in_the_middle, _) = &waiting[bound / 2];
     let _ = engine.release(in_the_middle).await.expect("a reply");

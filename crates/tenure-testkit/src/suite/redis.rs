@@ -124,7 +124,7 @@ async fn r10_other_data_is_left_unchanged(h) needs [Redis] {
             assert_error(&error, ErrorKind::NotALock, kind);
         }
         assert_eq!(
-            tenure.engine().release(&waiting_request(&key, LONG_TTL).stake()).await.expect("a reply"),
+            tenure.engine().release(&waiting_request(&key, LONG_TTL).lock_entry()).await.expect("a reply"),
             Released::WasLost
         );
         assert_eq!(redis.command(&["DUMP", &name]), dump, "{write:?}");

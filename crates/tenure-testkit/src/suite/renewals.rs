@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tenure::Ends;
-use tenure::engine::{MOST_RENEWED, Released, Renewed, Stake};
+use tenure::engine::{LockEntry, MOST_RENEWED, Released, Renewed};
 
 use super::tools::assertions::{assert_free, assert_held_by, assert_no_leftovers};
 use super::tools::keys::{LONG_TTL, SHORT_TTL, at_least_min_ttl, key, short_ttl};
@@ -23,15 +23,15 @@ cases! { renewals:
 async fn r2_renewal_extends_and_never_shortens(h) {
     let engine = h.engine().await;
     let key = key("prolong");
-    let stake = acquire_free(&*engine, &key, LONG_TTL / 4).await;
+    let entry = acquire_free(&*engine, &key, LONG_TTL / 4).await;
     h.spread(&key).await;
-    let long = Stake { term: LONG_TTL, ..stake.clone() };
+    let long = LockEntry { term: LONG_TTL, ..entry.clone() };
     // If a lock ends with its process, a renewal may extend it up to the maximum TTL.
     let max_ttl =
         if engine.promises().ends == Ends::Process { engine.promises().longest_term } else { LONG_TTL };
     let ttl = renew_held(&*engine, &long).await;
     assert!(ttl <= max_ttl && ttl > LONG_TTL - HANG, "{ttl:?}");
-    assert!(renew_held(&*engine, &stake).await > LONG_TTL - HANG, "it was shortened");
+    assert!(renew_held(&*engine, &entry).await > LONG_TTL - HANG, "it was shortened");
     let remaining = h.remaining(&key).await.expect("it is held");
     assert!(remaining <= max_ttl && remaining > LONG_TTL - HANG, "{remaining:?}");
 }
@@ -41,11 +41,11 @@ async fn r2_renewal_extends_and_never_shortens(h) {
 async fn r2_renewals_keep_a_lock_beyond_its_ttl(h) {
     let engine = h.engine().await;
     let key = key("keep");
-    let stake = acquire_free(&*engine, &key, short_ttl(h)).await;
+    let entry = acquire_free(&*engine, &key, short_ttl(h)).await;
     for _ in 0..5 {
         tokio::time::sleep(short_ttl(h) / 3).await;
-        renew_held(&*engine, &stake).await;
-        assert_held_by(h, &stake).await;
+        renew_held(&*engine, &entry).await;
+        assert_held_by(h, &entry).await;
     }
 }
 
@@ -76,14 +76,14 @@ async fn r2_renewal_never_creates(h) {
     let key = key("gone");
     let evicted = acquire_free(&*engine, &key, LONG_TTL).await;
     h.evict(&key).await;
-    let never_held = waiting_request(&key, LONG_TTL).stake();
-    for stake in [evicted, never_held] {
-        assert_lost(&*engine, &stake).await;
+    let never_held = waiting_request(&key, LONG_TTL).lock_entry();
+    for entry in [evicted, never_held] {
+        assert_lost(&*engine, &entry).await;
         assert_free(h, &key).await;
     }
     let expired = acquire_free(&*engine, &key, h.ttl()).await;
     wait_for_expiry(h, &*engine, &key).await;
-    assert_lost(&*engine, &Stake { term: LONG_TTL, ..expired }).await;
+    assert_lost(&*engine, &LockEntry { term: LONG_TTL, ..expired }).await;
     // On etcd an expired entry is deleted in the background; one that this renewal made would stay.
     if h.promises().engine != "etcd" {
         assert_free(h, &key).await;
@@ -99,8 +99,8 @@ async fn r4_only_the_owner_renews_and_releases(h) {
     let holder = acquire_free(&*engine, &key, LONG_TTL / 2).await;
     // This owner ID differs from the holder's in a single bit.
     let similar = tenure::Owner::from_id(holder.owner.id() ^ 1);
-    for stranger in [waiting_request(&key, LONG_TTL).stake(), Stake { owner: similar, ..holder.clone() }] {
-        let stranger = Stake { term: LONG_TTL, ..stranger };
+    for stranger in [waiting_request(&key, LONG_TTL).lock_entry(), LockEntry { owner: similar, ..holder.clone() }] {
+        let stranger = LockEntry { term: LONG_TTL, ..stranger };
         assert_lost(&*other, &stranger).await;
         assert_eq!(other.release(&stranger).await.expect("a reply"), Released::WasLost);
     }
@@ -130,9 +130,9 @@ async fn r4_a_late_release_leaves_the_next_holder_alone(h) {
 async fn releasing_is_idempotent(h) {
     let engine = h.engine().await;
     let key = key("idempotent");
-    let stake = acquire_free(&*engine, &key, LONG_TTL).await;
-    release(&*engine, &stake).await;
-    assert_eq!(engine.release(&stake).await.expect("a reply"), Released::WasLost);
+    let entry = acquire_free(&*engine, &key, LONG_TTL).await;
+    release(&*engine, &entry).await;
+    assert_eq!(engine.release(&entry).await.expect("a reply"), Released::WasLost);
     assert_free(h, &key).await;
     assert_no_leftovers(h).await;
 }
@@ -141,25 +141,25 @@ async fn releasing_is_idempotent(h) {
 #[formerly(r2_one_failure_never_touches_the_others)]
 async fn r2_a_lost_entry_does_not_affect_its_batch(h) needs [Processors] {
     let engine = h.engine().await;
-    let mut stakes =
+    let mut entries =
         acquire_all_free(&*engine, (0..1000).map(|number| key(&number.to_string())), LONG_TTL).await;
     for number in (0..1000).step_by(7) {
-        h.evict(&stakes[number].key).await;
+        h.evict(&entries[number].key).await;
     }
     let held = acquire_free(&*engine, &key("held"), LONG_TTL).await;
     if h.promises().fifo {
         let (waiter, _wakeup) = join_queue(&*engine, &held.key, LONG_TTL).await;
-        stakes.push(waiter);
+        entries.push(waiter);
     }
     let longer = LONG_TTL * 2;
-    let extended: Vec<Stake> = stakes.iter().map(|stake| Stake { term: longer, ..stake.clone() }).collect();
+    let extended: Vec<LockEntry> = entries.iter().map(|entry| LockEntry { term: longer, ..entry.clone() }).collect();
     let mut replies = Vec::new();
     for batch in extended.chunks(MOST_RENEWED) {
         replies.extend(engine.renew(batch).await);
         // Refresh as the renewer does: the queue entry expires however long the other renewals take.
-        engine.renew(&stakes[1000..]).await;
+        engine.renew(&entries[1000..]).await;
     }
-    assert_eq!(replies.len(), stakes.len());
+    assert_eq!(replies.len(), entries.len());
     for (number, reply) in replies.iter().enumerate() {
         let is_expected = match number {
             1000 => matches!(reply, Renewed::Waiting(_)),
@@ -180,13 +180,13 @@ async fn r2_a_renewal_in_flight_does_not_undo_a_release(h) {
         let key = key(name);
         async move {
             for _ in 0..rounds(50) {
-                let stake = acquire_free(&*engine, &key, LONG_TTL).await;
+                let entry = acquire_free(&*engine, &key, LONG_TTL).await;
                 let renewal = {
                     let engine = engine.clone();
-                    let stake = stake.clone();
-                    tokio::spawn(async move { engine.renew(&[stake]).await })
+                    let entry = entry.clone();
+                    tokio::spawn(async move { engine.renew(&[entry]).await })
                 };
-                assert_eq!(engine.release(&stake).await.expect("released"), Released::Released);
+                assert_eq!(engine.release(&entry).await.expect("released"), Released::Released);
                 renewal.await.expect("a reply");
                 assert_free(h, &key).await;
             }

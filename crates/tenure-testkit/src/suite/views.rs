@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tenure::ErrorKind;
-use tenure::engine::{Claim, Mode, Record};
+use tenure::engine::{AcquireRequest, Mode, Record};
 
 use super::tools::assertions::{assert_held_by, assert_no_leftovers};
 use super::tools::clients::{assert_error, grant_of};
@@ -23,7 +23,7 @@ async fn a_view_shows_holder_and_waiters(h) {
     assert!(empty.holders.is_empty() && empty.waiters.is_empty() && empty.note.is_none(), "{empty:?}");
 
     let value = b"\0\xff:value \r\n".to_vec();
-    let request = Claim { value: value.clone(), ..waiting_request(&key, LONG_TTL) };
+    let request = AcquireRequest { value: value.clone(), ..waiting_request(&key, LONG_TTL) };
     grant_of(engine.claim(&request).await);
     let (second, _wakeup) = join_queue(&*other, &key, LONG_TTL).await;
     let (third, _wakeup) = join_queue(&*engine, &key, LONG_TTL).await;
@@ -43,9 +43,9 @@ async fn a_view_changes_nothing(h) {
     let key = key("look");
     engine.look(&key).await.expect("a view");
     assert_no_leftovers(h).await;
-    let stake = acquire_free(&*engine, &key, LONG_TTL / 2).await;
+    let entry = acquire_free(&*engine, &key, LONG_TTL / 2).await;
     engine.look(&key).await.expect("a view");
-    assert_held_by(h, &stake).await;
+    assert_held_by(h, &entry).await;
     assert!(h.remaining(&key).await.expect("held") <= LONG_TTL / 2);
 }
 
@@ -57,10 +57,10 @@ async fn r9_a_view_has_the_physical_names(h) {
     let key = key("names");
     let free = engine.look(&key).await.expect("a view").physical;
     assert!(free.first().is_some_and(|name| name.contains(&stored_name(h, &key))), "{free:?}");
-    let stake = acquire_free(&*engine, &key, LONG_TTL).await;
+    let entry = acquire_free(&*engine, &key, LONG_TTL).await;
     let (_waiter, _wakeup) = join_queue(&*other, &key, LONG_TTL).await;
     if engine.promises().notes {
-        engine.note(&stake, &Record(b"done".to_vec())).await.expect("stored");
+        engine.note(&entry, &Record(b"done".to_vec())).await.expect("stored");
     }
     let names = other.look(&key).await.expect("a view").physical;
     assert_eq!(names, free, "the names must not depend on the key's state");
@@ -110,16 +110,16 @@ async fn run_records_are_stored_or_rejected(h) {
     let engine = h.engine().await;
     let key = key("note");
     let record = Record(b"done\0\xff".to_vec());
-    let stake = acquire_free(&*engine, &key, LONG_TTL).await;
+    let entry = acquire_free(&*engine, &key, LONG_TTL).await;
     if !engine.promises().notes {
-        let error = engine.note(&stake, &record).await.expect_err("the engine does not support it");
+        let error = engine.note(&entry, &record).await.expect_err("the engine does not support it");
         assert_error(&error, ErrorKind::Unsupported, engine.promises().engine);
-        release(&*engine, &stake).await;
+        release(&*engine, &entry).await;
         return assert_no_leftovers(h).await;
     }
-    engine.note(&stake, &record).await.expect("stored");
-    release(&*engine, &stake).await;
-    let error = engine.note(&stake, &Record(b"late".to_vec())).await.expect_err("it is not held");
+    engine.note(&entry, &record).await.expect("stored");
+    release(&*engine, &entry).await;
+    let error = engine.note(&entry, &Record(b"late".to_vec())).await.expect_err("it is not held");
     assert_eq!(error.kind(), ErrorKind::Lost, "{error}");
     tokio::time::sleep(Duration::from_millis(30)).await;
     let (kept, age) = engine.look(&key).await.expect("a view").note.expect("the record outlives the lock");

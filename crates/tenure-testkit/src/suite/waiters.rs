@@ -130,13 +130,13 @@ async fn r7_a_late_notification_does_not_release_the_lock(h) needs [Queue, Fault
     proxy(h).rule(move |message| if message.is_push() { Verdict::Delay(late) } else { Verdict::Pass });
     release(&*one, &holder).await;
     eventually(HANG, "the handoff", vec![request.owner.to_string()], || h.truth(&key)).await;
-    renew_held(&*other, &request.stake()).await;
+    renew_held(&*other, &request.lock_entry()).await;
     grant_of(other.claim(&request).await);
     drop(busy);
     tokio::time::sleep(late * 2).await;
     proxy(h).clear_rule();
-    assert_held_by(h, &request.stake()).await;
-    release(&*other, &request.stake()).await;
+    assert_held_by(h, &request.lock_entry()).await;
+    release(&*other, &request.lock_entry()).await;
     assert_no_leftovers(h).await;
 }
 

@@ -1,12 +1,12 @@
 //! A conversion changes a lock's mode atomically, or leaves it unchanged. The tests run on each engine that converts.
 
-use tenure::engine::{Answer, Claim, Engine, Mode, Record};
+use tenure::engine::{AcquireRequest, Answer, Engine, Mode, Record};
 use tenure::{ErrorKind, Owner};
 use tenure_testkit::harness::{
     Harness, MemoryHarness, MysqlHarness, PostgresHarness, RedisHarness, SqliteHarness,
 };
 
-use crate::requests::{Requests as _, TTL, attempt, claim, key};
+use crate::requests::{Requests as _, TTL, acquire_request, attempt, key};
 
 async fn held(engine: &dyn Engine, name: &str) -> Vec<(Owner, Mode)> {
     let view = engine.look(&key(name)).await.unwrap();
@@ -27,21 +27,21 @@ async fn assert_conversions_are_atomic(harness: &dyn Harness) {
     // A downgrade succeeds immediately, with a new token and the old TTL. It admits the waiting readers in order.
     let mine = attempt("down", 1, alone);
     let written = one.granted(&mine).await;
-    let reader = claim("down", 2, shared);
-    let writer = claim("down", 3, alone);
+    let reader = acquire_request("down", 2, shared);
+    let writer = acquire_request("down", 3, alone);
     let queued = (other.busy(&reader).await, other.busy(&writer).await);
     assert_eq!((queued.0.ahead, queued.1.ahead), (Some(0), Some(1)));
-    let read = one.granted(&Claim { term: TTL * 2, mode: shared, ..mine.clone() }).await;
+    let read = one.granted(&AcquireRequest { term: TTL * 2, mode: shared, ..mine.clone() }).await;
     assert!(read.raw > written.raw && !read.made && read.term <= TTL, "{read:?} after {written:?}");
     assert_eq!(held(&*one, "down").await, [(me, shared), (you, shared)]);
     other.kept(&reader).await;
     let _waits = other.waiting(&writer).await;
-    // The mode of a stake may be stale: only the owner counts.
+    // The mode of an entry may be stale: only the owner counts.
     one.kept(&mine).await;
-    one.note(&mine.stake(), &Record(b"x".to_vec())).await.unwrap();
+    one.note(&mine.lock_entry(), &Record(b"x".to_vec())).await.unwrap();
 
     // An upgrade is rejected while there is another reader. The lock is unchanged, and no queue entry is left.
-    assert_eq!(one.busy(&claim("down", 1, alone)).await.ahead, None);
+    assert_eq!(one.busy(&acquire_request("down", 1, alone)).await.ahead, None);
     assert_eq!(held(&*one, "down").await, [(me, shared), (you, shared)]);
     assert_eq!(one.look(&reader.key).await.unwrap().waiters, [third]);
     other.released(&reader).await;
@@ -73,22 +73,22 @@ async fn keeps_large_values(harness: &dyn Harness) {
     // An owner waits for only one key, because a late notification of its handoff would end its next wait.
     for (mode, waiter) in [(Mode::Exclusive, 2), (Mode::Shared, 3), (Mode::Permits { take: 2, of: 2 }, 4)] {
         let key = format!("large {mode:?}");
-        let large = |claim: Claim| Claim { value: value.clone(), ..claim };
+        let large = |request: AcquireRequest| AcquireRequest { value: value.clone(), ..request };
         one.granted(&large(attempt(&key, 1, mode))).await;
         let blocker = if mode == Mode::Shared { Mode::Exclusive } else { mode };
-        let next = large(claim(&key, waiter, blocker));
+        let next = large(acquire_request(&key, waiter, blocker));
         let queued = other.busy(&next).await;
         assert_eq!(queued.ahead, Some(0));
         for owner in [1, waiter] {
             let view = one.look(&next.key).await.unwrap();
             assert_eq!(view.holders[0].owner, Some(Owner::from_id(owner)));
             assert!(view.holders[0].value == value, "{} bytes", view.holders[0].value.len());
-            let _ = one.release(&attempt(&key, owner, mode).stake()).await.unwrap();
+            let _ = one.release(&attempt(&key, owner, mode).lock_entry()).await.unwrap();
         }
         drop(queued);
     }
     if ["postgres", "mysql"].contains(&harness.name()) {
-        let more = Claim { value: vec![0; 65_537], ..attempt("more", 1, Mode::Exclusive) };
+        let more = AcquireRequest { value: vec![0; 65_537], ..attempt("more", 1, Mode::Exclusive) };
         assert_eq!(one.fails(&more).await.kind(), ErrorKind::Invalid);
     }
 }

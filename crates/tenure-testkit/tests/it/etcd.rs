@@ -15,7 +15,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use tenure::engine::{Claim, Mode};
+use tenure::engine::{AcquireRequest, Mode};
 use tenure::{ErrorKind, Key, LossCause, Owner, Released, Tenure};
 use tenure_testkit::patience::{HANG, check_bound, until};
 use tenure_testkit::proxy::{Direction, Opaque, Proxy, Verdict};
@@ -258,7 +258,8 @@ async fn r3_an_acquire_that_is_repeated_after_a_lost_reply_has_one_entry() {
     let key = Key::new("twice").unwrap();
     let owner = Owner::from_id(1);
     let ttl = Duration::from_secs(3600);
-    let claim = Claim { key, owner, mode: Mode::Exclusive, term: ttl, value: Vec::new(), join: true };
+    let request =
+        AcquireRequest { key, owner, mode: Mode::Exclusive, term: ttl, value: Vec::new(), join: true };
     let mut is_sent = false;
     proxy.rule(move |message| {
         is_sent |= message.holds("twice/");
@@ -269,12 +270,12 @@ async fn r3_an_acquire_that_is_repeated_after_a_lost_reply_has_one_entry() {
         proxy.clear_rule();
         proxy.cut();
     };
-    let (first, ()) = tokio::join!(tenure.engine().claim(&claim), cut);
+    let (first, ()) = tokio::join!(tenure.engine().claim(&request), cut);
     assert!(first.unwrap_err().may_have_taken_effect());
-    let grant = grant_of(tenure.engine().claim(&claim).await);
+    let grant = grant_of(tenure.engine().claim(&request).await);
     let there = entries(&server, "twice");
     assert_eq!(there["count"], "1");
     assert_eq!(number(&there["kvs"][0]["create_revision"]).unsigned_abs(), grant.raw);
-    assert_eq!(tenure.engine().release(&claim.stake()).await.unwrap(), Released::Released);
+    assert_eq!(tenure.engine().release(&request.lock_entry()).await.unwrap(), Released::Released);
     assert!(leases(&server, "twice").is_empty());
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tenure::engine::redis::redlock::protocol::{self, Bid, Held, Return, Says, Silent, Voter, Votes};
 use tenure::engine::redis::redlock::{self, Redlock};
-use tenure::engine::{Engine, Wake, etcd, mysql, postgres, redis, sqlite, zookeeper};
+use tenure::engine::{Claim, Doubt, Engine, Stake, Wake, etcd, mysql, postgres, redis, sqlite, zookeeper};
 use tenure::testing::Store;
 use tenure::{
     Background, Begun, Clock, Ends, Error, ErrorKind, Key, LastRun, Listing, Moment, Office, Owner, Policy,
@@ -137,4 +137,22 @@ fn the_hidden_constants_and_functions_keep_their_values() -> Result<()> {
     assert_eq!(error.get_key().map(Key::as_str), Some("k"));
     assert_eq!(error.to_string(), "call \"k\" on store: what; it may have taken effect; advice");
     Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_engine_accepts_the_earlier_names_of_its_requests() -> Result<()> {
+    let tenure = Store::new().client();
+    let engine = tenure.engine();
+    engine.on_doubt(Doubt::new(drop));
+    let claim = Claim {
+        key: Key::new("k")?,
+        owner: Owner::from_id(1),
+        mode: tenure::Mode::Exclusive,
+        term: SECOND,
+        value: Vec::new(),
+        join: false,
+    };
+    engine.claim(&claim).await?;
+    let stake: Stake = claim.stake();
+    engine.release(&stake).await?.or_lost()
 }

@@ -329,11 +329,11 @@ async fn r28_a_waiter_does_not_read_the_whole_queue() {
             "insert into tenure_places select '{name}', n, lpad(n, 16, '0'), 1, 0, 0, 1000, 1 << 60, '', '' from ({}) x",
             numbers(waiters)
         ));
-        let stake = format!("concat('{:010}{:019}', x'{:032x}', '0001{name}')", 1, 3600 * SECOND, 3);
+        let entry = format!("concat('{:010}{:019}', x'{:032x}', '0001{name}')", 1, 3600 * SECOND, 3);
         let calls = async |one: &mut MySqlConnection| {
             assert_eq!(send(one, &[claim(name, 3, ALONE, true)]).await.unwrap()[0][4], waiters.to_string());
             let inspect = format!("tenure_inspect('{name}', false)");
-            for call in [format!("tenure_renew({stake})"), format!("tenure_poll({stake})"), inspect] {
+            for call in [format!("tenure_renew({entry})"), format!("tenure_poll({entry})"), inspect] {
                 one.execute(sqlx::raw_sql(AssertSqlSafe(format!("call {call}")))).await.unwrap();
             }
         };

@@ -155,15 +155,15 @@ async fn verdicts(to: &mut PgConnection, requests: &[Request]) -> Vec<i16> {
 }
 
 /// Returns the verdict and the remaining TTL of each renewal.
-async fn renew(to: &mut PgConnection, stakes: &[(&str, u8, i64)]) -> Vec<(i16, Option<i64>)> {
+async fn renew(to: &mut PgConnection, entries: &[(&str, u8, i64)]) -> Vec<(i16, Option<i64>)> {
     let rows = sqlx::query("select * from tenure.renew('channel', $1, $2, $3) order by at")
-        .bind(stakes.iter().map(|(key, ..)| (*key).to_owned()).collect::<Vec<_>>())
-        .bind(stakes.iter().map(|(_, owner, _)| bytes(*owner)).collect::<Vec<_>>())
-        .bind(stakes.iter().map(|(.., ttl)| *ttl).collect::<Vec<_>>())
+        .bind(entries.iter().map(|(key, ..)| (*key).to_owned()).collect::<Vec<_>>())
+        .bind(entries.iter().map(|(_, owner, _)| bytes(*owner)).collect::<Vec<_>>())
+        .bind(entries.iter().map(|(.., ttl)| *ttl).collect::<Vec<_>>())
         .fetch_all(to)
         .await
         .unwrap();
-    assert_eq!(rows.len(), stakes.len());
+    assert_eq!(rows.len(), entries.len());
     rows.iter().map(|row| (row.get("verdict"), row.get("left_us"))).collect()
 }
 

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt as _;
 use sqlx::Connection as _;
 use sqlx::postgres::{PgConnectOptions, PgConnection, PgSslMode};
-use tenure::engine::{Answer, Claim, Mode, Renewed};
+use tenure::engine::{AcquireRequest, Answer, Mode, Renewed};
 use tenure::{Key, Owner, Tenure};
 use tenure_testkit::patience::{HANG, check_bound, until};
 use tenure_testkit::server::{Data, PgBouncer, PostgresOptions, PostgresServer};
@@ -238,11 +238,11 @@ async fn session_client_on_this_runtime(server: &PostgresServer) -> Tenure {
     Tenure::builder().url(url).current_runtime().connect().await.unwrap()
 }
 
-fn attempt(owner: u128) -> Claim {
+fn attempt(owner: u128) -> AcquireRequest {
     let key = Key::new("k").unwrap();
     let owner = Owner::from_id(owner);
     let ttl = Duration::from_secs(600);
-    Claim { key, owner, mode: Mode::Exclusive, term: ttl, value: Vec::new(), join: false }
+    AcquireRequest { key, owner, mode: Mode::Exclusive, term: ttl, value: Vec::new(), join: false }
 }
 
 #[tokio::test]
@@ -255,9 +255,9 @@ async fn a_cancelled_acquire_does_not_undo_the_next_one_of_its_owner() {
     assert!(matches!(engine.claim(&first).await.unwrap(), Answer::Granted(_)));
     // The worker gets these three together. The cancelled request finds the key busy, and its repetition finds it free.
     assert!(engine.claim(&second).now_or_never().is_none());
-    assert!(engine.release(&first.stake()).now_or_never().is_none());
+    assert!(engine.release(&first.lock_entry()).now_or_never().is_none());
     assert!(matches!(engine.claim(&second).await.unwrap(), Answer::Granted(_)));
-    let renewed = engine.renew(&[second.stake()]).await;
+    let renewed = engine.renew(&[second.lock_entry()]).await;
     assert!(matches!(renewed[..], [Renewed::Kept(_)]), "{renewed:?}");
 }
 
@@ -286,7 +286,7 @@ async fn a_lock_keeps_its_session_when_the_engine_is_dropped() {
     until("the hold's and the control session are left", HANG, async || sessions_left(&server) == 2).await;
     let operator = session_client_on_this_runtime(&server).await;
     assert!(matches!(operator.engine().claim(&attempt(2)).await.unwrap(), Answer::Busy(_)));
-    let _ = operator.engine().release(&held.stake()).await.unwrap();
+    let _ = operator.engine().release(&held.lock_entry()).await.unwrap();
     drop(operator);
     until("all sessions are closed", HANG, async || sessions_left(&server) == 0).await;
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure::engine::{Answer, Busy, Claim, Mode};
+use tenure::engine::{AcquireRequest, Answer, Busy, Mode};
 use tenure::{Key, Owner, Released, Tenure, Wakes};
 use tenure_testkit::harness::{Harness, RedlockHarness};
 use tenure_testkit::patience::HANG;
@@ -37,8 +37,9 @@ async fn connect(harness: &RedlockHarness) -> Tenure {
 async fn bid(tenure: &Tenure, owner: u128) -> Busy {
     let key = Key::new(KEY).unwrap();
     let owner = Owner::from_id(owner);
-    let claim = Claim { key, owner, mode: Mode::Exclusive, term: HOUR, value: Vec::new(), join: true };
-    match tenure.engine().claim(&claim).await.unwrap() {
+    let request =
+        AcquireRequest { key, owner, mode: Mode::Exclusive, term: HOUR, value: Vec::new(), join: true };
+    match tenure.engine().claim(&request).await.unwrap() {
         Answer::Busy(busy) => busy,
         Answer::Granted(_) => panic!("the key is held"),
     }

@@ -3,7 +3,7 @@
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use tenure::engine::{Busy, Claim, Engine, Grant, Mode, Released, Renewed, Woken};
+use tenure::engine::{AcquireRequest, Busy, Engine, Grant, Mode, Released, Renewed, Woken};
 use tenure::{Error, Key, Owner};
 
 use crate::support::{busy_of, grant_of, in_time};
@@ -16,54 +16,66 @@ pub(crate) fn key(name: &str) -> Key {
 }
 
 /// Returns an acquire request that joins the queue.
-pub(crate) fn claim(name: &str, owner: u128, mode: Mode) -> Claim {
-    Claim { key: key(name), owner: Owner::from_id(owner), mode, term: TTL, value: b"v".to_vec(), join: true }
+pub(crate) fn acquire_request(name: &str, owner: u128, mode: Mode) -> AcquireRequest {
+    AcquireRequest {
+        key: key(name),
+        owner: Owner::from_id(owner),
+        mode,
+        term: TTL,
+        value: b"v".to_vec(),
+        join: true,
+    }
 }
 
 /// Returns an acquire request that does not wait.
-pub(crate) fn attempt(name: &str, owner: u128, mode: Mode) -> Claim {
-    Claim { join: false, ..claim(name, owner, mode) }
+pub(crate) fn attempt(name: &str, owner: u128, mode: Mode) -> AcquireRequest {
+    AcquireRequest { join: false, ..acquire_request(name, owner, mode) }
 }
 
 /// Each request panics unless it has the outcome that its name says.
 pub(crate) trait Requests: Engine {
-    async fn granted(&self, claim: &Claim) -> Grant {
-        grant_of(self.claim(claim).await)
+    async fn granted(&self, request: &AcquireRequest) -> Grant {
+        grant_of(self.claim(request).await)
     }
 
     /// Keep the result: a waiter that cannot be notified is skipped.
-    async fn busy(&self, claim: &Claim) -> Busy {
-        busy_of(self.claim(claim).await)
+    async fn busy(&self, request: &AcquireRequest) -> Busy {
+        busy_of(self.claim(request).await)
     }
 
-    async fn fails(&self, claim: &Claim) -> Error {
-        self.claim(claim).await.unwrap_err()
+    async fn fails(&self, request: &AcquireRequest) -> Error {
+        self.claim(request).await.unwrap_err()
     }
 
     /// Returns the remaining TTL.
-    async fn kept(&self, claim: &Claim) -> Duration {
-        match self.renew(&[claim.stake()]).await.remove(0) {
+    async fn kept(&self, request: &AcquireRequest) -> Duration {
+        match self.renew(&[request.lock_entry()]).await.remove(0) {
             Renewed::Kept(ttl) => ttl,
-            other => panic!("{} should hold: {other:?}", claim.owner),
+            other => panic!("{} should hold: {other:?}", request.owner),
         }
     }
 
-    async fn waiting(&self, claim: &Claim) -> Busy {
-        match self.renew(&[claim.stake()]).await.remove(0) {
+    async fn waiting(&self, request: &AcquireRequest) -> Busy {
+        match self.renew(&[request.lock_entry()]).await.remove(0) {
             Renewed::Waiting(busy) => busy,
-            other => panic!("{} should wait: {other:?}", claim.owner),
+            other => panic!("{} should wait: {other:?}", request.owner),
         }
     }
 
     /// Asserts that neither a renewal nor a release finds the lock entry.
-    async fn gone(&self, claim: &Claim) {
-        let renewed = self.renew(&[claim.stake()]).await;
-        assert!(matches!(renewed[..], [Renewed::Lost]), "{} should be gone: {renewed:?}", claim.owner);
-        assert_eq!(self.release(&claim.stake()).await.unwrap(), Released::WasLost);
+    async fn gone(&self, request: &AcquireRequest) {
+        let renewed = self.renew(&[request.lock_entry()]).await;
+        assert!(matches!(renewed[..], [Renewed::Lost]), "{} should be gone: {renewed:?}", request.owner);
+        assert_eq!(self.release(&request.lock_entry()).await.unwrap(), Released::WasLost);
     }
 
-    async fn released(&self, claim: &Claim) {
-        assert_eq!(self.release(&claim.stake()).await.unwrap(), Released::Released, "{}", claim.owner);
+    async fn released(&self, request: &AcquireRequest) {
+        assert_eq!(
+            self.release(&request.lock_entry()).await.unwrap(),
+            Released::Released,
+            "{}",
+            request.owner
+        );
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use sqlx::{Connection as _, Executor as _, MySqlConnection, PgConnection};
-use tenure::engine::{Claim, Mode, Renewed, Stake};
+use tenure::engine::{AcquireRequest, LockEntry, Mode, Renewed};
 use tenure::{ErrorKind, Key, Outage, Owner, Policy};
 use tenure_testkit::harness::{Harness, MysqlHarness, PostgresHarness};
 use tenure_testkit::patience::{HANG, check_bound, until};
@@ -160,7 +160,7 @@ async fn a_renewal_waits_for_its_row(url: String, lock: &'static str, is_row_awa
     let tenure = connect(&url).await;
     let engine = tenure.engine();
     let acquire = async |key: String, id: u128| {
-        let claim = Claim {
+        let request = AcquireRequest {
             key: Key::new(&key).unwrap(),
             owner: Owner::from_id(id),
             mode: Mode::Permits { take: 1, of: 200 },
@@ -168,7 +168,7 @@ async fn a_renewal_waits_for_its_row(url: String, lock: &'static str, is_row_awa
             value: Vec::new(),
             join: false,
         };
-        Stake { raw: Some(grant_of(engine.claim(&claim).await).raw), ..claim.stake() }
+        LockEntry { raw: Some(grant_of(engine.claim(&request).await).raw), ..request.lock_entry() }
     };
     let blocked = join_all((1..=200).map(|id| acquire("blocked".to_owned(), id))).await;
     // These are more keys than a client remembers as blocked.
@@ -183,8 +183,8 @@ async fn a_renewal_waits_for_its_row(url: String, lock: &'static str, is_row_awa
     assert!(matches!(&replies[199..], [Renewed::Unknown(error), Renewed::Kept(_)] if error.is_contended()));
     assert_ne!(engine.renewal_group(&blocked[0]), engine.renewal_group(&free));
 
-    let renewed = join_all(also_blocked.chunks(1).chain([&blocked[..]]).map(async |stakes| {
-        while !engine.renew(stakes).await.iter().all(|reply| matches!(reply, Renewed::Kept(_))) {}
+    let renewed = join_all(also_blocked.chunks(1).chain([&blocked[..]]).map(async |entries| {
+        while !engine.renew(entries).await.iter().all(|reply| matches!(reply, Renewed::Kept(_))) {}
     }));
     let unblocked = async {
         until("the renewal waits for its row", HANG, async || is_row_awaited()).await;
@@ -194,8 +194,8 @@ async fn a_renewal_waits_for_its_row(url: String, lock: &'static str, is_row_awa
         other.execute("commit").await;
     };
     in_time(async { tokio::join!(renewed, unblocked) }).await;
-    for stake in blocked.iter().chain(&also_blocked).chain([&free]) {
-        let _ = engine.release(stake).await.unwrap();
+    for entry in blocked.iter().chain(&also_blocked).chain([&free]) {
+        let _ = engine.release(entry).await.unwrap();
     }
 }
 
@@ -233,7 +233,7 @@ async fn a_refresh_waits_for_its_row(
     let engine = tenure.engine();
     let proxy = h.faults().unwrap().line();
     let mut connections_opened_by_a_refresh = async |id: u128| {
-        let claim = Claim {
+        let request = AcquireRequest {
             key: Key::new("blocked").unwrap(),
             owner: Owner::from_id(id),
             mode: Mode::Exclusive,
@@ -241,17 +241,18 @@ async fn a_refresh_waits_for_its_row(
             value: Vec::new(),
             join: true,
         };
-        let _queued = busy_of(engine.claim(&claim).await);
+        let _queued = busy_of(engine.claim(&request).await);
         let before = proxy.connections();
         other.execute(lock).await;
-        let refreshed =
-            async { while matches!(engine.renew(&[claim.stake()]).await[..], [Renewed::Unknown(_)]) {} };
+        let refreshed = async {
+            while matches!(engine.renew(&[request.lock_entry()]).await[..], [Renewed::Unknown(_)]) {}
+        };
         let unblocked = async {
             until("the refresh waits for its row", HANG, async || is_row_awaited()).await;
             other.execute("commit").await;
         };
         in_time(async { tokio::join!(refreshed, unblocked) }).await;
-        let _ = engine.release(&claim.stake()).await.unwrap();
+        let _ = engine.release(&request.lock_entry()).await.unwrap();
         proxy.connections() - before
     };
 
@@ -285,7 +286,7 @@ async fn a_retried_renewal_that_times_out_on_postgres_is_no_outage() {
     let url = postgres.server().url();
     let holder = connect(format!("{url}?timeout=60s")).await;
     let lease = holder.mutex("blocked").ttl(HOUR).acquire().await.unwrap();
-    let stake = Stake {
+    let entry = LockEntry {
         key: lease.key().clone(),
         owner: lease.owner(),
         mode: Mode::Exclusive,
@@ -299,7 +300,7 @@ async fn a_retried_renewal_that_times_out_on_postgres_is_no_outage() {
     other.execute("begin; select from tenure.keys for update").await;
     // On a busy machine, the batch can time out too.
     let times_out_as_contention = async || {
-        let replies = impatient.engine().renew(std::slice::from_ref(&stake)).await;
+        let replies = impatient.engine().renew(std::slice::from_ref(&entry)).await;
         matches!(&replies[..], [Renewed::Unknown(error)] if error.may_have_taken_effect() && error.is_contended())
     };
     until("the retry times out", HANG, times_out_as_contention).await;

@@ -13,7 +13,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tenure::engine::{self, Mode, Stake};
+use tenure::engine::{self, LockEntry, Mode};
 use tenure::{Background, Key, Lease, Owner, Tenure};
 use tenure_testkit::harness::{EtcdHarness, Harness, PostgresHarness};
 use tenure_testkit::judge::{MachineClock, Recorder, Watched, What};
@@ -168,9 +168,14 @@ impl<'a> Scene<'a> {
     async fn check(&self, lease: &Lease) {
         // A client's requests for one key are executed in order, so this one follows any release that it has started.
         let stranger = Owner::from_id(1);
-        let stake =
-            Stake { key: self.key.clone(), owner: stranger, mode: Mode::Exclusive, term: HOUR, raw: None };
-        let _ = self.client.engine().release(&stake).await.unwrap();
+        let entry = LockEntry {
+            key: self.key.clone(),
+            owner: stranger,
+            mode: Mode::Exclusive,
+            term: HOUR,
+            raw: None,
+        };
+        let _ = self.client.engine().release(&entry).await.unwrap();
         let second = self.stage.rival.mutex(&self.key).ttl(HOUR).try_acquire().await.unwrap();
         assert!(
             second.is_none() || !lease.is_held(),

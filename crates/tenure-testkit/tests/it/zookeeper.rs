@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tenure::engine::{Answer, Claim, Engine, Mode, Renewed, Stake, zookeeper};
+use tenure::engine::{AcquireRequest, Answer, Engine, LockEntry, Mode, Renewed, zookeeper};
 use tenure::{Background, ErrorKind, Key, Tenure};
 use tenure_testkit::patience::{HANG, check_bound, miss_bound, until};
 use tenure_testkit::proxy::{Direction, Jute, Proxy, Verdict};
@@ -29,14 +29,14 @@ async fn client(server: &ZookeeperServer, path: &str) -> Tenure {
 }
 
 /// Like [`client`], but returns only the engine.
-async fn engine(address: SocketAddr) -> (Arc<dyn Engine>, impl Fn(&str) -> Claim) {
+async fn engine(address: SocketAddr) -> (Arc<dyn Engine>, impl Fn(&str) -> AcquireRequest) {
     let background = Background::threads().unwrap();
     let engine = zookeeper::open(&format!("zk://{address}/locks?timeout=60s"), &background).await.unwrap();
-    (engine, move |key: &str| new_claim(&background, key))
+    (engine, move |key: &str| new_request(&background, key))
 }
 
-fn new_claim(background: &Background, key: &str) -> Claim {
-    Claim {
+fn new_request(background: &Background, key: &str) -> AcquireRequest {
+    AcquireRequest {
         key: Key::new(key).unwrap(),
         owner: background.owner(),
         mode: Mode::Exclusive,

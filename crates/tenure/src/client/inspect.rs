@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::client::Tenure;
-use crate::contract::{Holder, Released, Stake, View};
+use crate::contract::{Holder, LockEntry, Released, View};
 
 /// The held keys that [`Tenure::list_held`] found.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -142,8 +142,8 @@ impl Tenure {
         let mut removed = Vec::new();
         for (holder, owner) in owners {
             let ttl = self.default_ttl();
-            let stake = Stake { key: key.clone(), owner, mode: holder.mode, term: ttl, raw: holder.raw };
-            match self.core().engine.release(&stake).await.map_err(with_context)? {
+            let entry = LockEntry { key: key.clone(), owner, mode: holder.mode, term: ttl, raw: holder.raw };
+            match self.core().engine.release(&entry).await.map_err(with_context)? {
                 Released::Released => removed.push(holder.clone()),
                 Released::WasLost => {}
             }

@@ -17,8 +17,8 @@ use crate::base::key::Key;
 use crate::base::time::check_ttl;
 use crate::base::unpoisoned::Mutex;
 use crate::contract::{
-    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, RateReply, RateRequest, Record, RecordPage,
-    Released, Renewed, Stake, View,
+    AcquireRequest, Answer, Cursor, Engine, Grant, LockEntry, LossHints, Page, PrunePage, RateReply,
+    RateRequest, Record, RecordPage, Released, Renewed, View,
 };
 use crate::engine_common::settings::Settings;
 use crate::registry;
@@ -32,7 +32,7 @@ pub(crate) struct Lazy {
     guarantees: Guarantees,
     opened: watch::Receiver<Result<Arc<dyn Engine>>>,
     /// Passes the renewer's loss-hint callback to the connecting task.
-    doubt: Mutex<Option<oneshot::Sender<Doubt>>>,
+    hints: Mutex<Option<oneshot::Sender<LossHints>>>,
 }
 
 impl Lazy {
@@ -45,12 +45,12 @@ impl Lazy {
     ) -> Result<Arc<dyn Engine>> {
         let guarantees = (registry::find(url)?.guarantees)();
         let (opened_sender, opened) = watch::channel(Err(error));
-        let (doubt_sender, doubt) = oneshot::channel::<Doubt>();
+        let (hints_sender, hints) = oneshot::channel::<LossHints>();
         let url = url.to_owned();
         let task_background = background.clone();
         background.requests().spawn(async move {
             // The renewer calls `on_doubt` before any request is sent.
-            let Ok(doubt) = doubt.await else { return };
+            let Ok(hints) = hints.await else { return };
             while !opened_sender.is_closed() {
                 task_background
                     .sleep_until(
@@ -60,7 +60,7 @@ impl Lazy {
                     .await;
                 let engine = registry::open(&url, &settings, &task_background).await;
                 if let Ok(engine) = &engine {
-                    engine.on_doubt(doubt.clone());
+                    engine.on_doubt(hints.clone());
                 }
                 let is_open = engine.is_ok();
                 let _ = opened_sender.send_replace(engine);
@@ -69,7 +69,7 @@ impl Lazy {
                 }
             }
         });
-        Ok(Arc::new(Lazy { guarantees, opened, doubt: Mutex::new(Some(doubt_sender)) }))
+        Ok(Arc::new(Lazy { guarantees, opened, hints: Mutex::new(Some(hints_sender)) }))
     }
 
     fn engine(&self) -> Result<Arc<dyn Engine>> {
@@ -84,41 +84,41 @@ impl Engine for Lazy {
         self.guarantees.clone()
     }
 
-    async fn claim(&self, claim: &Claim) -> Result<Answer> {
+    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
         let engine = self.engine()?;
         // This server may have tighter bounds than the engine's general guarantees.
-        check_ttl(claim.term, &engine.promises())?;
-        engine.claim(claim).await
+        check_ttl(request.term, &engine.promises())?;
+        engine.claim(request).await
     }
 
-    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
-        self.engine()?.update_lock(stake, value).await
+    async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
+        self.engine()?.update_lock(entry, value).await
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {
+    async fn renew(&self, entries: &[LockEntry]) -> Vec<Renewed> {
         match self.engine() {
-            Ok(engine) => engine.renew(stakes).await,
-            Err(error) => stakes.iter().map(|_| Renewed::Unknown(error.clone())).collect(),
+            Ok(engine) => engine.renew(entries).await,
+            Err(error) => entries.iter().map(|_| Renewed::Unknown(error.clone())).collect(),
         }
     }
 
-    async fn renew_once(&self, stakes: &[Stake]) -> Vec<Renewed> {
+    async fn renew_once(&self, entries: &[LockEntry]) -> Vec<Renewed> {
         match self.engine() {
-            Ok(engine) => engine.renew_once(stakes).await,
-            Err(error) => stakes.iter().map(|_| Renewed::Unknown(error.clone())).collect(),
+            Ok(engine) => engine.renew_once(entries).await,
+            Err(error) => entries.iter().map(|_| Renewed::Unknown(error.clone())).collect(),
         }
     }
 
-    fn renewal_group(&self, stake: &Stake) -> u64 {
-        self.engine().map_or(0, |engine| engine.renewal_group(stake))
+    fn renewal_group(&self, entry: &LockEntry) -> u64 {
+        self.engine().map_or(0, |engine| engine.renewal_group(entry))
     }
 
-    async fn release(&self, stake: &Stake) -> Result<Released> {
-        self.engine()?.release(stake).await
+    async fn release(&self, entry: &LockEntry) -> Result<Released> {
+        self.engine()?.release(entry).await
     }
 
-    async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        self.engine()?.note(stake, record).await
+    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+        self.engine()?.note(entry, record).await
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
@@ -157,9 +157,9 @@ impl Engine for Lazy {
         self.engine().map_or(Some(Duration::ZERO), |engine| engine.takeover_delay())
     }
 
-    fn on_doubt(&self, doubt: Doubt) {
-        if let Some(sender) = self.doubt.lock().take() {
-            let _ = sender.send(doubt);
+    fn on_doubt(&self, hints: LossHints) {
+        if let Some(sender) = self.hints.lock().take() {
+            let _ = sender.send(hints);
         }
     }
 }

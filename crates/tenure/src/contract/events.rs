@@ -3,7 +3,7 @@
 use std::pin::pin;
 use std::sync::Arc;
 
-use super::Doubt;
+use super::LossHints;
 use crate::base::error::Error;
 use crate::base::key::Owner;
 use crate::base::unpoisoned::Mutex;
@@ -24,10 +24,10 @@ pub(crate) enum StoreEvent {
 /// Passes events and loss hints from an engine's connections to the core. They are discarded until the core has
 /// registered.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct EventSender(Arc<Mutex<Option<Doubt>>>);
+pub(crate) struct EventSender(Arc<Mutex<Option<LossHints>>>);
 
 impl EventSender {
-    pub(crate) fn register(&self, callbacks: Doubt) {
+    pub(crate) fn register(&self, callbacks: LossHints) {
         *self.0.lock() = Some(callbacks);
     }
 

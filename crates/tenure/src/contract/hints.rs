@@ -56,24 +56,24 @@ impl fmt::Debug for Wake {
 /// A callback for loss hints: it reports that an owner's lock or queue entry may be gone.
 ///
 /// It is cheap to clone, can be called from any thread, and never blocks.
-#[doc(alias = "LossHint")]
+#[doc(alias = "Doubt")]
 #[derive(Clone)]
-pub struct Doubt {
+pub struct LossHints {
     on_hint: Arc<dyn Fn(Owner) + Send + Sync>,
     /// Receives what a built-in engine notices about the store. It travels with the callback, because every
     /// wrapper of an engine forwards that.
     pub(crate) on_event: Arc<dyn Fn(StoreEvent) + Send + Sync>,
 }
 
-impl Doubt {
+impl LossHints {
     /// Creates a callback that passes each reported owner to `on_hint`.
     #[must_use]
-    pub fn new(on_hint: impl Fn(Owner) + Send + Sync + 'static) -> Doubt {
-        Doubt { on_hint: Arc::new(on_hint), on_event: Arc::new(drop) }
+    pub fn new(on_hint: impl Fn(Owner) + Send + Sync + 'static) -> LossHints {
+        LossHints { on_hint: Arc::new(on_hint), on_event: Arc::new(drop) }
     }
 
-    pub(crate) fn with_events(self, on_event: impl Fn(StoreEvent) + Send + Sync + 'static) -> Doubt {
-        Doubt { on_event: Arc::new(on_event), ..self }
+    pub(crate) fn with_events(self, on_event: impl Fn(StoreEvent) + Send + Sync + 'static) -> LossHints {
+        LossHints { on_event: Arc::new(on_event), ..self }
     }
 
     /// Reports that this owner's lock or queue entry may be gone.
@@ -82,8 +82,8 @@ impl Doubt {
     }
 }
 
-impl fmt::Debug for Doubt {
+impl fmt::Debug for LossHints {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Doubt")
+        f.write_str("LossHints")
     }
 }

@@ -16,17 +16,17 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-pub use self::hints::{Doubt, Wake, Woken};
+pub use self::hints::{LossHints, Wake, Woken};
 pub(crate) use self::rate::no_rate_limits;
 pub use self::rate::{RateReply, RateRequest, RateTake};
 pub(crate) use self::requests::check_permits;
-pub use self::requests::{Answer, Busy, Claim, Grant, Mode, Released, Renewed, Stake};
+pub use self::requests::{AcquireRequest, Answer, Busy, Grant, LockEntry, Mode, Released, Renewed};
 pub use self::views::{Cursor, Holder, Page, PrunePage, Record, RecordPage, View};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::Guarantees;
 use crate::base::key::Key;
 
-/// The maximum number of stakes in one call of [`Engine::renew`].
+/// The maximum number of entries in one call of [`Engine::renew`].
 ///
 /// It is small enough that a busy store replies within the request timeout. With larger batches, a client with a
 /// thousand leases could lose them all in one timeout, and again with each retry.
@@ -78,15 +78,15 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
     /// If the owner already holds the key, the request changes the value and issues a new token, but never changes
     /// the TTL. [`Grant::made`] is then false. An engine whose token is that of the queue entry keeps the same token.
     ///
-    /// With [`Claim::join`], a busy reply means that the owner now waits in the key's queue, if the engine has
+    /// With [`AcquireRequest::join`], a busy reply means that the owner now waits in the key's queue, if the engine has
     /// queues. Without it, a busy reply means that nothing was written that could block others.
     ///
     /// # Errors
     /// After an error that may have taken effect, the caller must undo the request with [`release`](Engine::release).
     #[doc(alias = "acquire", alias = "lock")]
-    async fn claim(&self, claim: &Claim) -> Result<Answer>;
+    async fn claim(&self, request: &AcquireRequest) -> Result<Answer>;
 
-    /// Gives a lock that the stake's owner already holds the stake's mode and a new value, and returns its token.
+    /// Gives a lock that the entry's owner already holds the entry's mode and a new value, and returns its token.
     ///
     /// Tenure uses this to fetch the token of a handoff whose notification it has missed, to change a leader's value,
     /// and to downgrade. It never changes the TTL, and **never creates a lock**: a holder that has lost its lock must
@@ -99,47 +99,47 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
     /// `Lost` if the owner must give up the lock, because it does not hold the key, because another holder prevents
     /// the new mode, or because the request may have created a lock. After any other error, the lease remains valid.
     #[doc(alias = "proclaim", alias = "convert")]
-    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
-        update::by_claim(self, stake, value).await
+    async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
+        update::by_claim(self, entry, value).await
     }
 
-    /// Renews locks and refreshes queue entries. Returns one reply per stake, in order.
+    /// Renews locks and refreshes queue entries. Returns one reply per entry, in order.
     ///
-    /// The caller passes at most [`MOST_RENEWED`] stakes. A renewal never creates a lock and never shortens a TTL. If
+    /// The caller passes at most [`MOST_RENEWED`] entries. A renewal never creates a lock and never shortens a TTL. If
     /// a key is free and has a queue, refreshing any of its entries hands the key to the first waiter. A waiter that
     /// turns out to hold the key, because its wakeup was lost, gets [`Renewed::Kept`].
     #[doc(alias = "extend", alias = "keepalive")]
-    async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed>;
+    async fn renew(&self, entries: &[LockEntry]) -> Vec<Renewed>;
 
     /// Like [`renew`](Engine::renew), but for locks without automatic renewal, which must expire one TTL after the
     /// request.
     ///
     /// The default calls `renew`. Only an engine whose renewals outlast the TTL
     /// ([`Ends::Process`](crate::engine::Ends::Process)) needs to override it.
-    async fn renew_once(&self, stakes: &[Stake]) -> Vec<Renewed> {
-        self.renew(stakes).await
+    async fn renew_once(&self, entries: &[LockEntry]) -> Vec<Renewed> {
+        self.renew(entries).await
     }
 
-    /// Returns the same number for all stakes whose renewals are answered together. Tenure renews each group in a
-    /// separate call, so that a slow reply delays no other group. The default puts all stakes into one group.
-    fn renewal_group(&self, stake: &Stake) -> u64 {
-        let _ = stake;
+    /// Returns the same number for all entries whose renewals are answered together. Tenure renews each group in a
+    /// separate call, so that a slow reply delays no other group. The default puts all entries into one group.
+    fn renewal_group(&self, entry: &LockEntry) -> u64 {
+        let _ = entry;
         0
     }
 
     /// Releases the owner's lock, or removes its queue entry. It is idempotent, and safe even if the outcome of the
     /// acquire request is unknown.
     #[doc(alias = "unlock")]
-    async fn release(&self, stake: &Stake) -> Result<Released>;
+    async fn release(&self, entry: &LockEntry) -> Result<Released>;
 
-    /// Stores a run record with the key, atomically with a check that the stake still holds the key. The record
+    /// Stores a run record with the key, atomically with a check that the entry still holds the key. The record
     /// outlives the lock, and must be as durable as a fencing token when this method returns.
     ///
     /// If the record [is older than](Record::is_older_than) the stored one, the call must succeed and change nothing.
     ///
     /// # Errors
-    /// `Lost` if the stake does not hold the key.
-    async fn note(&self, stake: &Stake, record: &Record) -> Result<()>;
+    /// `Lost` if the entry does not hold the key.
+    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()>;
 
     /// Returns the holders, the waiters and the run record of a key.
     #[doc(alias = "inspect")]
@@ -217,9 +217,9 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
     /// Registers the callback for loss hints.
     ///
     /// The engine calls it when a lock or a queue entry may be gone, for example because a connection closed, a
-    /// session expired or a key was deleted. Tenure then renews that stake immediately to find out. An engine that
+    /// session expired or a key was deleted. Tenure then renews that entry immediately to find out. An engine that
     /// detects losses only through renewals ignores the callback.
-    fn on_doubt(&self, doubt: Doubt);
+    fn on_doubt(&self, hints: LossHints);
 }
 
 pub(crate) fn cannot_list_records() -> Error {

@@ -46,9 +46,9 @@ pub(crate) fn check_permits(mode: Mode) -> Result<()> {
 }
 
 /// A request to acquire a key.
-#[doc(alias = "AcquireRequest")]
+#[doc(alias = "Claim")]
 #[derive(Clone, Debug)]
-pub struct Claim {
+pub struct AcquireRequest {
     /// The key to acquire.
     pub key: Key,
     /// The id of this acquisition. The client chooses it, so that it can repeat or undo a request whose reply was lost.
@@ -64,11 +64,11 @@ pub struct Claim {
     pub join: bool,
 }
 
-impl Claim {
-    /// Returns the stake that this request creates, which has no token yet.
+impl AcquireRequest {
+    /// Returns the entry that this request creates, which has no token yet.
     #[must_use]
-    pub fn stake(&self) -> Stake {
-        Stake { key: self.key.clone(), owner: self.owner, mode: self.mode, term: self.term, raw: None }
+    pub fn lock_entry(&self) -> LockEntry {
+        LockEntry { key: self.key.clone(), owner: self.owner, mode: self.mode, term: self.term, raw: None }
     }
 }
 
@@ -109,12 +109,12 @@ pub struct Busy {
 }
 
 /// What one acquisition has in a store: a held lock or a queue entry.
-#[doc(alias = "LockEntry")]
+#[doc(alias = "Stake")]
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Stake {
+pub struct LockEntry {
     /// The key.
     pub key: Key,
-    /// The acquisition that the stake belongs to.
+    /// The acquisition that the entry belongs to.
     pub owner: Owner,
     /// How the key is, or will be, held.
     pub mode: Mode,
@@ -125,7 +125,7 @@ pub struct Stake {
     pub raw: Option<u64>,
 }
 
-/// The reply to the renewal of one stake.
+/// The reply to the renewal of one entry.
 #[derive(Debug)]
 pub enum Renewed {
     /// The owner holds the key, with at least this much TTL remaining.

@@ -1,12 +1,12 @@
 //! The parts of [`Engine::update_lock`] that engines share.
 
-use super::{Answer, Claim, Engine, Grant, Stake};
+use super::{AcquireRequest, Answer, Engine, Grant, LockEntry};
 use crate::base::error::{Error, ErrorKind, Result};
 
 /// Returns the acquire request that describes an update. It does not join the queue.
-pub(crate) fn as_claim(stake: &Stake, value: &[u8]) -> Claim {
-    let Stake { key, owner, mode, term: ttl, .. } = stake.clone();
-    Claim { key, owner, mode, term: ttl, value: value.to_vec(), join: false }
+pub(crate) fn as_request(entry: &LockEntry, value: &[u8]) -> AcquireRequest {
+    let LockEntry { key, owner, mode, term: ttl, .. } = entry.clone();
+    AcquireRequest { key, owner, mode, term: ttl, value: value.to_vec(), join: false }
 }
 
 /// Interprets the reply to an acquire request of an owner that is known to hold the key.
@@ -18,12 +18,16 @@ pub(crate) fn grant_of(answer: Answer) -> Result<Grant> {
 }
 
 /// Updates a lock with an ordinary acquire request, for a store that has no request that is limited to the holder.
-pub(crate) async fn by_claim(engine: &(impl Engine + ?Sized), stake: &Stake, value: &[u8]) -> Result<Grant> {
-    match engine.claim(&as_claim(stake, value)).await {
+pub(crate) async fn by_claim(
+    engine: &(impl Engine + ?Sized),
+    entry: &LockEntry,
+    value: &[u8],
+) -> Result<Grant> {
+    match engine.claim(&as_request(entry, value)).await {
         // The old lock was gone, so another client may have held the key in between.
         Ok(Answer::Granted(grant)) if grant.made => {
             // The caller releases the owner too, so a failure here only frees the key later.
-            let _ = engine.release(&Stake { raw: Some(grant.raw), ..stake.clone() }).await;
+            let _ = engine.release(&LockEntry { raw: Some(grant.raw), ..entry.clone() }).await;
             Err(not_held())
         }
         // Another crate's engine may report contention as a busy key, so the owner may still have the lock.

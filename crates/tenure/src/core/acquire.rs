@@ -37,7 +37,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::Wakes;
 use crate::base::key::Key;
 use crate::base::time::{DEFAULT_TIMEOUT, Moment, pushed_term};
-use crate::contract::{Answer, Busy, Claim, Grant, Mode, Renewed, Stake, Wake, Woken};
+use crate::contract::{AcquireRequest, Answer, Busy, Grant, LockEntry, Mode, Renewed, Wake, Woken};
 use crate::policy::{Probe, QUEUE_OUTAGE_TIMEOUT};
 
 /// The delay before a waiter retries a failed acquire request.
@@ -186,11 +186,11 @@ impl<W: Waiters> Acquisition<'_, W> {
     }
 
     async fn attempt(&self, probe: Option<Probe<'_>>) -> Result<Step> {
-        let claim = self.claim();
-        let may_meet_leftover = !claim.join && self.core.undos.has_any(&claim.key);
+        let acquire = self.claim();
+        let may_meet_leftover = !acquire.join && self.core.undos.has_any(&acquire.key);
         let sent = self.now();
-        self.waiters.report(Report::Sent(claim.owner, sent));
-        let request = self.core.engine.claim(&claim);
+        self.waiters.report(Report::Sent(acquire.owner, sent));
+        let request = self.core.engine.claim(&acquire);
         // Only a policy draws conclusions from an outage, so other locks save the timer.
         let (answer, was_paused) = match &self.settings.policy_state {
             Some(_) => Box::pin(watch_for_pause(&self.core.background, request)).await,
@@ -208,17 +208,17 @@ impl<W: Waiters> Acquisition<'_, W> {
         }
         match answer {
             Ok(Answer::Granted(grant)) => {
-                let hold = self.hold(&claim.stake(), &grant, sent);
+                let hold = self.hold(&acquire.lock_entry(), &grant, sent);
                 if hold.is_usable() {
                     Ok(Step::Done(Outcome::Held(Arc::new(hold))))
                 } else {
-                    undo(self.core, claim.stake(), sent);
+                    undo(self.core, acquire.lock_entry(), sent);
                     Ok(Step::LateGrant)
                 }
             }
             Ok(Answer::Busy(busy)) if busy.ahead.is_some() => {
                 let ask_within = busy.ask_within;
-                let (entry, wake) = QueueEntry::new(claim.stake(), sent, busy);
+                let (entry, wake) = QueueEntry::new(acquire.lock_entry(), sent, busy);
                 // The wait is boxed, so that the future of an uncontended acquire stays small.
                 Box::pin(self.wait_in_queue(entry, wake, ask_within)).await
             }
@@ -235,7 +235,7 @@ impl<W: Waiters> Acquisition<'_, W> {
             }
             Err(error) => {
                 if error.may_have_taken_effect() {
-                    undo(self.core, claim.stake(), sent);
+                    undo(self.core, acquire.lock_entry(), sent);
                 }
                 if was_paused && error.is_outage() { Ok(Step::FailedDuringPause(error)) } else { Err(error) }
             }
@@ -247,8 +247,8 @@ impl<W: Waiters> Acquisition<'_, W> {
     }
 
     /// Returns the acquire request of a new owner.
-    fn claim(&self) -> Claim {
-        Claim {
+    fn claim(&self) -> AcquireRequest {
+        AcquireRequest {
             key: self.key.clone(),
             owner: self.core.background.owner(),
             mode: self.mode,
@@ -258,10 +258,10 @@ impl<W: Waiters> Acquisition<'_, W> {
         }
     }
 
-    fn hold(&self, stake: &Stake, grant: &Grant, since: Moment) -> Hold {
+    fn hold(&self, lock_entry: &LockEntry, grant: &Grant, since: Moment) -> Hold {
         let settings = self.settings.clone();
         let background = self.core.background.clone();
-        Hold::new(stake.clone(), grant.raw, settings, background, since, grant.term)
+        Hold::new(lock_entry.clone(), grant.raw, settings, background, since, grant.term)
     }
 
     /// Waits for the undos of the key that are in progress now. Returns whether they have ended in time.
@@ -293,7 +293,7 @@ impl<W: Waiters> Acquisition<'_, W> {
     /// Waits in the store's queue until the key is handed off, the entry is lost, or the last local waiter leaves.
     async fn wait_in_queue(&self, entry: QueueEntry, mut wake: Wake, ask_within: Duration) -> Result<Step> {
         let entry = Arc::new(entry);
-        let stake = entry.stake.clone();
+        let lock_entry = entry.lock_entry.clone();
         let wait = Some(StoreWait::Queued(entry.clone()));
         self.waiters.report(Report::Blocked { blocker: entry.blocker(), wait });
         let ticket = self.core.renewer.add_queue_entry(entry.clone(), ask_within, Renewal::of(self.settings));
@@ -305,13 +305,13 @@ impl<W: Waiters> Acquisition<'_, W> {
             tokio::select! {
                 biased;
                 () = self.waiters.all_left() => {
-                    leave_queue(self.core, stake).await;
+                    leave_queue(self.core, lock_entry).await;
                     break Ok(Step::Done(Outcome::Abandoned));
                 }
                 // An operation that the request runtime had not started outlives it, and the renewer would keep its
                 // entry.
                 () = self.core.background.request_runtime_shut_down(), if !uses_fallback => {
-                    leave_queue(self.core, stake).await;
+                    leave_queue(self.core, lock_entry).await;
                     break Err(self.core.closed_error());
                 }
                 woken = &mut wake, if wakeup_pending => match woken {
@@ -329,11 +329,11 @@ impl<W: Waiters> Acquisition<'_, W> {
                     }
                     EntryEvent::Gone => break Ok(Step::Restart),
                     EntryEvent::Failed(error) => {
-                        undo(self.core, stake, self.now());
+                        undo(self.core, lock_entry, self.now());
                         break Err(error);
                     }
                     EntryEvent::Granted { sent, granted } => {
-                        break self.recover_token(&stake, sent, granted).await;
+                        break self.recover_token(&lock_entry, sent, granted).await;
                     }
                 },
             }
@@ -358,7 +358,7 @@ impl<W: Waiters> Acquisition<'_, W> {
                 return Step::Done(Outcome::Held(hold));
             }
             let sent = self.now();
-            match self.core.engine.renew_once(&[hold.stake()]).await.pop() {
+            match self.core.engine.renew_once(&[hold.lock_entry()]).await.pop() {
                 Some(Renewed::Kept(ttl)) => {
                     hold.extend_validity(sent, ttl);
                     is_extended = true;
@@ -367,7 +367,7 @@ impl<W: Waiters> Acquisition<'_, W> {
                 Some(Renewed::Lost | Renewed::Waiting(_)) | None => break,
             }
         }
-        undo(self.core, hold.stake(), self.now());
+        undo(self.core, hold.lock_entry(), self.now());
         Step::Restart
     }
 
@@ -375,7 +375,7 @@ impl<W: Waiters> Acquisition<'_, W> {
     /// that request.
     async fn accept_handoff(&self, entry: &QueueEntry, grant: &Grant) -> Result<Step> {
         let since = entry.last_waiting_at();
-        let mut hold = self.hold(&entry.stake, grant, since);
+        let mut hold = self.hold(&entry.lock_entry, grant, since);
         // An engine that confirms a handoff with a renewal has extended it already.
         let ttl = self.settings.ttl;
         let is_extended = grant.term > pushed_term(ttl) && hold.valid_until() >= self.now() + ttl * 9 / 10;
@@ -385,14 +385,14 @@ impl<W: Waiters> Acquisition<'_, W> {
         if !hold.is_usable() {
             // Counted from that earlier request, the TTL is already used up. Renew the hold before using it.
             let sent = self.now();
-            let stakes = std::slice::from_ref(&entry.stake);
-            let answer = Renewal::of(self.settings).send(&*self.core.engine, stakes).await.pop();
+            let lock_entries = std::slice::from_ref(&entry.lock_entry);
+            let answer = Renewal::of(self.settings).send(&*self.core.engine, lock_entries).await.pop();
             if let Some(Renewed::Kept(ttl)) = answer {
-                hold = self.hold(&entry.stake, &Grant { term: ttl, ..*grant }, sent).handed_off();
+                hold = self.hold(&entry.lock_entry, &Grant { term: ttl, ..*grant }, sent).handed_off();
             }
             // This reply may also have taken longer than the TTL, and a lease must be valid when its task receives it.
             if !hold.is_usable() {
-                undo(self.core, entry.stake.clone(), sent);
+                undo(self.core, entry.lock_entry.clone(), sent);
                 return Ok(Step::Restart);
             }
         }
@@ -401,16 +401,21 @@ impl<W: Waiters> Acquisition<'_, W> {
 
     /// Fetches the token of a handoff whose notification was missed. The refresh that found the lock gives the
     /// validity.
-    async fn recover_token(&self, stake: &Stake, held_since: Moment, granted: Duration) -> Result<Step> {
+    async fn recover_token(
+        &self,
+        lock_entry: &LockEntry,
+        held_since: Moment,
+        granted: Duration,
+    ) -> Result<Step> {
         let sent = self.now();
-        let answer = self.core.engine.update_lock(stake, &self.settings.value).await;
+        let answer = self.core.engine.update_lock(lock_entry, &self.settings.value).await;
         if let Ok(grant) = &answer {
-            let hold = self.hold(stake, &Grant { term: granted, ..*grant }, held_since).handed_off();
+            let hold = self.hold(lock_entry, &Grant { term: granted, ..*grant }, held_since).handed_off();
             if hold.is_usable() {
                 return Ok(Step::Done(Outcome::Held(Arc::new(hold))));
             }
         }
-        undo(self.core, stake.clone(), sent);
+        undo(self.core, lock_entry.clone(), sent);
         match answer {
             // The next attempt finds out whether the store is reachable.
             Err(error) if !error.is_unavailable() && !error.is_lost() => Err(error),
@@ -443,9 +448,9 @@ impl Drop for RefreshGuard<'_> {
 }
 
 /// Leaves the store's queue, or releases the key if it was handed off in the meantime.
-async fn leave_queue(core: &Arc<Core>, stake: Stake) {
-    if core.engine.release(&stake).await.is_err() {
-        undo(core, stake, core.background.now());
+async fn leave_queue(core: &Arc<Core>, lock_entry: LockEntry) {
+    if core.engine.release(&lock_entry).await.is_err() {
+        undo(core, lock_entry, core.background.now());
     }
 }
 

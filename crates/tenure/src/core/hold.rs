@@ -34,7 +34,7 @@ use crate::base::key::Owner;
 use crate::base::observe::ClassMeters;
 use crate::base::time::{Moment, drift};
 use crate::base::unpoisoned::Mutex;
-use crate::contract::{Mode, Stake};
+use crate::contract::{LockEntry, Mode};
 use crate::policy::PolicyState;
 
 /// The reason why a lease was lost.
@@ -79,7 +79,7 @@ impl Settings {
 #[derive(Debug)]
 pub(crate) struct Hold {
     /// The lock entry, with the TTL that it was acquired for.
-    stake: Stake,
+    lock_entry: LockEntry,
     /// The current TTL.
     ttl_nanos: AtomicU64,
     pub(crate) raw: u64,
@@ -109,7 +109,7 @@ pub(crate) struct Hold {
 impl Hold {
     /// Creates a hold whose validity counts from `since`, the moment just before the request that proves it was sent.
     pub(crate) fn new(
-        stake: Stake,
+        lock_entry: LockEntry,
         raw: u64,
         settings: Arc<Settings>,
         background: Background,
@@ -117,8 +117,8 @@ impl Hold {
         granted: Duration,
     ) -> Hold {
         Hold {
-            ttl_nanos: AtomicU64::new(nanos(stake.term)),
-            stake: Stake { raw: Some(raw), ..stake },
+            ttl_nanos: AtomicU64::new(nanos(lock_entry.term)),
+            lock_entry: LockEntry { raw: Some(raw), ..lock_entry },
             raw,
             degraded: false,
             settings,
@@ -143,20 +143,20 @@ impl Hold {
 
     /// Creates the hold of a task that continues without the lock for at most `limit`.
     pub(crate) fn degraded(
-        stake: Stake,
+        lock_entry: LockEntry,
         settings: Arc<Settings>,
         background: Background,
         limit: Duration,
     ) -> Hold {
         let now = background.now();
-        Hold { degraded: true, ..Hold::new(stake, 0, settings, background, now, limit) }
+        Hold { degraded: true, ..Hold::new(lock_entry, 0, settings, background, now, limit) }
     }
 
     /// Returns the hold that results from a mode conversion. It has a new raw token and the same validity.
     pub(crate) fn converted(&self, mode: Mode, raw: u64) -> Hold {
         let settings = self.settings.clone();
         let background = self.background.clone();
-        let stake = Stake { mode, ..self.stake() };
+        let lock_entry = LockEntry { mode, ..self.lock_entry() };
         // The renewal that the old hold has scheduled ends with that hold.
         let needs_early_renewal = settings.renewal || self.needs_early_renewal.load(Ordering::Acquire);
         let now = self.background.now();
@@ -164,7 +164,7 @@ impl Hold {
             needs_early_renewal: AtomicBool::new(needs_early_renewal),
             confirmed_at: AtomicU64::new(self.confirmed_at().as_nanos()),
             valid_until: AtomicU64::new(self.valid_until().as_nanos()),
-            ..Hold::new(stake, raw, settings, background, now, self.valid_until().since(now))
+            ..Hold::new(lock_entry, raw, settings, background, now, self.valid_until().since(now))
         }
     }
 
@@ -178,12 +178,12 @@ impl Hold {
         self.settings.renewal.then_some(regular)
     }
 
-    pub(crate) fn stake(&self) -> Stake {
-        Stake { term: self.ttl(), ..self.stake.clone() }
+    pub(crate) fn lock_entry(&self) -> LockEntry {
+        LockEntry { term: self.ttl(), ..self.lock_entry.clone() }
     }
 
     pub(crate) fn owner(&self) -> Owner {
-        self.stake.owner
+        self.lock_entry.owner
     }
 
     pub(crate) fn ttl(&self) -> Duration {
@@ -377,7 +377,7 @@ mod tests {
     async fn a_late_reply_does_not_restore_a_lost_lease() {
         let background = Background::on_this_runtime(1);
         let ttl = Duration::from_millis(900);
-        let stake = Stake {
+        let lock_entry = LockEntry {
             key: Key::new("k").unwrap(),
             owner: Owner::from_id(1),
             mode: Mode::Exclusive,
@@ -387,7 +387,7 @@ mod tests {
         let meters = Arc::new(ClassMeters::new("memory", "default"));
         let settings =
             Arc::new(Settings { ttl, renewal: true, value: Arc::default(), meters, policy_state: None });
-        let hold = Hold::new(stake, 1, settings, background.clone(), background.now(), ttl);
+        let hold = Hold::new(lock_entry, 1, settings, background.clone(), background.now(), ttl);
         tokio::time::sleep(Duration::from_millis(300)).await;
         let sent = background.now();
         tokio::time::sleep(Duration::from_millis(700)).await;

@@ -3,7 +3,8 @@
 //! 1. [`local_queue`]: the task joins the client's other tasks that want the same key in the same mode.
 //! 2. [`acquire`]: one operation requests the key from the engine for all of them, and waits in the store's queue if
 //!    necessary. It knows the tasks only as [`waiters`].
-//! 3. [`hold`]: the grant becomes a hold, which leases refer to.
+//! 3. [`hold`]: the grant becomes a hold, which leases refer to. One task's use of a hold is a turn, and passing the
+//!    hold to the next task is a local handoff.
 //! 4. [`renewer`]: the hold is renewed until it is released, and its loss is reported.
 //!
 //! [`operations`] completes requests whose caller has gone away, [`releases`] tracks the releases in flight, and
@@ -11,15 +12,6 @@
 //! [`queue_entry`] connects a waiting acquisition to the renewer. [`work`] keeps a lock until the work under it has
 //! ended, and [`store_events`] remembers failed connections and changes of server. [`runtime_bound`] ends the requests
 //! of a client whose runtime has shut down. [`rate`] serves rate limits, which hold no lock.
-//!
-//! # Terms
-//!
-//! | Name in the code | Meaning |
-//! | --- | --- |
-//! | `Claim` | An acquire request |
-//! | `Stake` | An owner's lock entry in the store, whether it holds or waits |
-//! | `Hold` | One grant, as the client tracks it |
-//! | `Turn` | One task's use of a hold. Passing a hold to the next task is a local handoff. |
 //!
 //! Labels such as R3 refer to the rules in `DESIGN.md`.
 
@@ -60,7 +52,7 @@ use crate::base::observe::{ClassMeters, DEFAULT_CLASS};
 use crate::base::request_slots::RequestSlots;
 use crate::base::shutdown::runtime_shut_down;
 use crate::base::unpoisoned::Mutex;
-use crate::contract::{Doubt, Engine};
+use crate::contract::{Engine, LossHints};
 use crate::policy::PolicyStates;
 
 /// A map for the path of every acquire and release, where the default hasher took a tenth of all instructions. Each map
@@ -184,7 +176,7 @@ impl Core {
 
 /// Returns the callbacks through which an engine reaches the core. The engine owns them, so they must not keep the
 /// renewer alive, which owns the engine.
-fn callbacks(renewer: &Arc<Renewer>, store_events: &Arc<StoreEvents>, background: &Background) -> Doubt {
+fn callbacks(renewer: &Arc<Renewer>, store_events: &Arc<StoreEvents>, background: &Background) -> LossHints {
     let renewer = Arc::downgrade(renewer);
     let store_events = store_events.clone();
     let background = background.clone();
@@ -193,5 +185,5 @@ fn callbacks(renewer: &Arc<Renewer>, store_events: &Arc<StoreEvents>, background
             renewer.handle_loss_hint(owner);
         }
     };
-    Doubt::new(on_hint).with_events(move |event| store_events.record(event, background.now()))
+    LossHints::new(on_hint).with_events(move |event| store_events.record(event, background.now()))
 }

@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 use crate::base::error::Error;
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
-use crate::contract::{Busy, Stake, Wake};
+use crate::contract::{Busy, LockEntry, Wake};
 
 /// What the renewer has learned about a queue entry.
 #[derive(Debug)]
@@ -36,7 +36,7 @@ pub(crate) struct Blocker {
 /// An entry in the store's queue. The renewer refreshes it, and an acquisition waits on it.
 #[derive(Debug)]
 pub(crate) struct QueueEntry {
-    pub(crate) stake: Stake,
+    pub(crate) lock_entry: LockEntry,
     state: Mutex<EntryState>,
     changed: Notify,
 }
@@ -56,11 +56,11 @@ struct EntryState {
 
 impl QueueEntry {
     /// Returns the entry that a busy reply describes, and the wakeup to wait for.
-    pub(super) fn new(stake: Stake, sent: Moment, busy: Busy) -> (QueueEntry, Wake) {
+    pub(super) fn new(lock_entry: LockEntry, sent: Moment, busy: Busy) -> (QueueEntry, Wake) {
         let blocker = Blocker { holder: busy.holder, ahead: busy.ahead };
         let state =
             EntryState { last_waiting_at: sent, blocker, wants_wakeup: false, event: None, outage: None };
-        (QueueEntry { stake, state: Mutex::new(state), changed: Notify::new() }, busy.wake)
+        (QueueEntry { lock_entry, state: Mutex::new(state), changed: Notify::new() }, busy.wake)
     }
 
     fn lock(&self) -> MutexGuard<'_, EntryState> {

@@ -67,7 +67,9 @@ mod tests {
     use async_trait::async_trait;
 
     use super::*;
-    use crate::contract::{Answer, Claim, Cursor, Doubt, Engine, Page, Record, Renewed, Stake, View};
+    use crate::contract::{
+        AcquireRequest, Answer, Cursor, Engine, LockEntry, LossHints, Page, Record, Renewed, View,
+    };
     use crate::engine::memory::Memory;
     use crate::{Error, ErrorKind, Guarantees, Key, Lease, Tenure};
 
@@ -107,16 +109,16 @@ mod tests {
             self.store.promises()
         }
 
-        async fn claim(&self, claim: &Claim) -> Result<Answer> {
+        async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
             self.admit()?;
-            self.store.claim(claim).await
+            self.store.claim(request).await
         }
 
-        async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {
-            self.store.renew(stakes).await
+        async fn renew(&self, entries: &[LockEntry]) -> Vec<Renewed> {
+            self.store.renew(entries).await
         }
 
-        async fn release(&self, stake: &Stake) -> Result<Released> {
+        async fn release(&self, entry: &LockEntry) -> Result<Released> {
             self.admit()?;
             self.outstanding.fetch_add(1, Ordering::SeqCst);
             tokio::time::sleep(RELEASE_TIME).await;
@@ -124,13 +126,13 @@ mod tests {
             if self.is_down.load(Ordering::SeqCst) {
                 return Err(Error::new(ErrorKind::Unavailable, "no reply").maybe());
             }
-            let outcome = self.store.release(stake).await?;
+            let outcome = self.store.release(entry).await?;
             self.released.fetch_add(usize::from(outcome == Released::Released), Ordering::SeqCst);
             Ok(outcome)
         }
 
-        async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-            self.store.note(stake, record).await
+        async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+            self.store.note(entry, record).await
         }
 
         async fn look(&self, key: &Key) -> Result<View> {
@@ -141,8 +143,8 @@ mod tests {
             self.store.list(starts_with, after).await
         }
 
-        fn on_doubt(&self, doubt: Doubt) {
-            self.store.on_doubt(doubt);
+        fn on_doubt(&self, hints: LossHints) {
+            self.store.on_doubt(hints);
         }
     }
 

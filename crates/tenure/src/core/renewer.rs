@@ -60,7 +60,7 @@ use crate::base::observe::RenewalMeters;
 use crate::base::time::{Moment, refresh_interval};
 use crate::base::unpoisoned::Mutex;
 use crate::contract::interest::{AttemptKind, Interest};
-use crate::contract::{Engine, MOST_RENEWED, Renewed, Stake};
+use crate::contract::{Engine, LockEntry, MOST_RENEWED, Renewed};
 
 /// Called when a hold is lost, after the hold itself was marked.
 type OnLoss = Box<dyn Fn(ReleaseTime) + Send + Sync>;
@@ -83,10 +83,10 @@ impl Renewal {
         if settings.renewal { Renewal::Repeated } else { Renewal::Single }
     }
 
-    pub(crate) async fn send(self, engine: &dyn Engine, stakes: &[Stake]) -> Vec<Renewed> {
+    pub(crate) async fn send(self, engine: &dyn Engine, lock_entries: &[LockEntry]) -> Vec<Renewed> {
         match self {
-            Renewal::Repeated => engine.renew(stakes).await,
-            Renewal::Single => engine.renew_once(stakes).await,
+            Renewal::Repeated => engine.renew(lock_entries).await,
+            Renewal::Single => engine.renew_once(lock_entries).await,
         }
     }
 }
@@ -154,7 +154,7 @@ impl Renewer {
         renewal: Renewal,
     ) -> Ticket {
         let now = self.background.now();
-        let interval = refresh_interval(queued.stake.term);
+        let interval = refresh_interval(queued.lock_entry.term);
         let subject = Subject::QueueEntry { queued, last_reply_at: now, renewal };
         let (ticket, _wakeup) = self.add(subject, Some(now + ask_within.min(interval)));
         ticket
@@ -296,7 +296,7 @@ impl Renewer {
     fn start_batches(self: &Arc<Self>, requests: Vec<Request>) {
         let mut batches = BTreeMap::<_, Vec<Request>>::new();
         for request in requests {
-            let group = self.engine.renewal_group(&request.stake);
+            let group = self.engine.renewal_group(&request.lock_entry);
             batches.entry((request.renewal, request.interest.kind(), group)).or_default().push(request);
         }
         for ((renewal, ..), batch) in batches {
@@ -307,10 +307,11 @@ impl Renewer {
     /// Sends one batch and applies its replies.
     async fn renew(self: Arc<Self>, renewal: Renewal, requests: Vec<Request>) {
         let sent = self.background.now();
-        let stakes: Vec<Stake> = requests.iter().map(|request| request.stake.clone()).collect();
+        let lock_entries: Vec<LockEntry> =
+            requests.iter().map(|request| request.lock_entry.clone()).collect();
         let interest = Interest::union(requests.iter().map(|request| &request.interest));
         let is_first_attempt = interest.kind() == Some(AttemptKind::First);
-        let call = interest.scope(renewal.send(&*self.engine, &stakes));
+        let call = interest.scope(renewal.send(&*self.engine, &lock_entries));
         let (answers, was_paused) = watch_for_pause(&self.background, call).await;
         if is_first_attempt && answers.iter().any(|answer| matches!(answer, Renewed::Kept(_))) {
             self.lock().latency = self.background.now().since(sent);
@@ -378,7 +379,7 @@ impl Renewer {
             let _ = done.send(result);
         }
         if let Some(error) = failure {
-            warn(request.stake.key, error, "lease renewal failed");
+            warn(request.lock_entry.key, error, "lease renewal failed");
         }
     }
 }

@@ -15,8 +15,8 @@ use crate::base::guarantees::Guarantees;
 use crate::base::key::Key;
 use crate::base::shutdown::{ShutdownWatch, runtime_shut_down};
 use crate::contract::{
-    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, RateReply, RateRequest, Record, RecordPage,
-    Released, Renewed, Stake, View,
+    AcquireRequest, Answer, Cursor, Engine, Grant, LockEntry, LossHints, Page, PrunePage, RateReply,
+    RateRequest, Record, RecordPage, Released, Renewed, View,
 };
 
 /// How long a release after the shutdown counts as pending work.
@@ -60,11 +60,11 @@ impl RuntimeBound {
 
     /// Tries a release on the renewal runtime. That works on an engine without connections, and SQLite would otherwise
     /// keep the lock until the client is dropped.
-    fn release_after_shutdown(&self, stake: Stake) {
+    fn release_after_shutdown(&self, entry: LockEntry) {
         let engine = self.engine.clone();
         let pending = self.background.owe();
         self.background.renewals().spawn(async move {
-            let _ = tokio::time::timeout(LAST_RELEASE_TIMEOUT, engine.release(&stake)).await;
+            let _ = tokio::time::timeout(LAST_RELEASE_TIMEOUT, engine.release(&entry)).await;
             drop(pending);
         });
     }
@@ -76,32 +76,32 @@ impl Engine for RuntimeBound {
         self.engine.promises()
     }
 
-    async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        self.write(self.engine.claim(claim)).await
+    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
+        self.write(self.engine.claim(request)).await
     }
 
-    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
-        self.write(self.engine.update_lock(stake, value)).await
+    async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
+        self.write(self.engine.update_lock(entry, value)).await
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {
-        self.engine.renew(stakes).await
+    async fn renew(&self, entries: &[LockEntry]) -> Vec<Renewed> {
+        self.engine.renew(entries).await
     }
 
-    async fn renew_once(&self, stakes: &[Stake]) -> Vec<Renewed> {
-        self.engine.renew_once(stakes).await
+    async fn renew_once(&self, entries: &[LockEntry]) -> Vec<Renewed> {
+        self.engine.renew_once(entries).await
     }
 
-    async fn release(&self, stake: &Stake) -> Result<Released> {
+    async fn release(&self, entry: &LockEntry) -> Result<Released> {
         if self.runtime.has_shut_down() {
-            self.release_after_shutdown(stake.clone());
+            self.release_after_shutdown(entry.clone());
             return Err(runtime_shut_down().maybe());
         }
-        self.write(self.engine.release(stake)).await
+        self.write(self.engine.release(entry)).await
     }
 
-    async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        self.write(self.engine.note(stake, record)).await
+    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+        self.write(self.engine.note(entry, record)).await
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
@@ -132,8 +132,8 @@ impl Engine for RuntimeBound {
         self.write(self.engine.prune(idle, after)).await
     }
 
-    fn renewal_group(&self, stake: &Stake) -> u64 {
-        self.engine.renewal_group(stake)
+    fn renewal_group(&self, entry: &LockEntry) -> u64 {
+        self.engine.renewal_group(entry)
     }
 
     fn may_lack_clock(&self) -> bool {
@@ -144,8 +144,8 @@ impl Engine for RuntimeBound {
         self.engine.takeover_delay()
     }
 
-    fn on_doubt(&self, doubt: Doubt) {
-        self.engine.on_doubt(doubt);
+    fn on_doubt(&self, hints: LossHints) {
+        self.engine.on_doubt(hints);
     }
 }
 

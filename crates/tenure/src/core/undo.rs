@@ -8,7 +8,7 @@ use super::hold::Hold;
 use super::releases::PendingRelease;
 use crate::base::guarantees::Ends;
 use crate::base::time::{DEFAULT_TIMEOUT, Moment};
-use crate::contract::Stake;
+use crate::contract::LockEntry;
 
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(20);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -25,9 +25,9 @@ pub(crate) enum ReleaseTime {
 }
 
 /// Removes whatever an acquire request that was sent at `sent` may have left in the store.
-pub(crate) fn undo(core: &Arc<Core>, stake: Stake, sent: Moment) {
-    let lifetime = stake.term;
-    core.background.spawn(release_until_expiry(core, stake, sent, lifetime, None));
+pub(crate) fn undo(core: &Arc<Core>, lock_entry: LockEntry, sent: Moment) {
+    let lifetime = lock_entry.term;
+    core.background.spawn(release_until_expiry(core, lock_entry, sent, lifetime, None));
 }
 
 /// Removes a lock that could not be released.
@@ -45,11 +45,11 @@ pub(crate) fn undo_lost_hold(core: &Arc<Core>, hold: &Hold, time: ReleaseTime, p
     if background.has_request_runtime_shut_down() {
         // That runtime would drop the task, and retries cannot help any more.
         let engine = core.engine.clone();
-        let stake = hold.stake();
+        let lock_entry = hold.lock_entry();
         let owed = background.owe();
         core.background.renewals().spawn(async move {
             background.sleep_until(release_at).await;
-            let _ = engine.release(&stake).await;
+            let _ = engine.release(&lock_entry).await;
             drop((pending, owed));
         });
         return;
@@ -67,11 +67,11 @@ fn release_hold(
     pending: Option<PendingRelease>,
 ) -> impl Future<Output = ()> + use<> {
     let now = core.background.now();
-    let stake = hold.stake();
+    let lock_entry = hold.lock_entry();
     // The store may have granted more than the current TTL, and it keeps the lock a little longer than the client
     // relies on.
-    let lifetime = hold.valid_until().since(now) + stake.term;
-    release_until_expiry(core, stake, now, lifetime, pending)
+    let lifetime = hold.valid_until().since(now) + lock_entry.term;
+    release_until_expiry(core, lock_entry, now, lifetime, pending)
 }
 
 /// Retries the release until the store replies, or until the lock entry must have expired after `lifetime`.
@@ -81,7 +81,7 @@ fn release_hold(
 /// reply.
 fn release_until_expiry(
     core: &Core,
-    stake: Stake,
+    lock_entry: LockEntry,
     sent: Moment,
     lifetime: Duration,
     mut pending: Option<PendingRelease>,
@@ -95,13 +95,13 @@ fn release_until_expiry(
         Ends::Term | Ends::Connection => lifetime,
     };
     let give_up_at = background.now() + lifetime;
-    let unfinished = core.undos.begin_in_background(&stake.key);
+    let unfinished = core.undos.begin_in_background(&lock_entry.key);
     async move {
         let mut delay = FIRST_RETRY_DELAY;
-        while let Err(error) = limit.run(give_up_at, || engine.release(&stake)).await {
+        while let Err(error) = limit.run(give_up_at, || engine.release(&lock_entry)).await {
             drop(pending.take());
             if background.now() >= give_up_at {
-                tracing::warn!(key = %stake.key, owner = %stake.owner, %error, "the lock could not be released; it ends with its TTL");
+                tracing::warn!(key = %lock_entry.key, owner = %lock_entry.owner, %error, "the lock could not be released; it ends with its TTL");
                 return;
             }
             background.sleep_until(background.now() + delay).await;
@@ -113,7 +113,7 @@ fn release_until_expiry(
         // This task is not counted as pending, so closing the client does not wait for it.
         background.requests().clone().spawn(async move {
             background.sleep_until(final_release_at).await;
-            let _ = limit.run(give_up_at, || engine.release(&stake)).await;
+            let _ = limit.run(give_up_at, || engine.release(&lock_entry)).await;
         });
     }
 }

@@ -16,8 +16,8 @@ use crate::base::time::check_ttl;
 use crate::contract::check_permits;
 use crate::contract::interest::Interest;
 use crate::contract::{
-    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, RateReply, RateRequest, RateTake, Record,
-    RecordPage, Released, Renewed, Stake, View,
+    AcquireRequest, Answer, Cursor, Engine, Grant, LockEntry, LossHints, Page, PrunePage, RateReply,
+    RateRequest, RateTake, Record, RecordPage, Released, Renewed, View,
 };
 
 /// The store-specific part of an [`Engine`], with the same contract. Every `Driver` is an `Engine`, and the blanket
@@ -26,26 +26,26 @@ pub(crate) trait Driver: Debug + Any + Send + Sync {
     fn promises(&self) -> Guarantees;
 
     /// Tries to acquire a key. The caller has already validated the TTL and the mode.
-    fn claim(&self, claim: &Claim) -> impl Future<Output = Result<Answer>> + Send;
+    fn claim(&self, request: &AcquireRequest) -> impl Future<Output = Result<Answer>> + Send;
 
     /// Changes the mode and the value of a held lock. It has no default, because no built-in engine may create a lock
     /// here.
-    fn update_lock(&self, stake: &Stake, value: &[u8]) -> impl Future<Output = Result<Grant>> + Send;
+    fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> impl Future<Output = Result<Grant>> + Send;
 
-    /// Renews stakes, of which there is at least one. An error applies to every stake.
-    fn renew(&self, stakes: &[Stake]) -> impl Future<Output = Result<Vec<Renewed>>> + Send;
+    /// Renews entries, of which there is at least one. An error applies to every entry.
+    fn renew(&self, entries: &[LockEntry]) -> impl Future<Output = Result<Vec<Renewed>>> + Send;
 
-    fn renew_once(&self, stakes: &[Stake]) -> impl Future<Output = Result<Vec<Renewed>>> + Send {
-        Driver::renew(self, stakes)
+    fn renew_once(&self, entries: &[LockEntry]) -> impl Future<Output = Result<Vec<Renewed>>> + Send {
+        Driver::renew(self, entries)
     }
 
-    fn renewal_group(&self, _stake: &Stake) -> u64 {
+    fn renewal_group(&self, _entry: &LockEntry) -> u64 {
         0
     }
 
-    fn release(&self, stake: &Stake) -> impl Future<Output = Result<Released>> + Send;
+    fn release(&self, entry: &LockEntry) -> impl Future<Output = Result<Released>> + Send;
 
-    fn note(&self, stake: &Stake, record: &Record) -> impl Future<Output = Result<()>> + Send;
+    fn note(&self, entry: &LockEntry, record: &Record) -> impl Future<Output = Result<()>> + Send;
 
     fn look(&self, key: &Key) -> impl Future<Output = Result<View>> + Send;
 
@@ -84,7 +84,7 @@ pub(crate) trait Driver: Debug + Any + Send + Sync {
     }
 
     /// Ignores the callback for loss hints by default, because most stores detect a loss only through renewals.
-    fn on_doubt(&self, _doubt: Doubt) {}
+    fn on_doubt(&self, _hints: LossHints) {}
 }
 
 // Rustdoc would show this implementation with a trait that programs cannot see.
@@ -95,43 +95,47 @@ impl<D: Driver> Engine for D {
         Driver::promises(self)
     }
 
-    async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        let with_context = with_context(self, "claim", &claim.key);
-        check_ttl(claim.term, &Driver::promises(self)).map_err(&with_context)?;
-        check_permits(claim.mode).map_err(&with_context)?;
-        Driver::claim(self, claim).await.map_err(with_context)
+    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
+        let with_context = with_context(self, "claim", &request.key);
+        check_ttl(request.term, &Driver::promises(self)).map_err(&with_context)?;
+        check_permits(request.mode).map_err(&with_context)?;
+        Driver::claim(self, request).await.map_err(with_context)
     }
 
-    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
-        let with_context = with_context(self, "update_lock", &stake.key);
-        check_permits(stake.mode).map_err(&with_context)?;
-        Driver::update_lock(self, stake, value).await.map_err(with_context)
+    async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
+        let with_context = with_context(self, "update_lock", &entry.key);
+        check_permits(entry.mode).map_err(&with_context)?;
+        Driver::update_lock(self, entry, value).await.map_err(with_context)
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {
-        if stakes.is_empty() {
+    async fn renew(&self, entries: &[LockEntry]) -> Vec<Renewed> {
+        if entries.is_empty() {
             return Vec::new();
         }
-        one_reply_each(self, stakes, interest_in(self, stakes).scope(Driver::renew(self, stakes)).await)
+        one_reply_each(self, entries, interest_in(self, entries).scope(Driver::renew(self, entries)).await)
     }
 
-    async fn renew_once(&self, stakes: &[Stake]) -> Vec<Renewed> {
-        if stakes.is_empty() {
+    async fn renew_once(&self, entries: &[LockEntry]) -> Vec<Renewed> {
+        if entries.is_empty() {
             return Vec::new();
         }
-        one_reply_each(self, stakes, interest_in(self, stakes).scope(Driver::renew_once(self, stakes)).await)
+        one_reply_each(
+            self,
+            entries,
+            interest_in(self, entries).scope(Driver::renew_once(self, entries)).await,
+        )
     }
 
-    fn renewal_group(&self, stake: &Stake) -> u64 {
-        Driver::renewal_group(self, stake)
+    fn renewal_group(&self, entry: &LockEntry) -> u64 {
+        Driver::renewal_group(self, entry)
     }
 
-    async fn release(&self, stake: &Stake) -> Result<Released> {
-        Driver::release(self, stake).await.map_err(with_context(self, "release", &stake.key))
+    async fn release(&self, entry: &LockEntry) -> Result<Released> {
+        Driver::release(self, entry).await.map_err(with_context(self, "release", &entry.key))
     }
 
-    async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        Driver::note(self, stake, record).await.map_err(with_context(self, "note", &stake.key))
+    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+        Driver::note(self, entry, record).await.map_err(with_context(self, "note", &entry.key))
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
@@ -171,8 +175,8 @@ impl<D: Driver> Engine for D {
         Driver::takeover_delay(self)
     }
 
-    fn on_doubt(&self, doubt: Doubt) {
-        Driver::on_doubt(self, doubt);
+    fn on_doubt(&self, hints: LossHints) {
+        Driver::on_doubt(self, hints);
     }
 }
 
@@ -187,8 +191,8 @@ pub(crate) enum Waiters {
 ///
 /// A batch has several groups if a wrapper does not forward `renewal_group`. It then gets the ordinary timeout, because
 /// one unanswered group would otherwise withhold the replies of all others.
-fn interest_in(driver: &impl Driver, stakes: &[Stake]) -> Interest {
-    let mut groups = stakes.iter().map(|stake| driver.renewal_group(stake));
+fn interest_in(driver: &impl Driver, entries: &[LockEntry]) -> Interest {
+    let mut groups = entries.iter().map(|entry| driver.renewal_group(entry));
     let first = groups.next();
     if groups.all(|group| Some(group) == first) { Interest::current() } else { Interest::default() }
 }
@@ -205,14 +209,14 @@ pub(crate) fn group_of(subject: impl std::hash::Hash) -> u64 {
     std::hash::BuildHasher::hash_one(&foldhash::quality::FixedState::default(), subject)
 }
 
-/// Returns one reply per stake. An error of the whole batch is copied to each stake, and every error gets its context.
-fn one_reply_each(driver: &impl Driver, stakes: &[Stake], batch: Result<Vec<Renewed>>) -> Vec<Renewed> {
-    let all_unknown = |error: Error| stakes.iter().map(|_| Renewed::Unknown(error.clone())).collect();
-    let add_context = |(answer, stake): (Renewed, &Stake)| match answer {
-        Renewed::Unknown(error) => Renewed::Unknown(with_context(driver, "renew", &stake.key)(error)),
+/// Returns one reply per entry. An error of the whole batch is copied to each entry, and every error gets its context.
+fn one_reply_each(driver: &impl Driver, entries: &[LockEntry], batch: Result<Vec<Renewed>>) -> Vec<Renewed> {
+    let all_unknown = |error: Error| entries.iter().map(|_| Renewed::Unknown(error.clone())).collect();
+    let add_context = |(answer, entry): (Renewed, &LockEntry)| match answer {
+        Renewed::Unknown(error) => Renewed::Unknown(with_context(driver, "renew", &entry.key)(error)),
         answer => answer,
     };
-    batch.unwrap_or_else(all_unknown).into_iter().zip(stakes).map(add_context).collect()
+    batch.unwrap_or_else(all_unknown).into_iter().zip(entries).map(add_context).collect()
 }
 
 /// Returns a function that adds the operation, the key and the engine's name to an error.
@@ -222,9 +226,9 @@ fn with_context(driver: &impl Driver, operation: &'static str, key: &Key) -> imp
 
 /// Rejects a value that is too large for a store with a message size limit.
 #[cfg(feature = "_servers")]
-pub(crate) fn check_value(claim: &Claim) -> Result<()> {
+pub(crate) fn check_value(request: &AcquireRequest) -> Result<()> {
     let max_length = crate::contract::MAX_LEADER_VALUE_BYTES;
-    let length = claim.value.len();
+    let length = request.value.len();
     if length > max_length {
         let what = format!("the value must be at most {max_length} bytes long, but has {length} bytes");
         return Err(Error::new(ErrorKind::Invalid, what));

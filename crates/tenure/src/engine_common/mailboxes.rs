@@ -36,7 +36,7 @@ use crate::base::error::Result;
 use crate::base::key::{Key, Owner};
 use crate::base::unpoisoned::Mutex;
 use crate::contract::update::not_held;
-use crate::contract::{Grant, Stake, Wake, Woken};
+use crate::contract::{Grant, LockEntry, Wake, Woken};
 
 /// The key and owner of a grant that has no waiter in this client.
 pub(crate) type Unwanted = (Key, Owner);
@@ -142,9 +142,9 @@ impl Mailboxes {
 
     /// Accepts the lock for a waiter that is about to fetch its token, and fails if that waiter is finished. The
     /// release of its handoff may then be in flight.
-    pub(crate) fn check_not_finished(&self, stake: &Stake) -> Result<()> {
+    pub(crate) fn check_not_finished(&self, entry: &LockEntry) -> Result<()> {
         // An owner that has its token may have been granted the lock without ever waiting.
-        if self.accept(stake.owner) || stake.raw.is_some() { Ok(()) } else { Err(not_held()) }
+        if self.accept(entry.owner) || entry.raw.is_some() { Ok(()) } else { Err(not_held()) }
     }
 
     /// Finishes a waiter whose queue entry the store no longer has. A holder stays one, because the reply may be older

@@ -8,7 +8,7 @@ use std::io;
 
 use tokio::io::DuplexStream;
 
-use crate::contract::Doubt;
+use crate::contract::LossHints;
 use crate::contract::events::StoreEvent;
 
 /// Opens a stream to the host of this name.
@@ -25,7 +25,10 @@ pub fn simulate_network(dial: Option<Dial>) {
 
 /// Returns callbacks that also call `observer` when the engine notices a restarted or different server. The messages on
 /// the network do not show when that happens, because a client may discard a reply.
-pub fn observe_server_changes(callbacks: Doubt, observer: impl Fn() + Send + Sync + 'static) -> Doubt {
+pub fn observe_server_changes(
+    callbacks: LossHints,
+    observer: impl Fn() + Send + Sync + 'static,
+) -> LossHints {
     let on_event = callbacks.on_event.clone();
     callbacks.with_events(move |event| {
         if matches!(event, StoreEvent::ServerChanged) {

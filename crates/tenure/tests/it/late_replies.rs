@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use tenure::engine::{Claim, Engine as _, Mode};
+use tenure::engine::{AcquireRequest, Engine as _, Mode};
 use tenure::{ErrorKind, LossCause, Outage, Policy, Released};
 use tokio::time::{advance, sleep};
 
@@ -152,7 +152,14 @@ async fn a_proclamation_that_arrives_after_the_resignation_leaves_no_lock() {
     assert!(leadership.proclaim("b").await.unwrap_err().is_lost());
     let _ = leadership.resign().await.unwrap();
     sleep(SECOND).await;
-    let late = Claim { key, owner, mode: Mode::Exclusive, term: 30 * SECOND, value: Vec::new(), join: false };
+    let late = AcquireRequest {
+        key,
+        owner,
+        mode: Mode::Exclusive,
+        term: 30 * SECOND,
+        value: Vec::new(),
+        join: false,
+    };
     memory.claim(&late).await.unwrap();
     sleep(4 * SECOND).await;
     assert_eq!(holders(&memory, "k").await, 0);

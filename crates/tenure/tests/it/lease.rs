@@ -1,12 +1,18 @@
 //! Leases: renewal, loss, extension, dropping, closing.
 
-use tenure::engine::{Engine, Mode, Stake};
+use tenure::engine::{Engine, LockEntry, Mode};
 use tenure::{Background, ErrorKind, Key, Lease, LossCause, Moment, Released};
 
 use crate::support::{Lossy, client, client_on, holders, ms, settle, two_clients, waiting_for};
 
-fn stake_of(lease: &Lease) -> Stake {
-    Stake { key: lease.key().clone(), owner: lease.owner(), mode: Mode::Exclusive, term: ms(300), raw: None }
+fn entry_of(lease: &Lease) -> LockEntry {
+    LockEntry {
+        key: lease.key().clone(),
+        owner: lease.owner(),
+        mode: Mode::Exclusive,
+        term: ms(300),
+        raw: None,
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -37,7 +43,7 @@ async fn the_deadline_uses_the_runtimes_clock() {
 async fn a_removed_lock_is_reported_by_the_next_renewal() {
     let (tenure, memory) = client();
     let lease = tenure.mutex("k").ttl(ms(300)).acquire().await.unwrap();
-    let _ = memory.release(&stake_of(&lease)).await.unwrap();
+    let _ = memory.release(&entry_of(&lease)).await.unwrap();
     let began = tokio::time::Instant::now();
     assert_eq!(lease.lost().await, LossCause::Taken);
     assert!(began.elapsed() <= ms(101));
@@ -77,7 +83,7 @@ async fn work_is_stopped_when_the_lease_is_lost() {
     let (tenure, memory) = client();
     let lease = tenure.mutex("k").ttl(ms(300)).acquire().await.unwrap();
     assert_eq!(lease.run(async { 7 }).await.unwrap(), 7);
-    let _ = memory.release(&stake_of(&lease)).await.unwrap();
+    let _ = memory.release(&entry_of(&lease)).await.unwrap();
     let error = lease.run(std::future::pending::<()>()).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Lost);
     assert!(error.to_string().starts_with("run \"k\" on memory: the lease was lost"), "{error}");
@@ -128,7 +134,7 @@ async fn thousands_of_leases_are_renewed_together() {
     tokio::time::sleep(ms(5000)).await;
     assert!(leases.iter().all(Lease::is_held));
     // One lease's loss does not touch the others.
-    let _ = memory.release(&stake_of(&leases[5])).await.unwrap();
+    let _ = memory.release(&entry_of(&leases[5])).await.unwrap();
     assert_eq!(leases[5].lost().await, LossCause::Taken);
     tokio::time::sleep(ms(2000)).await;
     assert_eq!(leases.iter().filter(|lease| !lease.is_held()).count(), 1);
@@ -229,7 +235,7 @@ async fn a_loss_hint_that_overtakes_its_grant_is_not_forgotten() {
         let acquiring = waiting_for(tenure.mutex("k").ttl(ms(3_600_000)).renewal(renewal)).await;
         let holders = operator.inspect("k").await.unwrap().holders;
         operator.force_release("k", &holders).await.unwrap();
-        connection.doubt(holders[0].owner.unwrap());
+        connection.hints(holders[0].owner.unwrap());
         let lease = acquiring.await.unwrap().unwrap();
         assert_eq!(tokio::time::timeout(ms(10), lease.lost()).await, Ok(LossCause::Taken), "{renewal}");
     }

@@ -8,8 +8,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tenure::engine::memory::Memory;
 use tenure::engine::{
-    Answer, Busy, Claim, Cursor, Doubt, Engine, Page, RateReply, RateRequest, Record, Released, Renewed,
-    Stake, View, Wake, Woken,
+    AcquireRequest, Answer, Busy, Cursor, Engine, LockEntry, LossHints, Page, RateReply, RateRequest, Record,
+    Released, Renewed, View, Wake, Woken,
 };
 use tenure::{Background, Error, ErrorKind, Guarantees, Key, Result, Tenure};
 use tokio::sync::oneshot;
@@ -42,7 +42,7 @@ pub(crate) struct Scripted {
     faults: Mutex<HashMap<Call, VecDeque<Fault>>>,
     counts: Mutex<HashMap<Call, usize>>,
     next_wakeup: Mutex<Option<oneshot::Receiver<()>>>,
-    pub(crate) loss_hints: OnceLock<Doubt>,
+    pub(crate) loss_hints: OnceLock<LossHints>,
 }
 
 impl Scripted {
@@ -121,8 +121,8 @@ impl Engine for Scripted {
         self.store.promises()
     }
 
-    async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        let answer = self.send(Call::Acquire, self.store.claim(claim)).await?;
+    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
+        let answer = self.send(Call::Acquire, self.store.claim(request)).await?;
         Ok(match (answer, self.next_wakeup.lock().unwrap().take()) {
             (Answer::Busy(busy), Some(triggered)) => {
                 let wake = Wake::new(async move {
@@ -135,17 +135,17 @@ impl Engine for Scripted {
         })
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {
-        let replies = self.send(Call::Renew, async { Ok(self.store.renew(stakes).await) }).await;
-        replies.unwrap_or_else(|error| stakes.iter().map(|_| Renewed::Unknown(error.clone())).collect())
+    async fn renew(&self, entries: &[LockEntry]) -> Vec<Renewed> {
+        let replies = self.send(Call::Renew, async { Ok(self.store.renew(entries).await) }).await;
+        replies.unwrap_or_else(|error| entries.iter().map(|_| Renewed::Unknown(error.clone())).collect())
     }
 
-    async fn release(&self, stake: &Stake) -> Result<Released> {
-        self.send(Call::Release, self.store.release(stake)).await
+    async fn release(&self, entry: &LockEntry) -> Result<Released> {
+        self.send(Call::Release, self.store.release(entry)).await
     }
 
-    async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        self.store.note(stake, record).await
+    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+        self.store.note(entry, record).await
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
@@ -160,7 +160,7 @@ impl Engine for Scripted {
         self.send(Call::RateLimit, self.store.rate_limit(request)).await
     }
 
-    fn on_doubt(&self, doubt: Doubt) {
-        self.loss_hints.set(doubt).unwrap();
+    fn on_doubt(&self, hints: LossHints) {
+        self.loss_hints.set(hints).unwrap();
     }
 }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tenure::engine::memory::Memory;
-use tenure::engine::{Answer, Claim, Engine, Mode};
+use tenure::engine::{AcquireRequest, Answer, Engine, Mode};
 use tenure::{ErrorKind, Key, LeaseSet, LockSet, Owner, Released, Tenure};
 
 use crate::support::{another, assert_unused, client, force_release, holders, ms, settle, two_clients};
@@ -22,8 +22,8 @@ fn number(leases: &LeaseSet) -> u32 {
 async fn add_dead_holder(memory: &Memory, key: &str, mode: Mode, ttl: Duration) {
     let key = Key::new(key).unwrap();
     let owner = Owner::from_id(7);
-    let claim = Claim { key, owner, mode, term: ttl, value: Vec::new(), join: false };
-    assert!(matches!(memory.claim(&claim).await, Ok(Answer::Granted(_))));
+    let request = AcquireRequest { key, owner, mode, term: ttl, value: Vec::new(), join: false };
+    assert!(matches!(memory.claim(&request).await, Ok(Answer::Granted(_))));
 }
 
 #[tokio::test(start_paused = true)]

@@ -7,7 +7,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use metrics_util::debugging::{DebuggingRecorder, Snapshotter};
 use tenure::engine::memory::Memory;
-use tenure::engine::{Answer, Claim, Cursor, Doubt, Engine, Page, Record, Released, Renewed, Stake, View};
+use tenure::engine::{
+    AcquireRequest, Answer, Cursor, Engine, LockEntry, LossHints, Page, Record, Released, Renewed, View,
+};
 use tenure::{Background, Error, ErrorKind, Guarantees, Key, Lease, Lock, Owner, Result, Tenure};
 use tokio::task::JoinHandle;
 
@@ -102,7 +104,7 @@ pub(crate) struct Lossy {
     dead: AtomicBool,
     full: AtomicBool,
     claims: AtomicU32,
-    doubt: OnceLock<Doubt>,
+    hints: OnceLock<LossHints>,
 }
 
 /// The request timeout.
@@ -119,7 +121,7 @@ impl Lossy {
             dead: AtomicBool::new(false),
             full: AtomicBool::new(false),
             claims: AtomicU32::new(0),
-            doubt: OnceLock::new(),
+            hints: OnceLock::new(),
         });
         (Tenure::with_background(connection.clone(), background), connection)
     }
@@ -142,8 +144,8 @@ impl Lossy {
     }
 
     /// Sends a loss hint, as an engine does when its session has ended.
-    pub(crate) fn doubt(&self, owner: Owner) {
-        self.doubt.get().unwrap().tell(owner);
+    pub(crate) fn hints(&self, owner: Owner) {
+        self.hints.get().unwrap().tell(owner);
     }
 
     /// Returns the number of acquire requests that were sent since the last call.
@@ -166,10 +168,10 @@ impl Engine for Lossy {
         self.store.promises()
     }
 
-    async fn claim(&self, claim: &Claim) -> Result<Answer> {
+    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
         self.claims.fetch_add(1, Ordering::SeqCst);
         self.check_delivery().await?;
-        let answer = self.store.claim(claim).await;
+        let answer = self.store.claim(request).await;
         let delay = ms(self.reply_delay_ms.swap(0, Ordering::SeqCst));
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;
@@ -180,23 +182,23 @@ impl Engine for Lossy {
         answer
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {
+    async fn renew(&self, entries: &[LockEntry]) -> Vec<Renewed> {
         match self.check_delivery().await {
-            Ok(()) => self.store.renew(stakes).await,
-            Err(error) => stakes.iter().map(|_| Renewed::Unknown(error.clone())).collect(),
+            Ok(()) => self.store.renew(entries).await,
+            Err(error) => entries.iter().map(|_| Renewed::Unknown(error.clone())).collect(),
         }
     }
 
-    async fn release(&self, stake: &Stake) -> Result<Released> {
+    async fn release(&self, entry: &LockEntry) -> Result<Released> {
         self.check_delivery().await?;
-        self.store.release(stake).await
+        self.store.release(entry).await
     }
 
-    async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
+    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
         if self.full.load(Ordering::SeqCst) {
             return Err(Error::new(ErrorKind::Unavailable, "the store is out of memory"));
         }
-        self.store.note(stake, record).await
+        self.store.note(entry, record).await
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
@@ -212,7 +214,7 @@ impl Engine for Lossy {
         self.store.time(key).await
     }
 
-    fn on_doubt(&self, doubt: Doubt) {
-        self.doubt.set(doubt).unwrap();
+    fn on_doubt(&self, hints: LossHints) {
+        self.hints.set(hints).unwrap();
     }
 }

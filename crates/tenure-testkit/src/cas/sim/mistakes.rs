@@ -12,8 +12,8 @@ use async_trait::async_trait;
 use serde_json::{Value, json};
 use tenure::engine::cas::{CasEngine, CellStore, Options, Profile, Reading, Write, Written};
 use tenure::engine::{
-    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, RateReply, RateRequest, Record, Released, Renewed,
-    Stake, View,
+    AcquireRequest, Answer, Cursor, Engine, Grant, LockEntry, LossHints, Page, RateReply, RateRequest,
+    Record, Released, Renewed, View,
 };
 use tenure::unpoisoned::Mutex;
 use tenure::{Background, Guarantees, Key, Owner, Result};
@@ -221,23 +221,24 @@ impl BrokenEngine {
         }
     }
 
-    async fn renew_or_find_earlier(&self, stake: &Stake) -> Renewed {
-        let was_unanswered = self.store.memory().unanswered.remove(&stake.owner);
-        if was_unanswered && self.has_recent_heartbeat(stake).await {
-            return Renewed::Kept(stake.term);
+    async fn renew_or_find_earlier(&self, lock_entry: &LockEntry) -> Renewed {
+        let was_unanswered = self.store.memory().unanswered.remove(&lock_entry.owner);
+        if was_unanswered && self.has_recent_heartbeat(lock_entry).await {
+            return Renewed::Kept(lock_entry.term);
         }
-        let renewed = self.inner.renew(std::slice::from_ref(stake)).await.remove(0);
+        let renewed = self.inner.renew(std::slice::from_ref(lock_entry)).await.remove(0);
         if matches!(renewed, Renewed::Unknown(_)) {
-            self.store.memory().unanswered.insert(stake.owner);
+            self.store.memory().unanswered.insert(lock_entry.owner);
         }
         renewed
     }
 
     /// Returns whether the store shows the last heartbeat that was sent for a lock entry.
-    async fn has_recent_heartbeat(&self, stake: &Stake) -> bool {
-        let sent = self.store.memory().entries[&format!("\"{}\"", stake.owner)].1["heartbeat"].to_string();
+    async fn has_recent_heartbeat(&self, lock_entry: &LockEntry) -> bool {
+        let sent =
+            self.store.memory().entries[&format!("\"{}\"", lock_entry.owner)].1["heartbeat"].to_string();
         let reading =
-            tokio::time::timeout(Options::default().timeout, self.store.read(stake.key.as_str())).await;
+            tokio::time::timeout(Options::default().timeout, self.store.read(lock_entry.key.as_str())).await;
         let body = reading.ok().and_then(|reading| reading.ok()?.cell?.body);
         body.is_some_and(|body| String::from_utf8_lossy(&body).contains(&sent))
     }
@@ -249,26 +250,29 @@ impl Engine for BrokenEngine {
         self.inner.promises()
     }
 
-    async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        Ok(match self.inner.claim(claim).await? {
+    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
+        Ok(match self.inner.claim(request).await? {
             Answer::Granted(grant) => Answer::Granted(Grant { raw: self.token(grant.raw), ..grant }),
             busy @ Answer::Busy(_) => busy,
         })
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {
+    async fn renew(&self, lock_entries: &[LockEntry]) -> Vec<Renewed> {
         if self.store.mistake != Mistake::EarlierHeartbeatCounts {
-            return self.inner.renew(stakes).await;
+            return self.inner.renew(lock_entries).await;
         }
-        futures_util::future::join_all(stakes.iter().map(|stake| self.renew_or_find_earlier(stake))).await
+        futures_util::future::join_all(
+            lock_entries.iter().map(|lock_entry| self.renew_or_find_earlier(lock_entry)),
+        )
+        .await
     }
 
-    async fn release(&self, stake: &Stake) -> Result<Released> {
-        self.inner.release(stake).await
+    async fn release(&self, lock_entry: &LockEntry) -> Result<Released> {
+        self.inner.release(lock_entry).await
     }
 
-    async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        self.inner.note(stake, record).await
+    async fn note(&self, lock_entry: &LockEntry, record: &Record) -> Result<()> {
+        self.inner.note(lock_entry, record).await
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
@@ -287,8 +291,8 @@ impl Engine for BrokenEngine {
         self.inner.time(key).await
     }
 
-    fn renewal_group(&self, stake: &Stake) -> u64 {
-        self.inner.renewal_group(stake)
+    fn renewal_group(&self, lock_entry: &LockEntry) -> u64 {
+        self.inner.renewal_group(lock_entry)
     }
 
     async fn rate_limit(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
@@ -303,7 +307,7 @@ impl Engine for BrokenEngine {
         self.inner.takeover_delay()
     }
 
-    fn on_doubt(&self, doubt: Doubt) {
-        self.inner.on_doubt(doubt);
+    fn on_doubt(&self, hints: LossHints) {
+        self.inner.on_doubt(hints);
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use tenure::Key;
-use tenure::engine::{Busy, Mode, Stake};
+use tenure::engine::{Busy, LockEntry, Mode};
 use tokio::time::Instant;
 
 use crate::judge::fits;
@@ -18,7 +18,7 @@ pub(super) struct KeyModel {
     /// The greatest raw token so far.
     pub(super) last: u64,
     /// The participant that left most recently.
-    pub(super) departed: Option<Stake>,
+    pub(super) departed: Option<LockEntry>,
 }
 
 impl KeyModel {
@@ -28,7 +28,7 @@ impl KeyModel {
 
     /// Returns whether a new request is granted immediately. It never overtakes a waiter.
     pub(super) fn grants_immediately(&self, mode: Mode) -> bool {
-        fits(mode, self.participants().map(|participant| participant.stake.mode))
+        fits(mode, self.participants().map(|participant| participant.lock_entry.mode))
     }
 
     /// Removes the waiters that can now be granted from the queue, and returns them in order.
@@ -36,8 +36,8 @@ impl KeyModel {
         let mut admitted: Vec<Participant> = Vec::new();
         while let Some(head) = self.waiting.front()
             && fits(
-                head.stake.mode,
-                self.holders.iter().chain(&admitted).map(|participant| participant.stake.mode),
+                head.lock_entry.mode,
+                self.holders.iter().chain(&admitted).map(|participant| participant.lock_entry.mode),
             )
         {
             admitted.extend(self.waiting.pop_front());
@@ -48,7 +48,7 @@ impl KeyModel {
 
 /// A holder or a waiter.
 pub(super) struct Participant {
-    pub(super) stake: Stake,
+    pub(super) lock_entry: LockEntry,
     pub(super) client: usize,
     pub(super) busy: Option<Busy>,
     /// The raw token, or 0 until it is known.

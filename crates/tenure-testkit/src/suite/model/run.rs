@@ -13,7 +13,7 @@ use futures_util::FutureExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
-use tenure::engine::{Answer, Claim, Engine, Grant, Mode, Released, Renewed, Stake, Woken};
+use tenure::engine::{AcquireRequest, Answer, Engine, Grant, LockEntry, Mode, Released, Renewed, Woken};
 use tenure::{ErrorKind, Owner, Wakes};
 use tokio::time::{Instant, sleep_until};
 
@@ -58,7 +58,7 @@ pub(super) struct Run<'a> {
     random: StdRng,
     models: Vec<KeyModel>,
     /// Every acquire request that was sent, with the index of its client.
-    pub(super) requests: Vec<(usize, Stake)>,
+    pub(super) requests: Vec<(usize, LockEntry)>,
     refreshed: Instant,
     log: Vec<String>,
     pub(super) played: Played,
@@ -124,18 +124,19 @@ impl<'a> Run<'a> {
         let join = self.random.random_bool(0.75);
         let model = &mut self.models[index];
         let ttl = if dies { SHORT_TTL } else { LONG_TTL };
-        let claim = Claim { key: model.key.clone(), owner, mode, term: ttl, value: Vec::new(), join };
+        let request =
+            AcquireRequest { key: model.key.clone(), owner, mode, term: ttl, value: Vec::new(), join };
         let expects_grant = model.grants_immediately(mode);
         let waiting = model.waiting.len();
         // Expired queue entries may still be counted.
         let is_position =
             |ahead: Option<usize>| ahead.is_some() == join && ahead.is_none_or(|ahead| ahead >= waiting);
-        self.requests.push((client, claim.stake()));
-        let reply = self.clients[client].claim(&claim).await;
+        self.requests.push((client, request.lock_entry()));
+        let reply = self.clients[client].claim(&request).await;
         self.log.push(format!("{index}: acquire {owner} {mode:?} dies: {dies} join: {join} -> {reply:?}"));
         let expiry = dies.then(|| (start + SHORT_TTL, Instant::now() + SHORT_TTL));
         let participant = Participant {
-            stake: claim.stake(),
+            lock_entry: request.lock_entry(),
             client,
             busy: None,
             raw: 0,
@@ -169,9 +170,9 @@ impl<'a> Run<'a> {
             (_, _, 1..) => model.waiting.remove(self.random.random_range(0..waiting)),
             _ => None,
         };
-        let (own_client, stake, expiry, expected) = match (left, model.departed.clone()) {
+        let (own_client, entry, expiry, expected) = match (left, model.departed.clone()) {
             (Some(participant), _) => {
-                (participant.client, participant.stake, participant.expiry, Released::Released)
+                (participant.client, participant.lock_entry, participant.expiry, Released::Released)
             }
             (None, Some(departed)) => (0, departed, None, Released::WasLost),
             (None, None) => return Ok(()),
@@ -179,9 +180,9 @@ impl<'a> Run<'a> {
         // Sometimes another client releases a holder's lock, as an operator would.
         let client =
             if self.random.random_bool(0.8) || !prefers_holder || holder_count == 0 { own_client } else { 0 };
-        let reply = self.clients[client].release(&stake).await;
-        self.log.push(format!("{index}: release {} by {client} -> {reply:?}", stake.owner));
-        self.models[index].departed = Some(stake);
+        let reply = self.clients[client].release(&entry).await;
+        self.log.push(format!("{index}: release {} by {client} -> {reply:?}", entry.owner));
+        self.models[index].departed = Some(entry);
         check_not_expired(expiry)?;
         match reply {
             Ok(released) if released == expected => Ok(()),
@@ -198,21 +199,22 @@ impl<'a> Run<'a> {
             return Ok(());
         }
         let holder = self.random.random_range(0..model.holders.len());
-        let Stake { key, owner, mode: old_mode, .. } = model.holders[holder].stake.clone();
+        let LockEntry { key, owner, mode: old_mode, .. } = model.holders[holder].lock_entry.clone();
         let mode = if guarantees.converts { mode } else { old_mode };
-        let others = model.holders.iter().filter(|other| other.stake.owner != owner);
-        let expects_grant = fits(mode, others.map(|other| other.stake.mode));
+        let others = model.holders.iter().filter(|other| other.lock_entry.owner != owner);
+        let expects_grant = fits(mode, others.map(|other| other.lock_entry.mode));
         let participant = &mut model.holders[holder];
-        let claim = Claim { key, owner, mode, term: LONG_TTL, value: b"converted".to_vec(), join: false };
+        let request =
+            AcquireRequest { key, owner, mode, term: LONG_TTL, value: b"converted".to_vec(), join: false };
         let Ok(reply) =
-            tokio::time::timeout(GRANT_TIMEOUT, self.clients[participant.client].claim(&claim)).await
+            tokio::time::timeout(GRANT_TIMEOUT, self.clients[participant.client].claim(&request)).await
         else {
             return self.mismatch("a holder waits for another mode");
         };
         self.log.push(format!("{index}: convert {owner} from {old_mode:?} to {mode:?} -> {reply:?}"));
         match reply {
             Ok(Answer::Granted(grant)) if expects_grant && !grant.made => {
-                participant.stake.mode = mode;
+                participant.lock_entry.mode = mode;
                 self.played.converted += 1;
                 if has_token_per_entry(&guarantees) && grant.raw == participant.raw {
                     return Ok(());
@@ -243,9 +245,15 @@ impl<'a> Run<'a> {
             return Ok(());
         }
         let owner = Owner::from_id(self.random.random());
-        let claim =
-            Claim { key: model.key.clone(), owner, mode, term: LONG_TTL, value: Vec::new(), join: true };
-        let reply = self.clients[0].claim(&claim).await;
+        let request = AcquireRequest {
+            key: model.key.clone(),
+            owner,
+            mode,
+            term: LONG_TTL,
+            value: Vec::new(),
+            join: true,
+        };
+        let reply = self.clients[0].claim(&request).await;
         self.log.push(format!("{index}: acquire {owner} {mode:?}, conflicting -> {reply:?}"));
         let is_rejection = |error: &tenure::Error| {
             matches!(error.kind(), ErrorKind::Invalid | ErrorKind::NotALock) && !error.may_have_taken_effect()
@@ -280,7 +288,7 @@ impl<'a> Run<'a> {
             if participant.expiry.is_some() && !(after_expiry && waits) {
                 continue;
             }
-            match renew(&*self.clients[participant.client], &participant.stake).await {
+            match renew(&*self.clients[participant.client], &participant.lock_entry).await {
                 Renewed::Kept(ttl) if !waits && ttl > LONG_TTL - EXPIRY_MARGIN * 4 => {}
                 // After an expiry, the refresh itself may have granted the lock.
                 Renewed::Kept(_) if waits && after_expiry => participant.granted_by_refresh = true,
@@ -290,7 +298,7 @@ impl<'a> Run<'a> {
                     participant.busy.get_or_insert(busy);
                 }
                 reply => {
-                    self.log.push(format!("{index}: renew {} -> {reply:?}", participant.stake.owner));
+                    self.log.push(format!("{index}: renew {} -> {reply:?}", participant.lock_entry.owner));
                     return self.mismatch("the reply differs from the model");
                 }
             }
@@ -358,15 +366,15 @@ impl<'a> Run<'a> {
         let before = self.models[index].last;
         for mut participant in admitted {
             let client = &*self.clients[participant.client];
-            let stake = &participant.stake;
-            self.log.push(format!("{index}: {} is admitted", stake.owner));
+            let entry = &participant.lock_entry;
+            self.log.push(format!("{index}: {} is admitted", entry.owner));
             let busy = participant.busy.take();
             let granted_by_refresh = participant.granted_by_refresh;
             let granted = async {
                 match busy {
-                    Some(busy) if !granted_by_refresh => wait_for_handoff(client, stake, busy).await,
+                    Some(busy) if !granted_by_refresh => wait_for_handoff(client, entry, busy).await,
                     // The unread wakeup is kept, because dropping it would release the grant.
-                    _unread => poll_for_grant(client, stake).await,
+                    _unread => poll_for_grant(client, entry).await,
                 }
             };
             let granted = tokio::time::timeout(GRANT_TIMEOUT, granted).await;
@@ -375,7 +383,7 @@ impl<'a> Run<'a> {
                 return self.mismatch("an admitted waiter was not notified");
             };
             participant.expiry = participant.expiry.map(|_| (start + SHORT_TTL, Instant::now() + SHORT_TTL));
-            if participant.expiry.is_none() && !matches!(renew(client, stake).await, Renewed::Kept(_)) {
+            if participant.expiry.is_none() && !matches!(renew(client, entry).await, Renewed::Kept(_)) {
                 return self.mismatch("an admitted waiter cannot renew its lock");
             }
             self.check_token(index, grant, before)?;
@@ -395,7 +403,7 @@ impl<'a> Run<'a> {
             participant.busy = None;
             // Where waiters poll, a timer wakes them.
             if !(polls && woken == Woken::Ask) {
-                self.log.push(format!("{index}: {} was woken with {woken:?}", participant.stake.owner));
+                self.log.push(format!("{index}: {} was woken with {woken:?}", participant.lock_entry.owner));
                 return self.mismatch("a blocked waiter was woken");
             }
         }
@@ -424,11 +432,12 @@ impl<'a> Run<'a> {
         let mut holders: Vec<_> = model
             .holders
             .iter()
-            .map(|participant| (participant.stake.owner, participant.stake.mode))
+            .map(|participant| (participant.lock_entry.owner, participant.lock_entry.mode))
             .collect();
         seen.sort_unstable();
         holders.sort_unstable();
-        let waiting: Vec<Owner> = model.waiting.iter().map(|participant| participant.stake.owner).collect();
+        let waiting: Vec<Owner> =
+            model.waiting.iter().map(|participant| participant.lock_entry.owner).collect();
         if seen != holders || view.waiters != waiting {
             self.log.push(format!("{index}: {view:#?}\nshould be {holders:?}, then {waiting:?}"));
             return self.mismatch("the store's state differs from the model");

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use tenure::engine::Stake;
+use tenure::engine::LockEntry;
 use tenure::{Error, ErrorKind, Key, Lease, LossCause, Moment};
 
 use super::clients::assert_refused;
@@ -29,8 +29,8 @@ pub(crate) fn assert_first_request_unanswered(h: &dyn Harness, error: &Error) {
 }
 
 /// Asserts that this owner is the only holder.
-pub(crate) async fn assert_held_by(harness: &dyn Harness, stake: &Stake) {
-    assert_eq!(harness.truth(&stake.key).await, [stake.owner.to_string()]);
+pub(crate) async fn assert_held_by(harness: &dyn Harness, entry: &LockEntry) {
+    assert_eq!(harness.truth(&entry.key).await, [entry.owner.to_string()]);
 }
 
 pub(crate) async fn assert_free(harness: &dyn Harness, key: &Key) {

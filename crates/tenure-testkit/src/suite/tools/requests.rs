@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
 use rand::Rng;
-use tenure::engine::{Busy, Claim, Engine, Grant, Mode, Released, Renewed, Stake, Woken};
+use tenure::engine::{AcquireRequest, Busy, Engine, Grant, LockEntry, Mode, Released, Renewed, Woken};
 use tenure::{Guarantees, Key, Owner, Wakes};
 
 use super::clients::{busy_of, grant_of, within};
@@ -17,21 +17,28 @@ use crate::patience::HANG;
 const MAX_CONCURRENT_ACQUIRES: usize = 32;
 
 /// Returns an acquire request of a new owner, which joins the queue if the key is busy.
-pub(crate) fn waiting_request(key: &Key, ttl: Duration) -> Claim {
+pub(crate) fn waiting_request(key: &Key, ttl: Duration) -> AcquireRequest {
     let owner = Owner::from_id(rand::rng().random());
-    Claim { key: key.clone(), owner, mode: Mode::Exclusive, term: ttl, value: Vec::new(), join: true }
+    AcquireRequest {
+        key: key.clone(),
+        owner,
+        mode: Mode::Exclusive,
+        term: ttl,
+        value: Vec::new(),
+        join: true,
+    }
 }
 
 /// Returns an acquire request of a new owner, which does not wait.
-pub(crate) fn single_attempt(key: &Key, ttl: Duration) -> Claim {
-    Claim { join: false, ..waiting_request(key, ttl) }
+pub(crate) fn single_attempt(key: &Key, ttl: Duration) -> AcquireRequest {
+    AcquireRequest { join: false, ..waiting_request(key, ttl) }
 }
 
 /// Acquires a key that must be free.
-pub(crate) async fn acquire_free(engine: &dyn Engine, key: &Key, ttl: Duration) -> Stake {
-    let claim = waiting_request(key, ttl);
-    let grant = grant_of(engine.claim(&claim).await);
-    Stake { raw: Some(grant.raw), ..claim.stake() }
+pub(crate) async fn acquire_free(engine: &dyn Engine, key: &Key, ttl: Duration) -> LockEntry {
+    let request = waiting_request(key, ttl);
+    let grant = grant_of(engine.claim(&request).await);
+    LockEntry { raw: Some(grant.raw), ..request.lock_entry() }
 }
 
 /// Acquires many free keys concurrently. In sequence, they would take a busy machine longer than a TTL.
@@ -39,7 +46,7 @@ pub(crate) async fn acquire_all_free(
     engine: &dyn Engine,
     keys: impl IntoIterator<Item = Key>,
     ttl: Duration,
-) -> Vec<Stake> {
+) -> Vec<LockEntry> {
     let takes = keys.into_iter().map(|key| async move { acquire_free(engine, &key, ttl).await });
     stream::iter(takes).buffered(MAX_CONCURRENT_ACQUIRES).collect().await
 }
@@ -53,25 +60,25 @@ pub(crate) async fn acquire_and_die(
     ttl: Duration,
 ) -> Arc<dyn Engine> {
     let engine = h.engine().await;
-    grant_of(engine.claim(&Claim { mode, ..waiting_request(key, ttl) }).await);
+    grant_of(engine.claim(&AcquireRequest { mode, ..waiting_request(key, ttl) }).await);
     engine
 }
 
 /// Joins the queue of a key that must be busy.
-pub(crate) async fn join_queue(engine: &dyn Engine, key: &Key, ttl: Duration) -> (Stake, Busy) {
-    let claim = waiting_request(key, ttl);
-    (claim.stake(), busy_of(engine.claim(&claim).await))
+pub(crate) async fn join_queue(engine: &dyn Engine, key: &Key, ttl: Duration) -> (LockEntry, Busy) {
+    let request = waiting_request(key, ttl);
+    (request.lock_entry(), busy_of(engine.claim(&request).await))
 }
 
 /// Renews one lock entry.
 ///
 /// On ZooKeeper, a refresh moves a waiter to a shorter session in the background, and a renewal that overlaps the move
 /// has no answer. Such a renewal is repeated, as the core does.
-pub(crate) async fn renew(engine: &dyn Engine, stake: &Stake) -> Renewed {
+pub(crate) async fn renew(engine: &dyn Engine, entry: &LockEntry) -> Renewed {
     let moves_entries = engine.promises().engine == "zookeeper";
     let start = Instant::now();
     loop {
-        let mut replies = engine.renew(std::slice::from_ref(stake)).await;
+        let mut replies = engine.renew(std::slice::from_ref(entry)).await;
         assert_eq!(replies.len(), 1, "{replies:?}");
         match replies.remove(0) {
             Renewed::Unknown(error) if moves_entries && error.is_contended() && start.elapsed() < HANG => {
@@ -83,22 +90,22 @@ pub(crate) async fn renew(engine: &dyn Engine, stake: &Stake) -> Renewed {
 }
 
 /// Renews a lock that must be held, and returns its remaining TTL.
-pub(crate) async fn renew_held(engine: &dyn Engine, stake: &Stake) -> Duration {
-    match renew(engine, stake).await {
+pub(crate) async fn renew_held(engine: &dyn Engine, entry: &LockEntry) -> Duration {
+    match renew(engine, entry).await {
         Renewed::Kept(ttl) => ttl,
         other => panic!("the lock should have been renewed: {other:?}"),
     }
 }
 
 /// Asserts that a renewal reports the lock entry as lost.
-pub(crate) async fn assert_lost(engine: &dyn Engine, stake: &Stake) {
-    let reply = renew(engine, stake).await;
+pub(crate) async fn assert_lost(engine: &dyn Engine, entry: &LockEntry) {
+    let reply = renew(engine, entry).await;
     assert!(matches!(reply, Renewed::Lost), "should have been lost: {reply:?}");
 }
 
 /// Releases a lock entry that must still exist.
-pub(crate) async fn release(engine: &dyn Engine, stake: &Stake) {
-    assert_eq!(engine.release(stake).await.expect("released"), Released::Released);
+pub(crate) async fn release(engine: &dyn Engine, entry: &LockEntry) {
+    assert_eq!(engine.release(entry).await.expect("released"), Released::Released);
 }
 
 /// Waits until a lock that was just granted for the harness's TTL has expired, even for a client that has not
@@ -114,7 +121,7 @@ pub(crate) async fn wait_for_expiry(h: &dyn Harness, engine: &dyn Engine, key: &
 }
 
 /// Waits for the wakeup that announces a handoff. It polls instead if the store cannot notify waiters.
-pub(crate) async fn wait_for_handoff(engine: &dyn Engine, stake: &Stake, busy: Busy) -> Grant {
+pub(crate) async fn wait_for_handoff(engine: &dyn Engine, entry: &LockEntry, busy: Busy) -> Grant {
     if engine.promises().wakes == Wakes::Poll {
         // These engines poll inside their wakeups, whereas another engine's may never resolve.
         if ["mysql", "postgres"].contains(&engine.promises().engine)
@@ -122,7 +129,7 @@ pub(crate) async fn wait_for_handoff(engine: &dyn Engine, stake: &Stake, busy: B
         {
             return grant;
         }
-        return within(HANG, "the handoff", poll_for_grant(engine, stake)).await;
+        return within(HANG, "the handoff", poll_for_grant(engine, entry)).await;
     }
     match within(HANG, "the handoff", busy.wake).await {
         Woken::Granted(grant) => grant,
@@ -131,16 +138,18 @@ pub(crate) async fn wait_for_handoff(engine: &dyn Engine, stake: &Stake, busy: B
 }
 
 /// Refreshes a queue entry until it holds the lock, and then repeats the acquire request to get the token.
-pub(crate) async fn poll_for_grant(engine: &dyn Engine, stake: &Stake) -> Grant {
+pub(crate) async fn poll_for_grant(engine: &dyn Engine, entry: &LockEntry) -> Grant {
     loop {
-        match renew(engine, stake).await {
+        match renew(engine, entry).await {
             Renewed::Kept(_) => break,
             Renewed::Waiting(_) => tokio::time::sleep(Duration::from_millis(10)).await,
             other => panic!("a queue entry was lost: {other:?}"),
         }
     }
-    let Stake { key, owner, mode, term: ttl, .. } = stake.clone();
-    grant_of(engine.claim(&Claim { key, owner, mode, term: ttl, value: Vec::new(), join: false }).await)
+    let LockEntry { key, owner, mode, term: ttl, .. } = entry.clone();
+    grant_of(
+        engine.claim(&AcquireRequest { key, owner, mode, term: ttl, value: Vec::new(), join: false }).await,
+    )
 }
 
 /// Returns whether a grant's token is that of its queue entry. If so, a repeated acquire request issues no

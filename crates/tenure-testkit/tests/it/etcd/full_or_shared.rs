@@ -8,7 +8,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::future::join_all;
 use serde_json::json;
-use tenure::engine::{Claim, Mode, Record};
+use tenure::engine::{AcquireRequest, Mode, Record};
 use tenure::{ErrorKind, Key, Owner, Released, Tenure};
 use tenure_testkit::proxy::{Opaque, Proxy, Verdict};
 use tenure_testkit::server::etcd::bytes;
@@ -33,9 +33,9 @@ fn fill(server: &EtcdServer) {
     assert!((0..100).any(|number| put(number).is_err()), "the store is not full");
 }
 
-fn claim(number: u128, ttl: Duration) -> Claim {
+fn acquire_request(number: u128, ttl: Duration) -> AcquireRequest {
     let key = Key::new(format!("k{number}")).unwrap();
-    Claim {
+    AcquireRequest {
         key,
         owner: Owner::from_id(number),
         mode: Mode::Exclusive,
@@ -71,16 +71,16 @@ async fn a_full_store_executes_releases_that_share_a_batch_with_acquires() {
     let Some(server) = small_server() else { return };
     let tenure = client(&server).await;
     let engine = tenure.engine();
-    let held: Vec<Claim> = (1..=20).map(|number| claim(number, HOUR)).collect();
-    for claim in &held {
-        grant_of(engine.claim(claim).await);
+    let held: Vec<AcquireRequest> = (1..=20).map(|number| acquire_request(number, HOUR)).collect();
+    for request in &held {
+        grant_of(engine.claim(request).await);
     }
     fill(&server);
     let pairs = held.iter().zip(21..).map(async |(held, number)| {
         // The client has no etcd lease for this TTL yet.
-        let new = claim(number, HOUR * 2);
-        let stake = held.stake();
-        tokio::join!(engine.claim(&new), engine.release(&stake))
+        let new = acquire_request(number, HOUR * 2);
+        let entry = held.lock_entry();
+        tokio::join!(engine.claim(&new), engine.release(&entry))
     });
     for (acquired, released) in join_all(pairs).await {
         assert_error(
@@ -97,11 +97,11 @@ async fn a_full_store_executes_releases_that_share_a_batch_with_acquires() {
 async fn a_full_store_tells_a_holder_its_token() {
     let Some(server) = small_server() else { return };
     let tenure = client(&server).await;
-    let claim = claim(1, HOUR);
-    let first = grant_of(tenure.engine().claim(&claim).await);
+    let request = acquire_request(1, HOUR);
+    let first = grant_of(tenure.engine().claim(&request).await);
     fill(&server);
-    assert_eq!(grant_of(tenure.engine().claim(&claim).await).raw, first.raw);
-    let with_value = Claim { value: b"new".to_vec(), ..claim };
+    assert_eq!(grant_of(tenure.engine().claim(&request).await).raw, first.raw);
+    let with_value = AcquireRequest { value: b"new".to_vec(), ..request };
     let error = tenure.engine().claim(&with_value).await.expect_err("the value cannot be stored");
     assert_error(&error, ErrorKind::Unavailable, "compact and defragment");
 }
@@ -151,13 +151,13 @@ async fn a_full_store_skips_a_job_that_has_run_and_starts_no_other() {
     let Some(server) = small_server() else { return };
     let tenure = client(&server).await;
     assert!(runs(tenure.once("job").tick("1")).await);
-    let running = claim(1, HOUR);
+    let running = acquire_request(1, HOUR);
     grant_of(tenure.engine().claim(&running).await);
     fill(&server);
     assert!(!runs(client(&server).await.once("job").tick("1")).await);
     // The client has no etcd lease for this TTL yet.
     let begun = in_time(tenure.once("job").tick("2").ttl(HOUR * 2).begin()).await;
-    let written = tenure.engine().note(&running.stake(), &Record(b"done".to_vec())).await;
+    let written = tenure.engine().note(&running.lock_entry(), &Record(b"done".to_vec())).await;
     for error in [begun.unwrap_err(), written.unwrap_err()] {
         assert_error(&error, ErrorKind::Unavailable, "compact and defragment");
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tenure::engine::{Answer, Claim, Engine, Mode, Record, Renewed, Stake, Woken, etcd};
+use tenure::engine::{AcquireRequest, Answer, Engine, LockEntry, Mode, Record, Renewed, Woken, etcd};
 use tenure::{Background, Key};
 use tenure_testkit::patience::{HANG, until};
 use tenure_testkit::server::etcd::text;
@@ -35,20 +35,20 @@ impl Scene {
         Some(Scene { server, relay, background, client, rival })
     }
 
-    fn claim(&self) -> Claim {
+    fn claim(&self) -> AcquireRequest {
         let key = Key::new("k").unwrap();
         let owner = self.background.owner();
-        Claim { key, owner, mode: Mode::Exclusive, term: TTL, value: Vec::new(), join: true }
+        AcquireRequest { key, owner, mode: Mode::Exclusive, term: TTL, value: Vec::new(), join: true }
     }
 
-    async fn rival_acquires(&self) -> Stake {
-        let claim = self.claim();
-        grant_of(self.rival.claim(&claim).await);
-        claim.stake()
+    async fn rival_acquires(&self) -> LockEntry {
+        let request = self.claim();
+        grant_of(self.rival.claim(&request).await);
+        request.lock_entry()
     }
 
-    async fn renew(&self, stake: &Stake) -> Renewed {
-        self.client.renew(std::slice::from_ref(stake)).await.remove(0)
+    async fn renew(&self, lock_entry: &LockEntry) -> Renewed {
+        self.client.renew(std::slice::from_ref(lock_entry)).await.remove(0)
     }
 
     /// The name of the newest entry, encoded as the first field of a protobuf message.
@@ -66,10 +66,11 @@ impl Scene {
     }
 
     /// Releases twice: the first request is withheld, and the second one succeeds.
-    async fn release_late(&self, stake: &Stake) -> LateRequest {
-        let first = async { assert!(self.client.release(stake).await.unwrap_err().may_have_taken_effect()) };
+    async fn release_late(&self, lock_entry: &LockEntry) -> LateRequest {
+        let first =
+            async { assert!(self.client.release(lock_entry).await.unwrap_err().may_have_taken_effect()) };
         let late = self.relay.withhold(self.deletion(), first).await;
-        let _ = self.client.release(stake).await.unwrap();
+        let _ = self.client.release(lock_entry).await.unwrap();
         late
     }
 
@@ -78,9 +79,9 @@ impl Scene {
         let next = self.claim();
         grant_of(self.client.claim(&next).await);
         late.deliver().await;
-        let answer = self.rival.claim(&Claim { join: false, ..self.claim() }).await.unwrap();
+        let answer = self.rival.claim(&AcquireRequest { join: false, ..self.claim() }).await.unwrap();
         assert!(matches!(answer, Answer::Busy(_)), "there are two holders");
-        assert!(matches!(self.renew(&next.stake()).await, Renewed::Kept(_)));
+        assert!(matches!(self.renew(&next.lock_entry()).await, Renewed::Kept(_)));
     }
 }
 
@@ -91,8 +92,8 @@ async fn a_late_release_of_an_abandoned_wait_spares_the_next_lock() {
     let waiter = scene.claim();
     let _busy = busy_of(scene.client.claim(&waiter).await);
     // The refresh moves the entry away from the lease that it is named after.
-    assert!(matches!(scene.renew(&waiter.stake()).await, Renewed::Waiting(_)));
-    let late = scene.release_late(&waiter.stake()).await;
+    assert!(matches!(scene.renew(&waiter.lock_entry()).await, Renewed::Waiting(_)));
+    let late = scene.release_late(&waiter.lock_entry()).await;
     let _ = scene.rival.release(&held).await.unwrap();
     scene.next_lock_survives(late).await;
 }
@@ -102,7 +103,7 @@ async fn a_late_release_of_an_extended_lock_spares_the_next_lock() {
     let Some(scene) = Scene::start().await else { return };
     let first = scene.claim();
     grant_of(scene.client.claim(&first).await);
-    let extended = Stake { term: TTL * 2, ..first.stake() };
+    let extended = LockEntry { term: TTL * 2, ..first.lock_entry() };
     assert!(matches!(scene.renew(&extended).await, Renewed::Kept(ttl) if ttl > TTL));
     let late = scene.release_late(&extended).await;
     scene.next_lock_survives(late).await;
@@ -114,10 +115,10 @@ async fn a_late_release_of_a_handoff_spares_the_next_lock() {
     let held = scene.rival_acquires().await;
     let waiter = scene.claim();
     let busy = busy_of(scene.client.claim(&waiter).await);
-    assert!(matches!(scene.renew(&waiter.stake()).await, Renewed::Waiting(_)));
+    assert!(matches!(scene.renew(&waiter.lock_entry()).await, Renewed::Waiting(_)));
     let _ = scene.rival.release(&held).await.unwrap();
     assert!(matches!(in_time(busy.wake).await, Woken::Granted(_)));
-    let late = scene.release_late(&waiter.stake()).await;
+    let late = scene.release_late(&waiter.lock_entry()).await;
     scene.next_lock_survives(late).await;
 }
 
@@ -129,7 +130,7 @@ async fn a_late_deletion_of_an_expired_entry_spares_the_next_lock() {
     let _busy = busy_of(scene.client.claim(&waiter).await);
     let deletion = scene.deletion();
     // The client deletes a queue entry that is not refreshed again.
-    let refresh = async { assert!(matches!(scene.renew(&waiter.stake()).await, Renewed::Waiting(_))) };
+    let refresh = async { assert!(matches!(scene.renew(&waiter.lock_entry()).await, Renewed::Waiting(_))) };
     let late = scene.relay.withhold(deletion, refresh).await;
     let _ = scene.rival.release(&held).await.unwrap();
     until("the entry is gone", HANG, async || leases(&scene.server, "k").is_empty()).await;
@@ -144,16 +145,16 @@ async fn a_late_move_does_not_put_a_lock_on_the_short_lease_of_its_wait() {
     let Some(scene) = Scene::start().await else { return };
     let held = scene.rival_acquires().await;
     let waiter = scene.claim();
-    let stake = waiter.stake();
+    let lock_entry = waiter.lock_entry();
     let busy = busy_of(scene.client.claim(&waiter).await);
     // In a put that keeps the value, the lease follows the name.
     let put = [scene.newest_name(), vec![0x18]].concat();
-    let refresh = async { assert!(matches!(scene.renew(&stake).await, Renewed::Unknown(_))) };
+    let refresh = async { assert!(matches!(scene.renew(&lock_entry).await, Renewed::Unknown(_))) };
     let late = scene.relay.withhold(put, refresh).await;
-    assert!(matches!(scene.renew(&stake).await, Renewed::Waiting(_)));
+    assert!(matches!(scene.renew(&lock_entry).await, Renewed::Waiting(_)));
     let _ = scene.rival.release(&held).await.unwrap();
     assert!(matches!(in_time(busy.wake).await, Woken::Granted(_)));
-    assert!(matches!(scene.renew(&stake).await, Renewed::Kept(ttl) if ttl > TTL / 2));
+    assert!(matches!(scene.renew(&lock_entry).await, Renewed::Kept(ttl) if ttl > TTL / 2));
     let renewed_on = leases(&scene.server, "k");
     late.deliver().await;
     assert_eq!(leases(&scene.server, "k"), renewed_on, "the lock would expire while its lease is valid");
@@ -166,17 +167,17 @@ async fn a_late_record_is_rejected_although_the_next_holder_has_the_same_name() 
     grant_of(scene.client.claim(&first).await);
     let name = scene.newest_name();
     let write = async {
-        let written = scene.client.note(&first.stake(), &Record(b"late".to_vec())).await;
+        let written = scene.client.note(&first.lock_entry(), &Record(b"late".to_vec())).await;
         assert!(written.unwrap_err().may_have_taken_effect());
     };
     let late = scene.relay.withhold(b"\nlate".to_vec(), write).await;
-    let _ = scene.client.release(&first.stake()).await.unwrap();
+    let _ = scene.client.release(&first.lock_entry()).await.unwrap();
 
     let next = scene.claim();
     grant_of(scene.client.claim(&next).await);
     assert_eq!(scene.newest_name(), name);
     let done = Record(b"done".to_vec());
-    scene.client.note(&next.stake(), &done).await.unwrap();
+    scene.client.note(&next.lock_entry(), &done).await.unwrap();
     late.deliver().await;
     assert_eq!(scene.rival.look(&next.key).await.unwrap().note.unwrap().0, done);
 }
@@ -187,5 +188,5 @@ async fn a_waiter_cannot_write_a_record() {
     scene.rival_acquires().await;
     let waiter = scene.claim();
     let _busy = busy_of(scene.client.claim(&waiter).await);
-    assert!(scene.client.note(&waiter.stake(), &Record(b"early".to_vec())).await.unwrap_err().is_lost());
+    assert!(scene.client.note(&waiter.lock_entry(), &Record(b"early".to_vec())).await.unwrap_err().is_lost());
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use serde_json::json;
-use tenure::engine::{Answer, Claim, Engine, Mode, etcd};
+use tenure::engine::{AcquireRequest, Answer, Engine, Mode, etcd};
 use tenure::{Background, Key, Released};
 use tenure_testkit::proxy::{Direction, Http2, Proxy, Verdict};
 use tenure_testkit::server::etcd::bytes;
@@ -33,8 +33,8 @@ impl Scene {
         Some(Scene { server, proxy, background, client })
     }
 
-    fn claims(&self) -> Vec<Claim> {
-        let claim = |number| Claim {
+    fn requests(&self) -> Vec<AcquireRequest> {
+        let request = |number| AcquireRequest {
             key: Key::new(format!("k{number}")).unwrap(),
             owner: self.background.owner(),
             mode: Mode::Exclusive,
@@ -42,20 +42,27 @@ impl Scene {
             value: Vec::new(),
             join: false,
         };
-        (0..KEYS).map(claim).collect()
+        (0..KEYS).map(request).collect()
     }
 
-    /// Returns the token of each claim that is granted.
-    async fn acquire(&self, claims: &[Claim]) -> Vec<Option<u64>> {
+    /// Returns the token of each request that is granted.
+    async fn acquire(&self, requests: &[AcquireRequest]) -> Vec<Option<u64>> {
         let token = |answer: tenure::Result<Answer>| match answer.unwrap() {
             Answer::Granted(grant) => Some(grant.raw),
             Answer::Busy(_) => None,
         };
-        join_all(claims.iter().map(|claim| self.client.claim(claim))).await.into_iter().map(token).collect()
+        join_all(requests.iter().map(|request| self.client.claim(request)))
+            .await
+            .into_iter()
+            .map(token)
+            .collect()
     }
 
-    async fn release(&self, claims: &[Claim]) -> Vec<Released> {
-        join_all(claims.iter().map(async |claim| self.client.release(&claim.stake()).await.unwrap())).await
+    async fn release(&self, requests: &[AcquireRequest]) -> Vec<Released> {
+        join_all(
+            requests.iter().map(async |request| self.client.release(&request.lock_entry()).await.unwrap()),
+        )
+        .await
     }
 
     /// Sends uncontended batches, and checks that the last acquire had the flat form, which names each entry once.
@@ -70,11 +77,11 @@ impl Scene {
         });
         let mut last = vec![None; KEYS];
         for _ in 0..6 {
-            let claims = self.claims();
-            let tokens = self.acquire(&claims).await;
+            let requests = self.requests();
+            let tokens = self.acquire(&requests).await;
             assert!(tokens.iter().zip(&last).all(|(token, last)| token > last), "{tokens:?} after {last:?}");
             last = tokens;
-            assert_eq!(self.release(&claims).await, [Released::Released; KEYS]);
+            assert_eq!(self.release(&requests).await, [Released::Released; KEYS]);
         }
         let mentions: Vec<usize> = mentions.try_iter().collect();
         assert_eq!(mentions[mentions.len() - 2], KEYS, "{mentions:?}");
@@ -88,19 +95,19 @@ async fn a_lost_bet_changes_no_outcome() {
 
     scene.warm_up().await;
     let lease = acquire(&rival, "k3", Duration::from_secs(3600)).await;
-    let claims = scene.claims();
-    for (number, token) in scene.acquire(&claims).await.into_iter().enumerate() {
+    let requests = scene.requests();
+    for (number, token) in scene.acquire(&requests).await.into_iter().enumerate() {
         assert_eq!(token.is_some(), number != 3, "k{number}");
         assert_eq!(leases(&scene.server, &format!("k{number}")).len(), 1, "k{number}");
     }
-    scene.release(&claims).await;
+    scene.release(&requests).await;
     assert_eq!(lease.release().await.unwrap(), Released::Released);
 
     scene.warm_up().await;
-    let claims = scene.claims();
-    scene.acquire(&claims).await;
+    let requests = scene.requests();
+    scene.acquire(&requests).await;
     scene.server.ask("/v3/kv/deleterange", &json!({"key": bytes("k5/"), "range_end": bytes("k50")}));
-    for (number, released) in scene.release(&claims).await.into_iter().enumerate() {
+    for (number, released) in scene.release(&requests).await.into_iter().enumerate() {
         assert_eq!(released == Released::WasLost, number == 5, "k{number}");
         assert_eq!(leases(&scene.server, &format!("k{number}")), [0; 0], "k{number}");
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure::engine::{Claim, Mode};
+use tenure::engine::{AcquireRequest, Mode};
 use tenure::{Key, Owner};
 use tenure_testkit::patience::{HANG, until};
 use tenure_testkit::proxy::{Direction, Opaque, Proxy, Verdict};
@@ -15,10 +15,10 @@ use crate::support::*;
 const OLDER_ENTRIES: usize = 12;
 const TTL: Duration = Duration::from_secs(4);
 
-fn claim(key: &str, owner: u128) -> Claim {
+fn acquire_request(key: &str, owner: u128) -> AcquireRequest {
     let key = Key::new(key).unwrap();
     let owner = Owner::from_id(owner);
-    Claim { key, owner, mode: Mode::Exclusive, term: TTL, value: Vec::new(), join: true }
+    AcquireRequest { key, owner, mode: Mode::Exclusive, term: TTL, value: Vec::new(), join: true }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -40,14 +40,14 @@ async fn an_acquire_that_times_out_after_writing_its_entry_says_so_and_the_entry
     });
     let queued = async |key: &'static str, owner| {
         settle().await;
-        let answer = client.engine().claim(&claim(key, owner)).await;
+        let answer = client.engine().claim(&acquire_request(key, owner)).await;
         let has_entry = leases(&server, key).len() > OLDER_ENTRIES;
         assert!(
             answer.as_ref().err().is_none_or(|error| error.may_have_taken_effect() || !has_entry),
             "{answer:?}"
         );
     };
-    let ahead = claim("ahead", 1);
+    let ahead = acquire_request("ahead", 1);
     let _ = tokio::join!(client.engine().claim(&ahead), queued("readers", 2), queued("orders", 3));
     proxy.clear_rule();
     for key in ["readers", "orders"] {

@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use sqlx::mysql::{MySqlConnection, MySqlDatabaseError};
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _};
-use tenure::engine::{Claim, Mode, Record, Renewed};
+use tenure::engine::{AcquireRequest, Mode, Record, Renewed};
 use tenure::{ErrorKind, Key, LossCause, Owner};
 
 use super::installation::{Procedures, log_position, superuser_url, with_binary_log};
 use super::{ALONE, claim, client, release, send, tenure};
 use crate::support::{assert_refused, connect, grant_of, in_time};
 
-fn exclusive(key: &str, owner: u128) -> Claim {
-    Claim {
+fn exclusive(key: &str, owner: u128) -> AcquireRequest {
+    AcquireRequest {
         key: Key::new(key).unwrap(),
         owner: Owner::from_id(owner),
         mode: Mode::Exclusive,
@@ -43,11 +43,11 @@ async fn a_client_neither_writes_to_a_demoted_primary_nor_reads_from_it() {
             server.sql("set global read_only = 1");
             let before = log_position(&server);
 
-            let renewed = engine(0).renew(&[held.stake()]).await;
+            let renewed = engine(0).renew(&[held.lock_entry()]).await;
             let results = [
                 engine(1).claim(&wanted).await.map(drop),
-                engine(2).note(&held.stake(), &Record(b"done".to_vec())).await,
-                engine(3).release(&held.stake()).await.map(drop),
+                engine(2).note(&held.lock_entry(), &Record(b"done".to_vec())).await,
+                engine(3).release(&held.lock_entry()).await.map(drop),
                 engine(4).look(&held.key).await.map(drop),
                 engine(5).list("", None).await.map(drop),
             ];

@@ -1,7 +1,7 @@
 //! What a waiter writes while it polls, and when it accepts a handoff.
 
 use tenure::Key;
-use tenure::engine::{Answer, Claim, Mode, Owner, Wake, Woken};
+use tenure::engine::{AcquireRequest, Answer, Mode, Owner, Wake, Woken};
 
 use super::*;
 use crate::support::{acquiring, in_time};
@@ -14,7 +14,7 @@ fn counter(server: &MariadbServer, name: &str) -> u64 {
 
 /// Joins the queue of the key `k` without the core, so that nothing refreshes the entry.
 async fn join_queue(server: &MariadbServer, tenure: &Tenure) -> Wake {
-    let claim = Claim {
+    let request = AcquireRequest {
         key: Key::new("k").unwrap(),
         owner: Owner::from_id(2),
         mode: Mode::Exclusive,
@@ -22,7 +22,9 @@ async fn join_queue(server: &MariadbServer, tenure: &Tenure) -> Wake {
         value: Vec::new(),
         join: true,
     };
-    let Answer::Busy(busy) = tenure.engine().claim(&claim).await.unwrap() else { panic!("the key is free") };
+    let Answer::Busy(busy) = tenure.engine().claim(&request).await.unwrap() else {
+        panic!("the key is free")
+    };
     server.sql("update tenure_places set deadline_us = deadline_us + 3600000000");
     busy.wake
 }

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use tenure::engine::redis::DEFAULT_REQUEST_LIMIT as LIMIT;
-use tenure::engine::{Released, Stake, Woken};
+use tenure::engine::{LockEntry, Released, Woken};
 use tenure_testkit::proxy::{Proxy, Resp, Verdict};
 use tenure_testkit::server::Member;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
@@ -26,12 +26,12 @@ async fn a_late_reply_belongs_to_the_request_that_timed_out() {
     let (_proxy, redis) = proxied(&server, LIMIT).await;
     server.pause().unwrap();
     let begun = Instant::now();
-    let error = redis.fails(&claim("a", 1, ALONE)).await;
+    let error = redis.fails(&acquire_request("a", 1, ALONE)).await;
     assert!(error.may_have_taken_effect() && error.kind() == ErrorKind::Unavailable, "{error}");
     assert!(begun.elapsed() >= LIMIT, "{:?}", begun.elapsed());
     server.resume().unwrap();
-    redis.released(&claim("a", 1, ALONE)).await;
-    assert!(redis.granted(&claim("a", 2, ALONE)).await.made);
+    redis.released(&acquire_request("a", 1, ALONE)).await;
+    assert!(redis.granted(&acquire_request("a", 2, ALONE)).await.made);
 }
 
 /// Right after a reply the timer of the connection's task still runs; after an idle period the task must be woken to
@@ -41,8 +41,8 @@ async fn an_unresponsive_socket_is_replaced_after_a_reply_and_after_an_idle_peri
     let server = server(&[]);
     for rest in [Duration::ZERO, LIMIT * 2] {
         let (proxy, redis) = proxied(&server, LIMIT).await;
-        let mine = claim("a", 1, ALONE);
-        assert_eq!(redis.release(&mine.stake()).await.unwrap(), Released::WasLost);
+        let mine = acquire_request("a", 1, ALONE);
+        assert_eq!(redis.release(&mine.lock_entry()).await.unwrap(), Released::WasLost);
         tokio::time::sleep(rest).await;
         proxy.rule(|message| if message.answers("tenure:") { Verdict::Mute } else { Verdict::Pass });
         assert!(in_time(redis.fails(&mine)).await.may_have_taken_effect());
@@ -58,18 +58,18 @@ async fn a_cut_leaves_requests_in_flight_unknown_and_the_next_request_succeeds()
     let server = server(&[]);
     let (proxy, redis) = proxied(&server, HANG).await;
     proxy.rule(|message| if message.answers("INCR") { Verdict::Cut } else { Verdict::Pass });
-    let error = redis.fails(&claim("a", 1, ALONE)).await;
+    let error = redis.fails(&acquire_request("a", 1, ALONE)).await;
     assert!(error.may_have_taken_effect() && error.to_string().contains("closed"), "{error}");
     proxy.heal();
-    redis.released(&claim("a", 1, ALONE)).await;
+    redis.released(&acquire_request("a", 1, ALONE)).await;
 }
 
 #[tokio::test]
 async fn a_silent_socket_is_noticed_while_a_notification_is_awaited() {
     let (server, holder) = start().await;
     let (proxy, waiter) = proxied(&server, LIMIT).await;
-    holder.granted(&claim("a", 1, ALONE)).await;
-    let waiting = waiter.busy(&claim("a", 2, ALONE)).await;
+    holder.granted(&acquire_request("a", 1, ALONE)).await;
+    let waiting = waiter.busy(&acquire_request("a", 2, ALONE)).await;
     proxy.half_open();
     assert_eq!(in_time(waiting.wake).await, Woken::Ask);
 }
@@ -79,11 +79,11 @@ async fn a_silent_socket_is_noticed_while_a_notification_is_awaited() {
 async fn no_mailbox_is_left_by_a_try_a_lost_entry_or_an_unread_notification() {
     let (server, holder) = start().await;
     let (proxy, redis) = proxied(&server, HANG).await;
-    let held = claim("a", 1, ALONE);
-    let lost = claim("b", 2, ALONE);
-    let served = claim("a", 3, ALONE);
+    let held = acquire_request("a", 1, ALONE);
+    let lost = acquire_request("b", 2, ALONE);
+    let served = acquire_request("a", 3, ALONE);
     redis.granted(&held).await;
-    holder.granted(&claim("b", 4, ALONE)).await;
+    holder.granted(&acquire_request("b", 4, ALONE)).await;
     redis.busy(&attempt("a", 5, ALONE)).await;
     let waiting = [redis.busy(&lost).await, redis.busy(&served).await];
     // After the reconnect nothing listens to their mailboxes.
@@ -92,7 +92,7 @@ async fn no_mailbox_is_left_by_a_try_a_lost_entry_or_an_unread_notification() {
         assert_eq!(in_time(busy.wake).await, Woken::Ask);
     }
     run(&server, "DEL tenure:{b}:queue tenure:{b}:entries");
-    assert!(matches!(redis.renew(&[lost.stake()]).await[..], [Renewed::Lost]));
+    assert!(matches!(redis.renew(&[lost.lock_entry()]).await[..], [Renewed::Lost]));
     redis.released(&held).await;
     redis.kept(&served).await;
     assert!(!redis.granted(&served).await.made);
@@ -106,8 +106,8 @@ async fn no_mailbox_is_left_by_a_try_a_lost_entry_or_an_unread_notification() {
 async fn a_waiter_keeps_its_position_after_a_killed_connection_or_a_restart_with_data() {
     let (server, redis) = start().await;
     for restarts in [false, true] {
-        let holder = claim("a", 1, ALONE);
-        let waiter = claim("a", 2, ALONE);
+        let holder = acquire_request("a", 1, ALONE);
+        let waiter = acquire_request("a", 2, ALONE);
         let first = redis.granted(&holder).await;
         let waiting = redis.busy(&waiter).await;
         keep_queue_entries(&server, "a");
@@ -131,12 +131,12 @@ async fn an_acquire_that_waits_for_a_socket_is_sent_unless_it_timed_out_or_was_d
     proxy.refuse(true);
     proxy.cut();
     // This one may be written before the cut is noticed.
-    assert_eq!(redis.fails(&claim("first", 1, ALONE)).await.kind(), ErrorKind::Unavailable);
-    let late = claim("late", 2, ALONE);
+    assert_eq!(redis.fails(&acquire_request("first", 1, ALONE)).await.kind(), ErrorKind::Unavailable);
+    let late = acquire_request("late", 2, ALONE);
     assert_refused(&redis.fails(&late).await, ErrorKind::Unavailable, "could not be sent");
-    assert!(matches!(redis.renew(&[late.stake()]).await[..], [Renewed::Unknown(_)]));
-    let _ = poll_once(&mut redis.claim(&claim("dropped", 3, ALONE)));
-    let stays = claim("stays", 4, ALONE);
+    assert!(matches!(redis.renew(&[late.lock_entry()]).await[..], [Renewed::Unknown(_)]));
+    let _ = poll_once(&mut redis.claim(&acquire_request("dropped", 3, ALONE)));
+    let stays = acquire_request("stays", 4, ALONE);
     let mut queued = redis.claim(&stays);
     assert!(poll_once(&mut queued).is_pending());
     proxy.heal();
@@ -147,24 +147,24 @@ async fn an_acquire_that_waits_for_a_socket_is_sent_unless_it_timed_out_or_was_d
 #[tokio::test]
 async fn a_dropped_release_is_executed_even_if_its_script_must_be_resent() {
     let (server, redis) = start().await;
-    let mine = claim("a", 1, ALONE);
+    let mine = acquire_request("a", 1, ALONE);
     redis.granted(&mine).await;
     run(&server, "SCRIPT FLUSH");
-    let _ = poll_once(&mut redis.release(&mine.stake()));
+    let _ = poll_once(&mut redis.release(&mine.lock_entry()));
     until("the key is free", HANG, async || number(&server, "EXISTS a") == 0).await;
 }
 
 #[tokio::test]
 async fn r14_requests_beyond_the_limit_are_rejected() {
     let (server, redis) = start().await;
-    let mine = claim("a", 1, ALONE);
+    let mine = acquire_request("a", 1, ALONE);
     // The server knows the script from now on.
     redis.gone(&mine).await;
     server.pause().unwrap();
-    let stake = mine.stake();
-    let mut asked: Vec<_> = (0..65_536).map(|_| redis.release(&stake)).collect();
+    let entry = mine.lock_entry();
+    let mut asked: Vec<_> = (0..65_536).map(|_| redis.release(&entry)).collect();
     assert!(asked.iter_mut().all(|release| poll_once(release).is_pending()));
-    assert_refused(&redis.release(&stake).await.unwrap_err(), ErrorKind::Full, "outstanding");
+    assert_refused(&redis.release(&entry).await.unwrap_err(), ErrorKind::Full, "outstanding");
     server.resume().unwrap();
     for release in asked {
         assert_eq!(release.await.unwrap(), Released::WasLost);
@@ -175,12 +175,14 @@ async fn r14_requests_beyond_the_limit_are_rejected() {
 #[tokio::test]
 async fn r16_thousands_of_renewals_get_their_own_replies_even_if_the_script_must_be_resent() {
     let (server, redis) = start().await;
-    let claims: Vec<Claim> = (0..5000).map(|n| claim(&format!("k{n}"), n + 1, ALONE)).collect();
-    for claim in claims.iter().step_by(100) {
-        redis.granted(claim).await;
+    let requests: Vec<AcquireRequest> =
+        (0..5000).map(|n| acquire_request(&format!("k{n}"), n + 1, ALONE)).collect();
+    for request in requests.iter().step_by(100) {
+        redis.granted(request).await;
     }
     run(&server, "SCRIPT FLUSH");
-    let renewed = redis.renew(&claims.iter().map(Claim::stake).collect::<Vec<Stake>>()).await;
+    let renewed =
+        redis.renew(&requests.iter().map(AcquireRequest::lock_entry).collect::<Vec<LockEntry>>()).await;
     assert_eq!(renewed.len(), 5000);
     for (n, renewed) in renewed.iter().enumerate() {
         let right =
@@ -238,20 +240,21 @@ async fn r6_tokens_grow_across_a_failover_behind_an_open_connection() {
     let (url, balancer) = balancer(&first).await;
     let redis = client(&url).await;
     // The counter is above the connection's token floor, so only the server's identity shows that tokens are missing.
-    let replicated = redis.granted(&claim("a", 1, ALONE)).await.raw;
+    let replicated = redis.granted(&acquire_request("a", 1, ALONE)).await.raw;
     run(&second, &format!("SET tenure:token {replicated}"));
-    let (claims, mut before): (Vec<_>, _) = ((2..10).map(|n| claim(&n.to_string(), n, ALONE)).collect(), 0);
-    for claim in &claims {
-        before = redis.granted(claim).await.raw;
+    let (requests, mut before): (Vec<_>, _) =
+        ((2..10).map(|n| acquire_request(&n.to_string(), n, ALONE)).collect(), 0);
+    for request in &requests {
+        before = redis.granted(request).await.raw;
     }
     balancer.send_replace(second.address());
     // The server's identity is trusted for almost this long.
     tokio::time::sleep(Duration::from_secs(11)).await;
-    let again = claims.iter().map(async |claim| match redis.claim(claim).await {
+    let again = requests.iter().map(async |request| match redis.claim(request).await {
         Ok(answer) => grant_of(Ok(answer)).raw,
         Err(error) => {
             assert!(error.may_have_taken_effect(), "{error}");
-            redis.granted(claim).await.raw
+            redis.granted(request).await.raw
         }
     });
     let after = futures_util::future::join_all(again).await;
@@ -273,7 +276,7 @@ async fn r6_tokens_grow_across_a_new_replication_id_behind_an_open_connection() 
     run(&node, "DEBUG CHANGE-REPL-ID");
     tokio::time::sleep(Duration::from_secs(11)).await;
     // The test repeats the acquire request itself, because the core does so only within a second.
-    let mine = claim("a", 1, ALONE);
+    let mine = acquire_request("a", 1, ALONE);
     let after = match tenure.engine().claim(&mine).await {
         Err(error) if error.may_have_taken_effect() => tenure.engine().granted(&mine).await,
         answer => grant_of(answer),
@@ -292,14 +295,14 @@ async fn the_client_leaves_a_demoted_server() {
     let third = server(&["--repl-diskless-sync-delay", "3600"]);
     let (url, balancer) = balancer(&old).await;
     let redis = client(&url).await;
-    let before = claim("a", 1, ALONE);
-    let after = claim("a", 2, ALONE);
+    let before = acquire_request("a", 1, ALONE);
+    let after = acquire_request("a", 2, ALONE);
     let first = redis.granted(&before).await;
     lead_to(&balancer, &new);
     run(&old, &format!("REPLICAOF 127.0.0.1 {}", third.address().port()));
-    assert_refused(&redis.fails(&claim("b", 3, ALONE)).await, ErrorKind::Unavailable, "READONLY");
+    assert_refused(&redis.fails(&acquire_request("b", 3, ALONE)).await, ErrorKind::Unavailable, "READONLY");
     assert!(redis.granted(&after).await.raw > first.raw);
-    let renewed = redis.renew(&[before.stake(), after.stake()]).await;
+    let renewed = redis.renew(&[before.lock_entry(), after.lock_entry()]).await;
     assert!(matches!(renewed[..], [Renewed::Lost, Renewed::Kept(_)]), "{renewed:?}");
     assert_eq!(text(&new, "CLIENT LIST").matches("name=tenure").count(), 2);
 }
@@ -312,27 +315,27 @@ async fn replicas_of_another_server_do_not_count() {
     let replica = server(&["--replicaof", "127.0.0.1", &new.address().port().to_string()]);
     let (url, balancer) = balancer(&old).await;
     let redis = client(&format!("{url}?min_replicas=1&ack_timeout=2s")).await;
-    assert_refused(&redis.fails(&claim("a", 1, ALONE)).await, ErrorKind::Unavailable, "0 of the 1");
+    assert_refused(&redis.fails(&acquire_request("a", 1, ALONE)).await, ErrorKind::Unavailable, "0 of the 1");
     let mut raw = new.raw(0).unwrap();
     raw.demand(&["SET", "b", "1"]).unwrap();
     assert_eq!(raw.demand(&["WAIT", "1", "60000"]).unwrap(), Value::Int(1));
     // The connection that runs WAIT reconnects first.
     lead_to(&balancer, &new);
     assert!(kill_client(&old, "CLIENT LIST", "cmd=wait"));
-    let mut error = redis.fails(&claim("a", 2, ALONE)).await;
+    let mut error = redis.fails(&acquire_request("a", 2, ALONE)).await;
     // WAIT may be written before the closed socket is noticed. The client then stays, and undoes the grant.
     if error.to_string().contains("the grant was undone") {
-        error = redis.fails(&claim("a", 2, ALONE)).await;
+        error = redis.fails(&acquire_request("a", 2, ALONE)).await;
     }
     assert!(error.may_have_taken_effect() && error.to_string().contains("another server"), "{error}");
     assert_eq!(number(&old, "EXISTS a"), 1);
-    let held = claim("a", 3, ALONE);
+    let held = acquire_request("a", 3, ALONE);
     redis.granted(&held).await;
     assert_eq!(number(&new, "EXISTS a"), 1);
     // Run records wait for the replicas too.
     let record = Record(b"done".to_vec());
-    redis.note(&held.stake(), &record).await.unwrap();
+    redis.note(&held.lock_entry(), &record).await.unwrap();
     drop(replica);
-    let error = redis.note(&held.stake(), &record).await.unwrap_err();
+    let error = redis.note(&held.lock_entry(), &record).await.unwrap_err();
     assert!(error.kind() == ErrorKind::Unavailable && error.may_have_taken_effect(), "{error}");
 }

@@ -126,13 +126,13 @@ async fn a_full_server_stores_the_run_record_of_a_holder() {
         let tenure = connect(&deployment.url).await;
         let engine = tenure.engine();
         let record = Record(b"done".to_vec());
-        let holders = [claim("a", 1, ALONE), claim("b", 2, READER)];
+        let holders = [acquire_request("a", 1, ALONE), acquire_request("b", 2, READER)];
         for holder in &holders {
             engine.granted(holder).await;
         }
         deployment.use_up_memory();
         for holder in &holders {
-            engine.note(&holder.stake(), &record).await.unwrap();
+            engine.note(&holder.lock_entry(), &record).await.unwrap();
             assert_eq!(engine.look(&holder.key).await.unwrap().note.unwrap().0, record);
         }
     }

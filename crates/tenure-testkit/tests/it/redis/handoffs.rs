@@ -21,10 +21,10 @@ async fn a_waiter_that_is_skipped_after_a_planned_failover_gets_no_grant() {
     let old = server(&["--repl-diskless-sync-delay", "0"]);
     let new = server(&["--replicaof", "127.0.0.1", &old.address().port().to_string()]);
     replicate(&old);
-    let holder = claim("a", 1, ALONE);
+    let holder = acquire_request("a", 1, ALONE);
     let stranded = client(&url(&old)).await;
     stranded.granted(&holder).await;
-    let mut skipped = stranded.busy(&claim("a", 2, ALONE)).await;
+    let mut skipped = stranded.busy(&acquire_request("a", 2, ALONE)).await;
     keep_queue_entries(&old, "a");
 
     run(&old, &format!("FAILOVER TO 127.0.0.1 {}", new.address().port()));
@@ -35,7 +35,7 @@ async fn a_waiter_that_is_skipped_after_a_planned_failover_gets_no_grant() {
     subscriber.demand(&["PSUBSCRIBE", "tenure:mail:*"]).unwrap();
 
     let redis = client(&url(&new)).await;
-    let next = redis.busy(&claim("a", 3, ALONE)).await;
+    let next = redis.busy(&acquire_request("a", 3, ALONE)).await;
     assert_eq!(next.ahead, Some(1));
     redis.released(&holder).await;
     pushed(next).await;
@@ -58,8 +58,8 @@ async fn a_handoff_message_of_an_earlier_version_is_confirmed_by_a_request() {
         let scheme = if member == Member::Alone { "redis+cluster" } else { "redis" };
         let tenure = connect(format!("{scheme}://{}?timeout=60s", server.address())).await;
         let engine = tenure.engine();
-        let waiter = claim("a", 2, ALONE);
-        let raw = engine.granted(&claim("a", 1, ALONE)).await.raw;
+        let waiter = acquire_request("a", 2, ALONE);
+        let raw = engine.granted(&acquire_request("a", 1, ALONE)).await.raw;
         let waiting = engine.busy(&waiter).await;
 
         let entry = text(&server, &format!("HGET tenure:{{a}}:entries {}", waiter.owner));

@@ -49,7 +49,7 @@ async fn each_documented_permission_is_named_when_it_is_missing() {
             continue;
         }
         let redis = client(&url).await;
-        let mine = claim("orders/1", 1, ALONE);
+        let mine = acquire_request("orders/1", 1, ALONE);
         redis.granted(&mine).await;
         assert_error(&redis.list("orders/", None).await.unwrap_err(), ErrorKind::Denied, &taken[1..]);
         redis.released(&mine).await;
@@ -61,11 +61,11 @@ async fn the_documented_permissions_allow_records_and_listings_but_neither_other
     let server = server(&[]);
     let url = user(&server, documented_permissions());
     let redis = client(&url).await;
-    let mine = claim("orders/1", 1, ALONE);
+    let mine = acquire_request("orders/1", 1, ALONE);
     redis.granted(&mine).await;
-    redis.note(&mine.stake(), &Record(b"x".to_vec())).await.unwrap();
+    redis.note(&mine.lock_entry(), &Record(b"x".to_vec())).await.unwrap();
     assert_eq!(redis.list("orders/", None).await.unwrap().keys, [mine.key]);
-    assert_refused(&redis.fails(&claim("secret/1", 2, ALONE)).await, ErrorKind::Denied, "");
+    assert_refused(&redis.fails(&acquire_request("secret/1", 2, ALONE)).await, ErrorKind::Denied, "");
     assert_error(&refused(&format!("{url}?min_replicas=1")).await, ErrorKind::Denied, "+wait");
 }
 
@@ -73,9 +73,9 @@ async fn the_documented_permissions_allow_records_and_listings_but_neither_other
 async fn a_listing_of_records_needs_the_permission_for_their_locks() {
     let server = server(&[]);
     let admin = client(&format!("redis://{}", server.address())).await;
-    let foreign = claim("billing/1", 1, ALONE);
+    let foreign = acquire_request("billing/1", 1, ALONE);
     admin.granted(&foreign).await;
-    admin.note(&foreign.stake(), &Record(b"x".to_vec())).await.unwrap();
+    admin.note(&foreign.lock_entry(), &Record(b"x".to_vec())).await.unwrap();
     admin.released(&foreign).await;
     let redis = client(&user(&server, documented_permissions())).await;
     assert_eq!(redis.list_records("", None).await.unwrap_err().kind(), ErrorKind::Denied);
@@ -121,10 +121,13 @@ async fn rotating_the_password_fails_no_request() {
     run(&server, "ACL SETUSER bob resetpass >last");
     run(&server, "CLIENT KILL USER bob");
     // The first may be written before the closed socket is noticed.
-    let errors = [redis.fails(&claim("a", 1, ALONE)).await, redis.fails(&claim("a", 2, ALONE)).await];
+    let errors = [
+        redis.fails(&acquire_request("a", 1, ALONE)).await,
+        redis.fails(&acquire_request("a", 2, ALONE)).await,
+    ];
     assert_eq!(errors[1].kind(), ErrorKind::Denied, "{errors:?}");
     *password.lock().unwrap() = "last".to_owned();
-    redis.granted(&claim("a", 3, ALONE)).await;
+    redis.granted(&acquire_request("a", 3, ALONE)).await;
 }
 
 #[tokio::test]
@@ -161,8 +164,8 @@ async fn both_sides_check_certificates() {
     // Trusting another certificate does not admit this server.
     std::fs::write(server.folder().join("other.pem"), other.cert.pem()).unwrap();
     assert_eq!(refused(&format!("{url}&ca={folder}/other.pem")).await.kind(), ErrorKind::Denied);
-    client(&format!("{url}&verify=no")).await.granted(&claim("a", 1, ALONE)).await;
-    client(&format!("{url}&{ca}")).await.granted(&claim("b", 2, ALONE)).await;
+    client(&format!("{url}&verify=no")).await.granted(&acquire_request("a", 1, ALONE)).await;
+    client(&format!("{url}&{ca}")).await.granted(&acquire_request("b", 2, ALONE)).await;
 }
 
 /// Sentinels name a server by its address, where its certificate is for one of their names.
@@ -191,7 +194,7 @@ async fn a_certificate_may_be_for_another_name_of_the_server() {
     let hosts = format!("other.example:{port},redis.example:{port}");
     let url = format!("rediss+sentinel://:s3cret@{hosts}?master=main&sentinel_password=s3cret&{ca}");
     let here = |_host, port| tokio::net::TcpStream::connect(("127.0.0.1", port));
-    open(patient(&url).dialer(here)).await.unwrap().granted(&claim("a", 1, ALONE)).await;
+    open(patient(&url).dialer(here)).await.unwrap().granted(&acquire_request("a", 1, ALONE)).await;
 }
 
 async fn refused_at(socket: &Path) -> Error {
@@ -230,13 +233,13 @@ async fn a_user_connects_through_the_socket_and_reconnects_after_a_restart() {
     assert_eq!(refused_at(&server.socket()).await.kind(), ErrorKind::Denied, "a wrong password");
     let url = format!("redis+unix://default:right@{}?db=3", server.socket().display());
     let redis = open(Redis::options(&url).unwrap()).await.unwrap();
-    redis.granted(&claim("a", 1, ALONE)).await;
+    redis.granted(&acquire_request("a", 1, ALONE)).await;
     assert_eq!(server.raw(3).unwrap().demand(&["EXISTS", "a"]).unwrap(), Value::Int(1));
     server.kill();
     assert_eq!(refused_at(&server.socket()).await.kind(), ErrorKind::Unavailable, "the socket is left");
-    assert_eq!(redis.fails(&claim("b", 2, ALONE)).await.kind(), ErrorKind::Unavailable);
+    assert_eq!(redis.fails(&acquire_request("b", 2, ALONE)).await.kind(), ErrorKind::Unavailable);
     server.restart(Data::Dropped).unwrap();
     // The delay between attempts to connect can use up half of a request's timeout.
     until("the client has reconnected", HANG, async || redis.look(&key("b")).await.is_ok()).await;
-    redis.granted(&claim("b", 3, ALONE)).await;
+    redis.granted(&acquire_request("b", 3, ALONE)).await;
 }

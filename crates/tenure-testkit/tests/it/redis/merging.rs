@@ -1,7 +1,7 @@
 //! Concurrent acquires, releases and takes are merged, and still have the results that they would have alone.
 
 use futures_util::future::join_all;
-use tenure::engine::{Answer, RateRequest, RateTake, Released, Stake};
+use tenure::engine::{Answer, LockEntry, RateRequest, RateTake, Released};
 use tenure_testkit::proxy::{Proxy, Resp, Verdict};
 
 use super::*;
@@ -13,31 +13,31 @@ async fn batching_client(url: &str) -> Redis {
     patient(url).connect(&Background::beside_the_caller().unwrap()).await.unwrap()
 }
 
-fn attempts(round: u128) -> Vec<Claim> {
+fn attempts(round: u128) -> Vec<AcquireRequest> {
     (0..KEYS).map(|n| attempt(&format!("orders/{n}"), round * 100 + n, ALONE)).collect()
 }
 
-/// Returns the stake of each claim that was granted.
-async fn acquire_all(redis: &Redis, claims: &[Claim]) -> Vec<Stake> {
-    let answers = join_all(claims.iter().map(|claim| redis.claim(claim))).await;
-    let held = claims.iter().zip(answers).filter_map(|(claim, answer)| match answer.unwrap() {
-        Answer::Granted(grant) => Some(Stake { raw: Some(grant.raw), ..claim.stake() }),
+/// Returns the entry of each request that was granted.
+async fn acquire_all(redis: &Redis, requests: &[AcquireRequest]) -> Vec<LockEntry> {
+    let answers = join_all(requests.iter().map(|request| redis.claim(request))).await;
+    let held = requests.iter().zip(answers).filter_map(|(request, answer)| match answer.unwrap() {
+        Answer::Granted(grant) => Some(LockEntry { raw: Some(grant.raw), ..request.lock_entry() }),
         Answer::Busy(_) => None,
     });
     held.collect()
 }
 
-async fn release_all(redis: &Redis, stakes: &[Stake]) -> Vec<Released> {
-    join_all(stakes.iter().map(|stake| redis.release(stake))).await.into_iter().map(Result::unwrap).collect()
+async fn release_all(redis: &Redis, entries: &[LockEntry]) -> Vec<Released> {
+    join_all(entries.iter().map(|entry| redis.release(entry))).await.into_iter().map(Result::unwrap).collect()
 }
 
 /// Acquires and releases all keys, and checks that each token is unique and above `minimum`. Returns the greatest.
 async fn cycle(redis: &Redis, round: u128, minimum: u64) -> u64 {
-    let stakes = acquire_all(redis, &attempts(round)).await;
-    let tokens: std::collections::BTreeSet<_> = stakes.iter().filter_map(|stake| stake.raw).collect();
-    assert_eq!(tokens.len(), KEYS as usize, "{stakes:?}");
+    let entries = acquire_all(redis, &attempts(round)).await;
+    let tokens: std::collections::BTreeSet<_> = entries.iter().filter_map(|entry| entry.raw).collect();
+    assert_eq!(tokens.len(), KEYS as usize, "{entries:?}");
     assert!(tokens.iter().all(|token| *token > minimum), "{tokens:?} after {minimum}");
-    assert_eq!(release_all(redis, &stakes).await, [Released::Released; KEYS as usize]);
+    assert_eq!(release_all(redis, &entries).await, [Released::Released; KEYS as usize]);
     tokens.last().copied().unwrap()
 }
 
@@ -68,8 +68,8 @@ async fn a_batch_takes_its_tokens_and_releases_its_locks_together() {
 async fn a_merged_release_hands_off_and_leaves_other_holders_alone() {
     let (server, waiter) = start().await;
     let redis = batching_client(&url(&server)).await;
-    let stakes = acquire_all(&redis, &attempts(1)).await;
-    let waiting = waiter.busy(&claim("orders/3", 999, ALONE)).await;
+    let entries = acquire_all(&redis, &attempts(1)).await;
+    let waiting = waiter.busy(&acquire_request("orders/3", 999, ALONE)).await;
     keep_queue_entries(&server, "orders/3");
     run(&server, "SET orders/5 somebody-else PX 3600000");
     run(&server, "DEL orders/6 orders/7");
@@ -77,9 +77,9 @@ async fn a_merged_release_hands_off_and_leaves_other_holders_alone() {
 
     let mut expected = [Released::Released; KEYS as usize];
     expected[5..8].fill(Released::WasLost);
-    assert_eq!(release_all(&redis, &stakes).await, expected);
+    assert_eq!(release_all(&redis, &entries).await, expected);
     assert_eq!(calls(&server, "mget"), 1);
-    assert!(Some(pushed(waiting).await.raw) > stakes[3].raw);
+    assert!(Some(pushed(waiting).await.raw) > entries[3].raw);
     let mut left = run(&server, "KEYS orders/*").texts();
     left.sort();
     assert_eq!(left, ["orders/3", "orders/5", "orders/7"]);
@@ -89,15 +89,15 @@ async fn a_merged_release_hands_off_and_leaves_other_holders_alone() {
 async fn a_merged_acquire_bypasses_no_queue() {
     let (server, other) = start().await;
     let redis = batching_client(&url(&server)).await;
-    other.granted(&claim("orders/3", 997, ALONE)).await;
-    other.granted(&claim("orders/5", 998, ALONE)).await;
-    let waiting = other.busy(&claim("orders/3", 999, ALONE)).await;
+    other.granted(&acquire_request("orders/3", 997, ALONE)).await;
+    other.granted(&acquire_request("orders/5", 998, ALONE)).await;
+    let waiting = other.busy(&acquire_request("orders/3", 999, ALONE)).await;
     keep_queue_entries(&server, "orders/3");
     // The lock expires, and its waiter has not noticed yet.
     run(&server, "DEL orders/3");
 
     let held = acquire_all(&redis, &attempts(1)).await;
-    let keys: Vec<_> = held.iter().map(|stake| stake.key.as_str().trim_start_matches("orders/")).collect();
+    let keys: Vec<_> = held.iter().map(|entry| entry.key.as_str().trim_start_matches("orders/")).collect();
     assert_eq!(keys, ["0", "1", "2", "4", "6", "7", "8", "9"]);
     assert_eq!(calls(&server, "incrby"), 1);
     pushed(waiting).await;
@@ -122,14 +122,14 @@ async fn a_lost_reply_makes_every_merged_acquire_unknown() {
     let proxy = Proxy::start(server.address(), Resp).unwrap();
     let redis = batching_client(&format!("redis://{}", proxy.address())).await;
     proxy.rule(|message| if message.answers("INCRBY") { Verdict::Cut } else { Verdict::Pass });
-    let claims = attempts(1);
-    let answers = join_all(claims.iter().map(|claim| redis.claim(claim))).await;
+    let requests = attempts(1);
+    let answers = join_all(requests.iter().map(|request| redis.claim(request))).await;
     for answer in &answers[1..] {
         assert!(answer.as_ref().is_err_and(tenure::Error::may_have_taken_effect), "{answer:?}");
     }
     proxy.heal();
-    for claim in &claims {
-        redis.released(claim).await;
+    for request in &requests {
+        redis.released(request).await;
     }
 }
 

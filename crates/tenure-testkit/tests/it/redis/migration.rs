@@ -24,9 +24,9 @@ async fn locks_are_renewed_before_and_after_their_keys_have_left_a_migrating_slo
     let tenure = connect(format!("redis+cluster://{}?timeout=60s", source.address())).await;
     let engine = tenure.engine();
     let holders = [
-        claim("{k}a", 1, ALONE),
-        claim("{k}b", 2, READER),
-        claim("{k}c", 3, Mode::Permits { take: 1, of: 2 }),
+        acquire_request("{k}a", 1, ALONE),
+        acquire_request("{k}b", 2, READER),
+        acquire_request("{k}c", 3, Mode::Permits { take: 1, of: 2 }),
     ];
     for holder in &holders {
         engine.granted(holder).await;
@@ -37,9 +37,9 @@ async fn locks_are_renewed_before_and_after_their_keys_have_left_a_migrating_slo
     run(&source, &format!("CLUSTER SETSLOT {slot} MIGRATING {target_id}"));
     let are_renewed = async |ttl: Duration| {
         for holder in &holders {
-            assert_eq!(engine.kept(&Claim { term: ttl, ..holder.clone() }).await, ttl);
-            let stranger = Claim { owner: tenure::Owner::from_id(9), ..holder.clone() };
-            let renewed = engine.renew(&[stranger.stake()]).await.remove(0);
+            assert_eq!(engine.kept(&AcquireRequest { term: ttl, ..holder.clone() }).await, ttl);
+            let stranger = AcquireRequest { owner: tenure::Owner::from_id(9), ..holder.clone() };
+            let renewed = engine.renew(&[stranger.lock_entry()]).await.remove(0);
             let Renewed::Unknown(error) = renewed else { panic!("{renewed:?}") };
             assert!(
                 error.kind() == ErrorKind::Unavailable && !error.to_string().contains("connect with"),

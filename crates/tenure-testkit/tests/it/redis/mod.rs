@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tenure::engine::redis::{Options, Redis};
-use tenure::engine::{Claim, Engine, Mode, Record, Renewed};
+use tenure::engine::{AcquireRequest, Engine, Mode, Record, Renewed};
 use tenure::{Background, ErrorKind, Tenure};
 use tenure_testkit::patience::{HANG, until};
 use tenure_testkit::raw::Value;

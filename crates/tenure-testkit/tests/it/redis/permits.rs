@@ -10,13 +10,13 @@ use super::*;
 
 const TOTAL: u32 = 100_000;
 
-fn permits(owner: u32, take: u32) -> Claim {
-    claim("a", owner.into(), Mode::Permits { take, of: TOTAL })
+fn permits(owner: u32, take: u32) -> AcquireRequest {
+    acquire_request("a", owner.into(), Mode::Permits { take, of: TOTAL })
 }
 
 /// Asserts that exactly `taken` permits are in use.
 async fn assert_taken(redis: &Redis, taken: u32) {
-    redis.busy(&Claim { join: false, ..permits(9000, TOTAL - taken + 1) }).await;
+    redis.busy(&AcquireRequest { join: false, ..permits(9000, TOTAL - taken + 1) }).await;
     let rest = permits(9001, TOTAL - taken);
     redis.granted(&rest).await;
     redis.released(&rest).await;
@@ -38,8 +38,8 @@ fn cost_of_command(line: &str, holders: i64) -> usize {
 async fn cost_of_a_cycle(holders: u32) -> usize {
     let (server, redis) = start().await;
     let take = |owner| owner % 3 + 1;
-    let claims: Vec<Claim> = (1..=holders).map(|owner| permits(owner, take(owner))).collect();
-    join_all(claims.iter().map(|claim| redis.granted(claim))).await;
+    let requests: Vec<AcquireRequest> = (1..=holders).map(|owner| permits(owner, take(owner))).collect();
+    join_all(requests.iter().map(|request| redis.granted(request))).await;
     expire(&server, 1);
 
     let mut monitor = TcpStream::connect(server.address()).unwrap();

@@ -10,8 +10,8 @@ use crate::support::connect;
 #[tokio::test]
 async fn an_unread_notification_does_not_release_a_later_lock() {
     let (server, redis) = start().await;
-    let first = claim("a", 1, ALONE);
-    let second = claim("a", 2, ALONE);
+    let first = acquire_request("a", 1, ALONE);
+    let second = acquire_request("a", 2, ALONE);
     redis.granted(&first).await;
     let waiting = redis.busy(&second).await;
     redis.released(&first).await;
@@ -26,10 +26,10 @@ async fn an_unread_notification_does_not_release_a_later_lock() {
 }
 
 /// Queues a waiter whose client then closes, and waits until the server has noticed that.
-async fn queue_dead_waiter(server: &RedisServer, claim: &Claim) {
+async fn queue_dead_waiter(server: &RedisServer, request: &AcquireRequest) {
     let dead = client(&url(server)).await;
-    dead.busy(claim).await;
-    keep_queue_entries(server, claim.key.as_str());
+    dead.busy(request).await;
+    keep_queue_entries(server, request.key.as_str());
     drop(dead);
     until("its channel is gone", HANG, async || run(server, "PUBSUB CHANNELS").texts().len() == 1).await;
 }
@@ -37,13 +37,13 @@ async fn queue_dead_waiter(server: &RedisServer, claim: &Claim) {
 #[tokio::test]
 async fn r7_waiters_whose_channel_has_no_subscriber_are_skipped() {
     let (server, redis) = start().await;
-    let writer = claim("a", 1, ALONE);
-    let readers = [3, 5].map(|owner| claim("a", owner, READER));
+    let writer = acquire_request("a", 1, ALONE);
+    let readers = [3, 5].map(|owner| acquire_request("a", owner, READER));
     redis.granted(&writer).await;
-    queue_dead_waiter(&server, &claim("a", 2, ALONE)).await;
+    queue_dead_waiter(&server, &acquire_request("a", 2, ALONE)).await;
     let first = redis.busy(&readers[0]).await;
     keep_queue_entries(&server, "a");
-    queue_dead_waiter(&server, &claim("a", 4, READER)).await;
+    queue_dead_waiter(&server, &acquire_request("a", 4, READER)).await;
     let second = redis.busy(&readers[1]).await;
     redis.released(&writer).await;
     let view = redis.look(&writer.key).await.unwrap();
@@ -54,9 +54,9 @@ async fn r7_waiters_whose_channel_has_no_subscriber_are_skipped() {
     redis.kept(&readers[0]).await;
 
     // If all waiters are dead, a new request after an expiry gets its whole TTL.
-    queue_dead_waiter(&server, &claim("a", 6, ALONE)).await;
+    queue_dead_waiter(&server, &acquire_request("a", 6, ALONE)).await;
     run(&server, "DEL a");
-    let grant = redis.granted(&claim("a", 7, ALONE)).await;
+    let grant = redis.granted(&acquire_request("a", 7, ALONE)).await;
     assert!(grant.made && grant.term == TTL && number(&server, "PTTL a") > 3_000_000, "{grant:?}");
 }
 
@@ -78,11 +78,14 @@ async fn r7_the_first_waiter_refreshes_when_enough_locks_have_expired() {
             let begun = Instant::now();
             for (owner, &(mode, millis)) in (1..).zip(&holders) {
                 let _ = redis
-                    .claim(&Claim { term: Duration::from_millis(millis), ..claim(&key, owner, mode) })
+                    .claim(&AcquireRequest {
+                        term: Duration::from_millis(millis),
+                        ..acquire_request(&key, owner, mode)
+                    })
                     .await;
             }
-            let head = redis.claim(&claim(&key, 4, mode)).await;
-            let next = redis.claim(&claim(&key, 5, mode)).await;
+            let head = redis.claim(&acquire_request(&key, 4, mode)).await;
+            let next = redis.claim(&acquire_request(&key, 5, mode)).await;
             if begun.elapsed() < Duration::from_millis(holders[0].1) / 2 {
                 break (key, begun, busy_of(head), busy_of(next));
             }
@@ -92,7 +95,7 @@ async fn r7_the_first_waiter_refreshes_when_enough_locks_have_expired() {
         assert!(at_the_end.contains(&head.ask_within), "{holders:?}: {head:?}");
         assert_eq!((next.ahead, next.ask_within), (Some(1), Duration::from_secs(1)));
         tokio::time::sleep(head.ask_within).await;
-        redis.waiting(&claim(&key, 4, mode)).await;
+        redis.waiting(&acquire_request(&key, 4, mode)).await;
         pushed(head).await;
     }
 }
@@ -103,9 +106,9 @@ async fn r8_behind_a_foreign_holder_only_the_first_waiter_polls_and_the_value_st
     let often = Duration::from_millis(50)..Duration::from_millis(200);
     for (key, owner, mode) in [("a", 1, ALONE), ("b", 3, READER)] {
         run(&server, &format!("SET {key} foreign-secret NX PX 3600000"));
-        let first = claim(key, owner, mode);
+        let first = acquire_request(key, owner, mode);
         let head = redis.busy(&first).await;
-        let next = redis.busy(&claim(key, owner + 1, mode)).await;
+        let next = redis.busy(&acquire_request(key, owner + 1, mode)).await;
         assert!(often.contains(&head.ask_within) && next.ask_within == Duration::from_secs(1));
         assert!(often.contains(&redis.waiting(&first).await.ask_within));
         assert!(!head.holder.as_ref().unwrap().contains("secret"));
@@ -122,9 +125,9 @@ async fn r8_behind_a_foreign_holder_only_the_first_waiter_polls_and_the_value_st
 async fn a_listing_names_locks_only() {
     let server = server(&[]);
     let redis = client(&format!("{}?prefix=p:", url(&server))).await;
-    redis.granted(&claim("a*1", 1, ALONE)).await;
-    redis.granted(&claim("a*2", 2, READER)).await;
-    redis.granted(&claim("ab", 3, ALONE)).await;
+    redis.granted(&acquire_request("a*1", 1, ALONE)).await;
+    redis.granted(&acquire_request("a*2", 2, READER)).await;
+    redis.granted(&acquire_request("ab", 3, ALONE)).await;
     run(&server, "SET p:a*foreign x PX 3600000");
     assert_eq!(redis.list("a*", None).await.unwrap().keys, ["a*1", "a*2"].map(key));
     assert_eq!(redis.list("", None).await.unwrap().keys, ["a*1", "a*2", "ab"].map(key));
@@ -163,8 +166,8 @@ async fn handoffs_continue_while_scripts_are_flushed_and_renewals_are_cut() {
 #[tokio::test]
 async fn the_queue_of_a_first_waiter_expires_without_a_refresh() {
     let (server, redis) = start().await;
-    redis.granted(&claim("a", 1, ALONE)).await;
-    let _waiting = redis.busy(&claim("a", 2, ALONE)).await;
+    redis.granted(&acquire_request("a", 1, ALONE)).await;
+    let _waiting = redis.busy(&acquire_request("a", 2, ALONE)).await;
     for name in ["tenure:{a}:queue", "tenure:{a}:entries"] {
         assert_ne!(number(&server, &format!("PTTL {name}")), -1, "{name} has no expiry");
     }
@@ -184,7 +187,7 @@ async fn a_connect_leaves_the_queue_of_a_lock_named_probe_alone() {
 async fn a_waiter_behind_the_head_reads_the_holders_of_permits_only_after_an_expiry() {
     let (server, redis) = start().await;
     let [first, second, head, next] =
-        [1, 2, 3, 4].map(|owner| claim("a", owner, Mode::Permits { take: 1, of: 2 }));
+        [1, 2, 3, 4].map(|owner| acquire_request("a", owner, Mode::Permits { take: 1, of: 2 }));
     redis.granted(&first).await;
     redis.granted(&second).await;
     let at_the_head = redis.busy(&head).await;
@@ -220,15 +223,15 @@ fn entries_read(server: &RedisServer) -> u64 {
 #[tokio::test]
 async fn r28_neither_an_observer_nor_a_rejection_reads_a_full_queue() {
     let (server, redis) = start().await;
-    redis.granted(&claim("a", 1, ALONE)).await;
+    redis.granted(&acquire_request("a", 1, ALONE)).await;
     fill_queue(&server, 4096, "9999999999999");
     run(&server, "CONFIG RESETSTAT");
     assert_eq!(redis.inspect_holders(&key("a")).await.unwrap().holders.len(), 1);
-    assert_refused(&redis.fails(&claim("a", 2, ALONE)).await, ErrorKind::Full, "");
+    assert_refused(&redis.fails(&acquire_request("a", 2, ALONE)).await, ErrorKind::Full, "");
     let read = entries_read(&server);
     assert!((1..20).contains(&read), "{read} entries were read");
 
     // Dead waiters behind a live head must not keep the queue full.
     fill_queue(&server, 4096, "1");
-    redis.busy(&claim("a", 3, ALONE)).await;
+    redis.busy(&acquire_request("a", 3, ALONE)).await;
 }

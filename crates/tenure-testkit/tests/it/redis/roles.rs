@@ -23,7 +23,7 @@ async fn miss_a_primary(demoted: &RedisServer) -> u64 {
     let between = server(&[]);
     let _primary = demote(demoted);
     let redis = client(&url(&between)).await;
-    let missed = redis.granted(&claim("a", 9, ALONE)).await.raw;
+    let missed = redis.granted(&acquire_request("a", 9, ALONE)).await.raw;
     run(demoted, "REPLICAOF NO ONE");
     missed
 }
@@ -32,7 +32,7 @@ async fn miss_a_primary(demoted: &RedisServer) -> u64 {
 async fn tokens_grow_for_a_new_client_of_a_server_that_was_promoted_again() {
     let (server, _earlier) = start().await;
     let missed = miss_a_primary(&server).await;
-    let raw = client(&url(&server)).await.granted(&claim("a", 1, ALONE)).await.raw;
+    let raw = client(&url(&server)).await.granted(&acquire_request("a", 1, ALONE)).await.raw;
     assert!(raw > missed, "{raw} after {missed}");
     // Later connections leave the counter alone: its lead over the clock is the margin for the next failover.
     run(&server, "DECRBY tenure:token 3600000000");
@@ -47,7 +47,7 @@ async fn an_idle_client_acquires() {
     let (server, redis) = start().await;
     let missed = miss_a_primary(&server).await;
     tokio::time::sleep(TRUST_ENDS).await;
-    let mine = claim("a", 1, ALONE);
+    let mine = acquire_request("a", 1, ALONE);
     let raw = match redis.claim(&mine).await {
         Err(error) if error.may_have_taken_effect() => redis.granted(&mine).await.raw,
         answer => grant_of(answer).raw,
@@ -57,7 +57,7 @@ async fn an_idle_client_acquires() {
 
 async fn a_waiter_gets_a_handoff() {
     let (server, redis) = start().await;
-    let holder = claim("a", 1, ALONE);
+    let holder = acquire_request("a", 1, ALONE);
     redis.granted(&holder).await;
     let tenure = connect(format!("{}?timeout=60s", url(&server))).await;
     let waiting = acquiring(tenure.mutex("a").ttl(TTL));
@@ -73,11 +73,11 @@ async fn a_waiter_gets_a_handoff() {
 async fn a_holder_renews_on_a_writable_replica() {
     let server = server(&["--replica-read-only", "no"]);
     let redis = client(&url(&server)).await;
-    let mine = claim("a", 1, ALONE);
+    let mine = acquire_request("a", 1, ALONE);
     redis.granted(&mine).await;
     let _primary = demote(&server);
     tokio::time::sleep(TRUST_ENDS).await;
-    let renewed = redis.renew(&[mine.stake()]).await;
+    let renewed = redis.renew(&[mine.lock_entry()]).await;
     assert!(matches!(renewed[..], [Renewed::Unknown(_)]), "{renewed:?}");
 }
 
@@ -130,7 +130,7 @@ async fn a_primary_is_left_when_a_majority_of_the_sentinels_is_pointed_at_anothe
     let sentinels = [(); 3].map(|()| Sentinel::start(old.address()).unwrap());
     let url = format!("redis+sentinel://{}?master=main", hosts(&sentinels));
     let redis = client(&url).await;
-    redis.granted(&claim("before", 1, ALONE)).await;
+    redis.granted(&acquire_request("before", 1, ALONE)).await;
     for sentinel in &sentinels[1..] {
         let mut raw = Raw::connect(sentinel.address(), None, 0, HANG).unwrap();
         raw.demand(&["SENTINEL", "REMOVE", "main"]).unwrap();

@@ -110,16 +110,16 @@ async fn voters_that_were_flushed_call_no_info_in_a_script() {
 #[tokio::test]
 async fn scripts_are_loaded_so_that_they_are_not_evicted() {
     let (server, redis) = start().await;
-    redis.granted(&claim("a", 1, READER)).await;
-    redis.kept(&claim("a", 1, READER)).await;
+    redis.granted(&acquire_request("a", 1, READER)).await;
+    redis.kept(&acquire_request("a", 1, READER)).await;
     let mut other = server.raw(0).unwrap();
     for number in 0..600 {
         other.demand(&["EVAL", &format!("return {number}"), "0"]).unwrap();
     }
     assert!(text(&server, "INFO commandstats").contains("cmdstat_script"), "no script was loaded");
     run(&server, "CONFIG RESETSTAT");
-    redis.granted(&claim("a", 2, READER)).await;
-    redis.kept(&claim("a", 2, READER)).await;
+    redis.granted(&acquire_request("a", 2, READER)).await;
+    redis.kept(&acquire_request("a", 2, READER)).await;
     assert!(!text(&server, "INFO commandstats").contains("cmdstat_eval:"));
 }
 

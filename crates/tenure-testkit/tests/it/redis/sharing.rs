@@ -23,8 +23,8 @@ fn assert_ahead(server: &RedisServer, moment: &str, span: Duration) {
 #[tokio::test]
 async fn golden_formats_of_shared_holders() {
     let (server, redis) = start().await;
-    let [one, two, writer, permits] =
-        [(1, READER), (2, READER), (3, ALONE), (4, three(2))].map(|(owner, mode)| claim("a", owner, mode));
+    let [one, two, writer, permits] = [(1, READER), (2, READER), (3, ALONE), (4, three(2))]
+        .map(|(owner, mode)| acquire_request("a", owner, mode));
     let holds = |field: &str| text(&server, &format!("HGET tenure:{{a}}:holds {field}"));
     let first = redis.granted(&one).await;
     let second = redis.granted(&two).await;
@@ -69,7 +69,7 @@ async fn inspecting_lists_shared_holders_in_token_order() {
     let (_server, redis) = start().await;
     let mut raws = Vec::new();
     for owner in [3, 1, 2] {
-        raws.push(redis.granted(&claim("a", owner, three(1))).await.raw);
+        raws.push(redis.granted(&acquire_request("a", owner, three(1))).await.raw);
     }
     let view = redis.look(&key("a")).await.unwrap();
     assert_eq!(view.holders.iter().map(|one| one.raw.unwrap()).collect::<Vec<_>>(), raws);
@@ -84,8 +84,8 @@ async fn a_shared_acquire_takes_one_request() {
     let (server, redis) = start().await;
     for owner in 1..=3 {
         run(&server, "CONFIG RESETSTAT");
-        redis.granted(&claim("a", owner, READER)).await;
-        redis.granted(&claim("b", 10 + owner, three(1))).await;
+        redis.granted(&acquire_request("a", owner, READER)).await;
+        redis.granted(&acquire_request("b", 10 + owner, three(1))).await;
     }
     let stats = text(&server, "INFO commandstats");
     assert!(stats.contains("cmdstat_evalsha:calls=2,") && !stats.contains("cmdstat_eval:"), "{stats}");
@@ -97,7 +97,7 @@ async fn the_marker_lasts_as_long_as_the_longest_shared_lock() {
     let left =
         |name: &str| Duration::from_millis(number(&server, &format!("PTTL {name}")).try_into().unwrap());
     let lasts = |ttl: Duration| (ttl - HANG..=ttl).contains(&left("a"));
-    let reader = |owner, ttl| Claim { term: ttl, ..claim("a", owner, READER) };
+    let reader = |owner, ttl| AcquireRequest { term: ttl, ..acquire_request("a", owner, READER) };
     for (owner, ttl) in [(1, TTL), (2, TTL * 10), (3, TTL)] {
         redis.granted(&reader(owner, ttl)).await;
     }
@@ -118,24 +118,24 @@ async fn the_marker_lasts_as_long_as_the_longest_shared_lock() {
 #[tokio::test]
 async fn r10_deleting_or_replacing_the_marker_ends_all_shared_locks() {
     let (server, redis) = start().await;
-    let one = claim("a", 1, READER);
-    let two = claim("a", 2, READER);
+    let one = acquire_request("a", 1, READER);
+    let two = acquire_request("a", 2, READER);
     for foreign in [false, true] {
         redis.granted(&one).await;
         redis.granted(&two).await;
         run(&server, "DEL a");
         if foreign {
             run(&server, "SET a foreign NX PX 3600000");
-            assert!(matches!(redis.renew(&[one.stake()]).await[..], [Renewed::Lost]));
+            assert!(matches!(redis.renew(&[one.lock_entry()]).await[..], [Renewed::Lost]));
             assert_eq!(redis.look(&one.key).await.unwrap().holders[0].owner, None);
             run(&server, "DEL a");
         }
         // This starts a new set, even though its first member belonged to the old one.
         redis.granted(&one).await;
         assert_eq!(redis.look(&one.key).await.unwrap().holders.len(), 1);
-        assert!(redis.note(&two.stake(), &Record(b"late".to_vec())).await.unwrap_err().is_lost());
+        assert!(redis.note(&two.lock_entry(), &Record(b"late".to_vec())).await.unwrap_err().is_lost());
         redis.gone(&two).await;
-        redis.note(&one.stake(), &Record(b"mine".to_vec())).await.unwrap();
+        redis.note(&one.lock_entry(), &Record(b"mine".to_vec())).await.unwrap();
         redis.released(&one).await;
         assert_eq!(number(&server, "EXISTS a tenure:{a}:holders tenure:{a}:holds"), 0);
     }
@@ -144,13 +144,13 @@ async fn r10_deleting_or_replacing_the_marker_ends_all_shared_locks() {
 #[tokio::test]
 async fn a_marker_whose_set_is_lost_is_waited_for() {
     let (server, redis) = start().await;
-    let first = claim("a", 1, READER);
-    let second = claim("a", 2, READER);
+    let first = acquire_request("a", 1, READER);
+    let second = acquire_request("a", 2, READER);
     redis.granted(&first).await;
     run(&server, "DEL tenure:{a}:holds");
     let waiting = redis.busy(&second).await;
     assert_eq!((waiting.ahead, waiting.holder.as_deref()), (Some(0), Some("shared holders")));
-    assert!(matches!(redis.renew(&[first.stake()]).await[..], [Renewed::Lost]));
+    assert!(matches!(redis.renew(&[first.lock_entry()]).await[..], [Renewed::Lost]));
     assert_eq!(redis.look(&first.key).await.unwrap().holders[0].mode, READER);
     assert_eq!(number(&server, "PEXPIRE a 0"), 1);
     redis.waiting(&second).await;
@@ -163,7 +163,7 @@ async fn r10_a_conversion_leaves_no_gap_for_other_programs() {
     let server = server(&[]);
     let proxy = Proxy::start(server.address(), Resp).unwrap();
     let redis = client(&format!("redis://{}", proxy.address())).await;
-    let mut last = redis.granted(&claim("a", 1, ALONE)).await.raw;
+    let mut last = redis.granted(&acquire_request("a", 1, ALONE)).await.raw;
     let mut raw = server.raw(0).unwrap();
     let gap = Arc::new(AtomicBool::new(false));
     let found = gap.clone();
@@ -173,7 +173,7 @@ async fn r10_a_conversion_leaves_no_gap_for_other_programs() {
         Verdict::Pass
     });
     for mode in [READER, ALONE, READER, ALONE] {
-        let grant = redis.granted(&claim("a", 1, mode)).await;
+        let grant = redis.granted(&acquire_request("a", 1, mode)).await;
         assert!(!grant.made && grant.raw > last && grant.term <= TTL && !gap.load(Ordering::SeqCst));
         last = grant.raw;
     }
@@ -183,12 +183,12 @@ async fn r10_a_conversion_leaves_no_gap_for_other_programs() {
 async fn r14_at_most_4096_share_a_key() {
     let (server, redis) = start().await;
     for owner in 1..=4096 {
-        redis.granted(&claim("a", owner, READER)).await;
+        redis.granted(&acquire_request("a", owner, READER)).await;
     }
-    assert_refused(&redis.fails(&claim("a", 5000, READER)).await, ErrorKind::Full, "");
+    assert_refused(&redis.fails(&acquire_request("a", 5000, READER)).await, ErrorKind::Full, "");
     assert_eq!(redis.look(&key("a")).await.unwrap().holders.len(), 4096);
     // A writer is admitted in one step when all of them have expired.
-    let writer = claim("a", 5001, ALONE);
+    let writer = acquire_request("a", 5001, ALONE);
     let waiting = redis.busy(&writer).await;
     run(&server, "ZUNIONSTORE tenure:{a}:holders 1 tenure:{a}:holders WEIGHTS 0");
     redis.waiting(&writer).await;
@@ -201,7 +201,7 @@ async fn r6_tokens_of_shared_holders_grow_across_a_lost_counter() {
     let (server, redis) = start().await;
     let mut last = 0;
     for owner in 1..5 {
-        let raw = redis.granted(&claim("a", owner, READER)).await.raw;
+        let raw = redis.granted(&acquire_request("a", owner, READER)).await.raw;
         assert!(raw > last, "{raw} after {last}");
         last = raw;
         run(&server, "DEL tenure:token");
@@ -213,18 +213,22 @@ async fn locks_are_renewed_released_and_handed_off_when_memory_is_full() {
     for (mode, holders) in [(ALONE, 1), (READER, 2)] {
         let (server, redis) = start().await;
         for owner in 1..=holders {
-            redis.granted(&claim("a", owner, mode)).await;
+            redis.granted(&acquire_request("a", owner, mode)).await;
         }
-        let writer = claim("a", 3, ALONE);
+        let writer = acquire_request("a", 3, ALONE);
         let waiting = redis.busy(&writer).await;
         run(&server, "CONFIG SET maxmemory 1");
-        assert_refused(&redis.fails(&claim("b", 4, mode)).await, ErrorKind::Unavailable, "out of memory");
+        assert_refused(
+            &redis.fails(&acquire_request("b", 4, mode)).await,
+            ErrorKind::Unavailable,
+            "out of memory",
+        );
         // This gives the renewal something to write.
         tokio::time::sleep(Duration::from_millis(5)).await;
-        assert_eq!(redis.kept(&claim("a", 1, mode)).await, TTL);
+        assert_eq!(redis.kept(&acquire_request("a", 1, mode)).await, TTL);
         redis.waiting(&writer).await;
         for owner in 1..=holders {
-            redis.released(&claim("a", owner, mode)).await;
+            redis.released(&acquire_request("a", owner, mode)).await;
         }
         pushed(waiting).await;
     }
@@ -243,8 +247,8 @@ async fn a_mode_conflict_names_the_mode_in_use() {
         (READER, three(1), "in use as a lock"),
         (ALONE, three(1), "in use as a lock"),
     ] {
-        redis.granted(&claim("a", 1, held)).await;
-        assert_refused(&redis.fails(&claim("a", 2, asked)).await, ErrorKind::Invalid, named);
-        redis.released(&claim("a", 1, held)).await;
+        redis.granted(&acquire_request("a", 1, held)).await;
+        assert_refused(&redis.fails(&acquire_request("a", 2, asked)).await, ErrorKind::Invalid, named);
+        redis.released(&acquire_request("a", 1, held)).await;
     }
 }

@@ -7,21 +7,22 @@ use super::*;
 #[tokio::test(flavor = "multi_thread")]
 async fn r6_no_two_entries_share_a_token() {
     let server = server();
-    let (engine, claim) = engine(server.address()).await;
+    let (engine, acquire_request) = engine(server.address()).await;
     for (key, modes) in [
         ("a0", [Mode::Shared, Mode::Shared]),
         ("a1", [Mode::Shared, Mode::Exclusive]),
         ("a2", [Mode::Exclusive, Mode::Exclusive]),
         ("a3", [Mode::Permits { take: 1, of: 1000 }, Mode::Permits { take: 2, of: 1000 }]),
     ] {
-        let claims: Vec<Claim> = (0..100)
-            .map(|number| Claim {
+        let requests: Vec<AcquireRequest> = (0..100)
+            .map(|number| AcquireRequest {
                 mode: modes[number % 2],
                 term: Duration::from_secs(if number % 10 == 0 { 20 } else { 10 }),
-                ..claim(key)
+                ..acquire_request(key)
             })
             .collect();
-        let answers = futures_util::future::join_all(claims.iter().map(|claim| engine.claim(claim))).await;
+        let answers =
+            futures_util::future::join_all(requests.iter().map(|request| engine.claim(request))).await;
         let granted = answers.iter().filter_map(|answer| match answer.as_ref().unwrap() {
             Answer::Granted(grant) => Some(grant.raw),
             Answer::Busy(_) => None,
@@ -29,10 +30,10 @@ async fn r6_no_two_entries_share_a_token() {
         let granted: Vec<u64> = granted.collect();
         assert_eq!(granted.iter().collect::<BTreeSet<_>>().len(), granted.len(), "{granted:?}");
         let made = transactions(&mut server.raw().unwrap(), key);
-        assert_eq!(made.len(), claims.len());
+        assert_eq!(made.len(), requests.len());
         assert!(made.is_sorted_by(|one, next| one < next), "{made:?}");
-        for claim in &claims {
-            let _ = engine.release(&claim.stake()).await.unwrap();
+        for request in &requests {
+            let _ = engine.release(&request.lock_entry()).await.unwrap();
         }
     }
 }
@@ -114,20 +115,20 @@ async fn r3_an_entry_of_an_expired_session_is_not_mistaken_for_a_lock() {
 #[tokio::test(flavor = "multi_thread")]
 async fn r4_a_repeated_acquire_whose_entry_is_gone_creates_a_new_one() {
     let server = server();
-    let (engine, claim) = engine(server.address()).await;
+    let (engine, acquire_request) = engine(server.address()).await;
     for (key, value, is_taken) in [("a", "", false), ("b", "new", false), ("c", "", true), ("d", "new", true)]
     {
-        let first = claim(key);
+        let first = acquire_request(key);
         grant_of(engine.claim(&first).await);
         let mut raw = server.raw().unwrap();
         let entry = raw.children(&format!("/locks/{key}")).unwrap().remove(0);
         assert!(raw.delete(&format!("/locks/{key}/{entry}")).unwrap());
         if is_taken {
-            grant_of(engine.claim(&claim(key)).await);
+            grant_of(engine.claim(&acquire_request(key)).await);
         }
-        let again = Claim { value: value.into(), ..first };
+        let again = AcquireRequest { value: value.into(), ..first };
         let answer = engine.claim(&again).await.unwrap();
-        let renewed = engine.renew(&[again.stake()]).await.remove(0);
+        let renewed = engine.renew(&[again.lock_entry()]).await.remove(0);
         match (is_taken, &answer, &renewed) {
             (false, Answer::Granted(grant), Renewed::Kept(_)) => assert!(grant.made),
             (true, Answer::Busy(_), Renewed::Waiting(_)) => {}
@@ -141,13 +142,13 @@ async fn r4_a_repeated_acquire_whose_entry_is_gone_creates_a_new_one() {
 async fn r3_an_acquire_that_is_repeated_after_a_lost_reply_has_one_entry() {
     let server = server();
     let (proxy, mut raw) = lossy_proxy(&server);
-    let (engine, claim) = engine(proxy.address()).await;
+    let (engine, acquire_request) = engine(proxy.address()).await;
     // After this the client knows that the directory exists.
-    let earlier = claim("a");
+    let earlier = acquire_request("a");
     grant_of(engine.claim(&earlier).await);
-    let _ = engine.release(&earlier.stake()).await.unwrap();
-    for rival in [None, Some(claim("a"))] {
-        let repeated = claim("a");
+    let _ = engine.release(&earlier.lock_entry()).await.unwrap();
+    for rival in [None, Some(acquire_request("a"))] {
+        let repeated = acquire_request("a");
         lose_the_reply(&proxy, "-x-lock-");
         assert!(engine.claim(&repeated).await.unwrap_err().may_have_taken_effect());
         assert_eq!(raw.children("/locks/a").unwrap().len(), 1);
@@ -160,8 +161,8 @@ async fn r3_an_acquire_that_is_repeated_after_a_lost_reply_has_one_entry() {
         let entries = raw.children("/locks/a").unwrap();
         assert_eq!(entries.len(), 1 + usize::from(rival.is_some()), "{entries:?}");
         assert_eq!(matches!(answer, Answer::Granted(_)), rival.is_none(), "{answer:?}");
-        for claim in rival.iter().chain([&repeated]) {
-            let _ = engine.release(&claim.stake()).await.unwrap();
+        for request in rival.iter().chain([&repeated]) {
+            let _ = engine.release(&request.lock_entry()).await.unwrap();
         }
         assert!(raw.children("/locks/a").unwrap().is_empty());
     }
@@ -188,10 +189,10 @@ async fn r3_an_entry_whose_queue_was_not_read_is_undone() {
     let url = format!("zk://{}/locks?timeout=60s", server.address());
     until("a claim fails after its write", HANG, async || {
         let Ok(engine) = zookeeper::open(&url, &background).await else { return false };
-        let claim = new_claim(&background, "a");
-        let failed = engine.claim(&claim).await.err().filter(|_| !entries().is_empty());
+        let request = new_request(&background, "a");
+        let failed = engine.claim(&request).await.err().filter(|_| !entries().is_empty());
         assert!(failed.as_ref().is_none_or(tenure::Error::may_have_taken_effect), "{failed:?}");
-        until("it is undone", HANG, async || engine.release(&claim.stake()).await.is_ok()).await;
+        until("it is undone", HANG, async || engine.release(&request.lock_entry()).await.is_ok()).await;
         assert_eq!(entries(), [""; 0]);
         failed.is_some()
     })
@@ -204,9 +205,9 @@ async fn r3_an_entry_whose_queue_was_not_read_is_undone() {
 async fn r3_an_entry_that_has_moved_unnoticed_expires() {
     let server = server();
     let (proxy, mut raw) = lossy_proxy(&server);
-    let (engine, claim) = engine(proxy.address()).await;
-    let long = claim("a");
-    let short = Claim { term: Duration::from_secs(3), ..long.clone() };
+    let (engine, acquire_request) = engine(proxy.address()).await;
+    let long = acquire_request("a");
+    let short = AcquireRequest { term: Duration::from_secs(3), ..long.clone() };
     let number = grant_of(engine.claim(&short).await).raw;
     let entry = format!("/locks/a/{}", raw.children("/locks/a").unwrap()[0]);
     let first = raw.node(&entry).unwrap().unwrap().session;
@@ -217,8 +218,8 @@ async fn r3_an_entry_that_has_moved_unnoticed_expires() {
         proxy.refuse(true);
         proxy.cut();
     };
-    let stakes = [Stake { raw: Some(number), ..long.stake() }];
-    let (renewed, ()) = tokio::join!(engine.renew(&stakes), outage);
+    let lock_entries = [LockEntry { raw: Some(number), ..long.lock_entry() }];
+    let (renewed, ()) = tokio::join!(engine.renew(&lock_entries), outage);
     assert!(matches!(renewed[..], [Renewed::Unknown(_)]), "{renewed:?}");
     // This outlasts the first session.
     tokio::time::sleep(short.term * 2).await;

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use tenure::engine::{Answer, Claim, Record, Renewed};
+use tenure::engine::{AcquireRequest, Answer, Record, Renewed};
 use tokio::time::{Instant, sleep};
 
 use super::script::{ReadFault, WriteFault};
-use super::{Client, Fixture, HOUR, KEY, TAKEOVER_DELAY, TTL, claim, release, seconds};
+use super::{Client, Fixture, HOUR, KEY, TAKEOVER_DELAY, TTL, acquire_request, release, seconds};
 
 #[tokio::test(start_paused = true)]
 async fn a_waiter_takes_over_after_the_holders_ttl_whatever_its_own_is() {
@@ -52,16 +52,16 @@ async fn the_heartbeat_of_an_earlier_call_is_no_renewal() {
     let fixture = Fixture::new();
     let holder = fixture.client();
     let engine = holder.tenure.engine();
-    let stakes = [claim(1).stake()];
-    engine.claim(&claim(1)).await.unwrap();
+    let entries = [acquire_request(1).lock_entry()];
+    engine.claim(&acquire_request(1)).await.unwrap();
     // The second write names an outdated version, so the engine reads the first one's heartbeat before its third.
     holder.script.writes([WriteFault::Unanswered, WriteFault::Rejected(Duration::ZERO), WriteFault::Held]);
     for _ in 0..2 {
-        assert!(matches!(engine.renew(&stakes).await[..], [Renewed::Unknown(_)]));
+        assert!(matches!(engine.renew(&entries).await[..], [Renewed::Unknown(_)]));
     }
     let heartbeat = || fixture.body(KEY)["holders"][0]["heartbeat"].clone();
     let earlier = heartbeat();
-    assert!(matches!(engine.renew(&stakes).await[..], [Renewed::Kept(TTL)]));
+    assert!(matches!(engine.renew(&entries).await[..], [Renewed::Kept(TTL)]));
     assert_ne!(heartbeat(), earlier);
 }
 
@@ -70,12 +70,14 @@ async fn a_run_record_and_a_new_value_do_not_prolong_the_lock() {
     let fixture = Fixture::new();
     let holder = fixture.client();
     let engine = holder.tenure.engine();
-    engine.claim(&claim(1)).await.unwrap();
+    engine.claim(&acquire_request(1)).await.unwrap();
     let granted = Instant::now();
     let waiting = tokio::spawn(fixture.client().lock().acquire());
     sleep(TTL / 2).await;
-    engine.note(&claim(1).stake(), &Record(b"data".to_vec())).await.unwrap();
-    assert!(matches!(engine.claim(&claim(1)).await.unwrap(), Answer::Granted(grant) if !grant.made));
+    engine.note(&acquire_request(1).lock_entry(), &Record(b"data".to_vec())).await.unwrap();
+    assert!(
+        matches!(engine.claim(&acquire_request(1)).await.unwrap(), Answer::Granted(grant) if !grant.made)
+    );
     let _next = waiting.await.unwrap().unwrap();
     assert!((TTL..TTL + seconds(1)).contains(&granted.elapsed()), "{:?}", granted.elapsed());
 }
@@ -135,11 +137,11 @@ async fn an_unused_cell_is_forgotten_and_a_held_one_is_not() {
         release(client.acquire().await).await;
         let without_record = fixture.cell();
         let engine = client.tenure.engine();
-        let lasting = Claim { term: HOUR * 3, ..claim(1) };
+        let lasting = AcquireRequest { term: HOUR * 3, ..acquire_request(1) };
         engine.claim(&lasting).await.unwrap();
-        engine.note(&lasting.stake(), &Record(b"data".to_vec())).await.unwrap();
+        engine.note(&lasting.lock_entry(), &Record(b"data".to_vec())).await.unwrap();
         if !is_held {
-            let _ = engine.release(&lasting.stake()).await.unwrap();
+            let _ = engine.release(&lasting.lock_entry()).await.unwrap();
         }
         sleep(HOUR * 2).await;
         use_many_keys(&client).await;

@@ -6,7 +6,7 @@ use tenure::engine::{Released, Renewed};
 use tokio::time::{sleep, timeout};
 
 use super::script::{ReadFault, WriteFault};
-use super::{Fixture, KEY, TTL, claim, release, seconds};
+use super::{Fixture, KEY, TTL, acquire_request, release, seconds};
 
 /// Longer than the core needs to undo a failed acquire.
 const UNDO_TIME: Duration = seconds(10);
@@ -35,10 +35,10 @@ async fn an_acquire_that_lands_before_its_undo_is_removed_despite_stale_reads() 
     let vacant = fixture.cell();
     let engine = client.tenure.engine();
     client.script.writes([WriteFault::Held]);
-    assert!(engine.claim(&claim(1)).await.unwrap_err().may_have_taken_effect());
+    assert!(engine.claim(&acquire_request(1)).await.unwrap_err().may_have_taken_effect());
     assert!(client.script.deliver().await);
     client.script.reads(vec![ReadFault::Stale(Some(vacant)); 3]);
-    assert_eq!(engine.release(&claim(1).stake()).await.unwrap(), Released::Released);
+    assert_eq!(engine.release(&acquire_request(1).lock_entry()).await.unwrap(), Released::Released);
     assert_eq!(fixture.entries(), 0);
 }
 
@@ -72,10 +72,10 @@ async fn an_undo_writes_nothing_once_another_client_has_changed_the_cell() {
     let client = fixture.client();
     let engine = client.tenure.engine();
     client.script.writes([WriteFault::Held]);
-    engine.claim(&claim(1)).await.unwrap_err();
+    engine.claim(&acquire_request(1)).await.unwrap_err();
     let lease = fixture.client().acquire().await;
     let version = fixture.cell().version;
-    assert_eq!(engine.release(&claim(1).stake()).await.unwrap(), Released::WasLost);
+    assert_eq!(engine.release(&acquire_request(1).lock_entry()).await.unwrap(), Released::WasLost);
     assert!(!client.script.deliver().await);
     assert_eq!(fixture.cell().version, version);
     release(lease).await;
@@ -86,10 +86,10 @@ async fn a_late_renewal_does_not_undo_a_release() {
     let fixture = Fixture::new();
     let client = fixture.client();
     let engine = client.tenure.engine();
-    engine.claim(&claim(1)).await.unwrap();
+    engine.claim(&acquire_request(1)).await.unwrap();
     client.script.writes([WriteFault::Held]);
-    assert!(matches!(engine.renew(&[claim(1).stake()]).await[..], [Renewed::Unknown(_)]));
-    assert_eq!(engine.release(&claim(1).stake()).await.unwrap(), Released::Released);
+    assert!(matches!(engine.renew(&[acquire_request(1).lock_entry()]).await[..], [Renewed::Unknown(_)]));
+    assert_eq!(engine.release(&acquire_request(1).lock_entry()).await.unwrap(), Released::Released);
     assert!(!client.script.deliver().await);
     assert_eq!(fixture.entries(), 0);
 }
@@ -112,7 +112,7 @@ async fn a_body_never_repeats_so_its_hash_can_be_the_version() {
     let client = fixture.client();
     release(client.acquire().await).await;
     client.script.writes([WriteFault::Held]);
-    client.tenure.engine().claim(&claim(1)).await.unwrap_err();
+    client.tenure.engine().claim(&acquire_request(1)).await.unwrap_err();
     release(fixture.client().acquire().await).await;
     assert!(!client.script.deliver().await);
 }

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tenure::engine::cas::{CasEngine, Cell, Options, cell_name};
-use tenure::engine::{Claim, Mode};
+use tenure::engine::{AcquireRequest, Mode};
 use tenure::{Background, Key, Lease, Lock, Owner, Tenure};
 use tenure_testkit::cas::{FaultyStore, LeaseStore, MemoryStore, StoreFaults};
 use tokio::time::Instant;
@@ -123,9 +123,9 @@ impl Client {
 }
 
 /// Returns an acquire request for tests at the engine interface.
-fn claim(owner: u128) -> Claim {
+fn acquire_request(owner: u128) -> AcquireRequest {
     let key = Key::new(KEY).unwrap();
-    Claim {
+    AcquireRequest {
         key,
         owner: Owner::from_id(owner),
         mode: Mode::Exclusive,

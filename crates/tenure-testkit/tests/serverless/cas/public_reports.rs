@@ -6,7 +6,7 @@ use tenure::{ErrorKind, LossCause, Released};
 use tokio::time::{Instant, sleep};
 
 use super::script::{ReadFault, WriteFault};
-use super::{Fixture, KEY, TAKEOVER_DELAY, TTL, claim, release, seconds};
+use super::{Fixture, KEY, TAKEOVER_DELAY, TTL, acquire_request, release, seconds};
 
 /// awslabs/amazon-dynamodb-lock-client 44 and 93
 #[tokio::test(start_paused = true)]
@@ -153,10 +153,13 @@ async fn no_job_runs_twice_if_old_and_new_reads_alternate() {
 async fn a_late_release_changes_nothing() {
     let fixture = Fixture::new();
     let late = fixture.client();
-    late.tenure.engine().claim(&claim(1)).await.unwrap();
+    late.tenure.engine().claim(&acquire_request(1)).await.unwrap();
     let successor = fixture.client().acquire().await;
     let version = fixture.cell().version;
-    assert_eq!(late.tenure.engine().release(&claim(1).stake()).await.unwrap(), Released::WasLost);
+    assert_eq!(
+        late.tenure.engine().release(&acquire_request(1).lock_entry()).await.unwrap(),
+        Released::WasLost
+    );
     assert_eq!(fixture.cell().version, version);
     release(successor).await;
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tenure::engine::redis::redlock::Redlock;
 use tenure::engine::redis::redlock::protocol::{Bid, Held, Listener, Return, Says, Voter, Votes};
-use tenure::engine::{Answer, Claim, Holder, Mode, Page};
+use tenure::engine::{AcquireRequest, Answer, Holder, Mode, Page};
 use tenure::{Background, Error, ErrorKind, Key, Owner, Result, Tenure};
 use tenure_testkit::sim::votes::{self, Channels};
 use tokio::time::sleep;
@@ -174,15 +174,21 @@ async fn a_repeated_bid_is_undone_only_if_the_lock_is_lost() {
     for (lost_on, keeps_lock) in [(1, true), (2, false)] {
         let (servers, tenure) = deployment(3, false);
         let owner = Owner::from_id(7);
-        let claim =
-            Claim { key: key(), owner, mode: Mode::Exclusive, term: TTL, value: Vec::new(), join: false };
-        assert!(matches!(tenure.engine().claim(&claim).await.unwrap(), Answer::Granted(_)));
+        let request = AcquireRequest {
+            key: key(),
+            owner,
+            mode: Mode::Exclusive,
+            term: TTL,
+            value: Vec::new(),
+            join: false,
+        };
+        assert!(matches!(tenure.engine().claim(&request).await.unwrap(), Answer::Granted(_)));
         sleep(Duration::from_secs(1)).await;
         for server in &servers[..lost_on] {
             let held = Held { key: key(), owner, ballot: None, term: TTL };
             server.inner.release(&[Return { held, last: 0 }]).await.unwrap();
         }
-        let answer = tenure.engine().claim(&claim).await.unwrap();
+        let answer = tenure.engine().claim(&request).await.unwrap();
         assert_eq!(matches!(answer, Answer::Granted(_)), keeps_lock);
         sleep(Duration::from_secs(1)).await;
         assert_eq!(servers[2].inner.look(&key()).await.unwrap().is_some(), keeps_lock);

@@ -18,7 +18,7 @@ use crate::base::error::{Error, ErrorKind, Result, closed};
 use crate::base::key::Token;
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
-use crate::contract::{Released, Stake};
+use crate::contract::{LockEntry, Released};
 use crate::core::Core;
 use crate::core::acquire::WaitMode;
 use crate::core::hold::{Hold, Settings};
@@ -219,7 +219,7 @@ impl LocalQueue {
             let lost = hold.clone();
             let on_loss = Box::new(move |time| {
                 queue.hold_lost(&client, &lost, time);
-                let Stake { key, owner, .. } = lost.stake();
+                let LockEntry { key, owner, .. } = lost.lock_entry();
                 let cause = lost.loss().map(tracing::field::display);
                 log_off_renewal_thread(move || {
                     tracing::warn!(target: LOG_TARGET, %key, %owner, cause, "lease lost");
@@ -348,14 +348,14 @@ impl LocalQueue {
         settings: &Arc<Settings>,
         limit: Duration,
     ) -> Option<Turn> {
-        let stake = Stake {
+        let entry = LockEntry {
             key: self.id.key.clone(),
             owner: core.background.owner(),
             mode: self.id.mode,
             term: limit,
             raw: None,
         };
-        let hold = Arc::new(Hold::degraded(stake, settings.clone(), core.background.clone(), limit));
+        let hold = Arc::new(Hold::degraded(entry, settings.clone(), core.background.clone(), limit));
         let mut state = self.lock();
         // This is checked under the lock that `close` takes, so that no degraded lease outlives the client.
         if core.is_closed() {

@@ -78,9 +78,9 @@ pub(super) async fn serve(core: Arc<Core>, queue: Arc<LocalQueue>) {
 
 /// Releases a hold. If the connection broke, this retries once. Any further retries run in the background.
 async fn release(core: &Arc<Core>, hold: &Arc<Hold>) -> Result<Released> {
-    let stake = hold.stake();
+    let entry = hold.lock_entry();
     let began = core.background.now();
-    let first_error = match core.engine.release(&stake).await {
+    let first_error = match core.engine.release(&entry).await {
         // A failure this fast indicates a broken connection rather than an unresponsive store.
         Err(error)
             if error.kind() == ErrorKind::Unavailable
@@ -95,7 +95,7 @@ async fn release(core: &Arc<Core>, hold: &Arc<Hold>) -> Result<Released> {
         }
         done => return done,
     };
-    match core.engine.release(&stake).await {
+    match core.engine.release(&entry).await {
         // The server that confirmed a lease keeps its lock while the lease is valid, so the first request released it.
         // A lock that ends with its connection may instead have ended long before that request.
         Ok(Released::WasLost)

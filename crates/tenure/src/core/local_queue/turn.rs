@@ -10,7 +10,7 @@ use super::operation_slot::OperationPoller;
 use crate::base::error::{Error, Result};
 use crate::base::key::{Key, Token};
 use crate::base::time::Moment;
-use crate::contract::{Mode, Released, Stake};
+use crate::contract::{LockEntry, Mode, Released};
 use crate::core::hold::{Hold, LossCause};
 use crate::core::operations::pending_operation;
 use crate::core::undo::{ReleaseTime, undo_hold};
@@ -145,7 +145,7 @@ async fn update_lock(
     if !hold.is_held() {
         return Err(renewer::lost());
     }
-    let error = match core.engine.update_lock(&Stake { mode, ..hold.stake() }, value).await {
+    let error = match core.engine.update_lock(&LockEntry { mode, ..hold.lock_entry() }, value).await {
         Ok(grant) => return Ok(grant.raw),
         Err(error) if error.is_lost() => error,
         Err(error) => return Err(error),

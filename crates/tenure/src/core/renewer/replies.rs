@@ -78,7 +78,7 @@ pub(super) fn apply_to_queue_entry(
     now: Moment,
     was_paused: bool,
 ) -> Option<Moment> {
-    let interval = refresh_interval(queued.stake.term);
+    let interval = refresh_interval(queued.lock_entry.term);
     match answer {
         Renewed::Waiting(busy) => {
             *last_reply_at = now;

@@ -11,7 +11,7 @@ use super::{OnLoss, Renewal, Ticket};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::{Key, Owner};
 use crate::base::time::{Moment, refresh_interval};
-use crate::contract::Stake;
+use crate::contract::LockEntry;
 use crate::contract::interest::Interest;
 use crate::core::FastMap;
 use crate::core::hold::{Hold, LossCause};
@@ -55,13 +55,13 @@ impl Entry {
     fn send(&mut self, ticket: Ticket, now: Moment, latency: Duration, due: &mut Due) {
         let extension = self.extension.take();
         let is_retry = extension.is_none() && self.hints == self.hints_sent;
-        let (stake, attempt, interest) = match &mut self.subject {
+        let (lock_entry, attempt, interest) = match &mut self.subject {
             Subject::Hold { hold, attempts, .. } => {
-                let mut stake = hold.stake();
+                let mut lock_entry = hold.lock_entry();
                 if is_retry && let Some(since) = attempts.unanswered_since() {
                     let error = no_reply(now.since(since));
                     if hold.record_first_renewal_error(&error) {
-                        due.overdue.push((stake.key.clone(), error));
+                        due.overdue.push((lock_entry.key.clone(), error));
                     }
                     let expected_by = attempts.reply_expected_by(hold, latency);
                     if expected_by.is_some_and(|time| now < time) {
@@ -71,26 +71,26 @@ impl Entry {
                 }
                 let (attempt, interest) = match &extension {
                     Some(extension) => {
-                        stake.term = extension.ttl;
+                        lock_entry.term = extension.ttl;
                         (attempts.begin_extension(now), Interest::default())
                     }
                     None => attempts.begin_renewal(now),
                 };
                 // The retry is scheduled now, so that a lost reply does not cost the lease.
                 self.send_at = Some(attempts.retry_at(hold, now));
-                (stake, attempt, interest)
+                (lock_entry, attempt, interest)
             }
             // A waiter must learn of an outage, so a refresh has the ordinary timeout.
             Subject::QueueEntry { queued, .. } => {
-                self.send_at = Some(now + refresh_interval(queued.stake.term));
-                (queued.stake.clone(), 0, Interest::default())
+                self.send_at = Some(now + refresh_interval(queued.lock_entry.term));
+                (queued.lock_entry.clone(), 0, Interest::default())
             }
         };
         self.hints_sent = self.hints;
         let renewal = self.subject.renewal();
         due.requests.push(Request {
             ticket,
-            stake,
+            lock_entry,
             renewal,
             extension,
             hints: self.hints,
@@ -114,7 +114,7 @@ impl Subject {
     pub(super) fn owner(&self) -> Owner {
         match self {
             Subject::Hold { hold, .. } => hold.owner(),
-            Subject::QueueEntry { queued, .. } => queued.stake.owner,
+            Subject::QueueEntry { queued, .. } => queued.lock_entry.owner,
         }
     }
 
@@ -134,7 +134,7 @@ pub(super) struct Extension {
 
 pub(super) struct Request {
     pub(super) ticket: Ticket,
-    pub(super) stake: Stake,
+    pub(super) lock_entry: LockEntry,
     pub(super) renewal: Renewal,
     pub(super) extension: Option<Extension>,
     /// The number of hints that this request settles.

@@ -8,7 +8,7 @@ use super::knowledge::{Knowledge, Standing};
 use super::rules::{Acquired, Rules};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::process;
-use crate::contract::{Answer, Busy, Claim, Grant, Record, Released, Stake, Wake};
+use crate::contract::{AcquireRequest, Answer, Busy, Grant, LockEntry, Record, Released, Wake};
 
 /// The bounds of the random interval at which a waiter reads the cell.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(750);
@@ -18,9 +18,9 @@ const MAX_TAKEOVER_JITTER: Duration = Duration::from_millis(100);
 
 impl Client {
     /// Runs an acquire request that the caller has registered with the cell's knowledge.
-    pub(super) async fn acquire(&self, cell: &KnownCell, claim: &Claim) -> Result<Answer> {
-        let key = self.full_key(&claim.key);
-        let owner = claim.owner;
+    pub(super) async fn acquire(&self, cell: &KnownCell, request: &AcquireRequest) -> Result<Answer> {
+        let key = self.full_key(&request.key);
+        let owner = request.owner;
         // It always reads first. A write over a remembered version would cost a third round trip whenever another
         // client has used the key since, and a waiter must write nothing.
         let call = Call {
@@ -32,7 +32,7 @@ impl Client {
         };
         let host = process::label();
         let acquired = match self.events.step(owner, self.check_renewals(cell)).await {
-            Ok(()) => self.run(&call, |rules| rules.acquire(claim, &host)).await,
+            Ok(()) => self.run(&call, |rules| rules.acquire(request, &host)).await,
             Err(error) => Err(error),
         };
         let mut knowledge = cell.knowledge();
@@ -75,11 +75,11 @@ impl Client {
     }
 
     /// Returns the holder's new grant, or `None` if the lock is lost.
-    pub(super) async fn update_lock(&self, claim: &Claim) -> Result<Option<Grant>> {
-        let key = self.full_key(&claim.key);
-        let cell = self.cell_of(&claim.key);
-        let call = holder_call(&cell, &key, &claim.stake(), Lane::Others);
-        self.run(&call, |rules| rules.update_lock(claim)).await
+    pub(super) async fn update_lock(&self, request: &AcquireRequest) -> Result<Option<Grant>> {
+        let key = self.full_key(&request.key);
+        let cell = self.cell_of(&request.key);
+        let call = holder_call(&cell, &key, &request.lock_entry(), Lane::Others);
+        self.run(&call, |rules| rules.update_lock(request)).await
     }
 
     pub(super) fn poll_interval(&self) -> Duration {
@@ -87,13 +87,13 @@ impl Client {
     }
 
     /// Returns the granted TTL, or `None` if the lock is lost.
-    pub(super) async fn renew(&self, stake: &Stake) -> Result<Option<Duration>> {
-        let key = self.full_key(&stake.key);
-        let cell = self.cell_of(&stake.key);
-        let call = holder_call(&cell, &key, stake, Lane::Renewals);
-        match self.run(&call, |rules| Ok(rules.renew(stake))).await {
+    pub(super) async fn renew(&self, entry: &LockEntry) -> Result<Option<Duration>> {
+        let key = self.full_key(&entry.key);
+        let cell = self.cell_of(&entry.key);
+        let call = holder_call(&cell, &key, entry, Lane::Renewals);
+        match self.run(&call, |rules| Ok(rules.renew(entry))).await {
             Ok(Some(ttl)) => {
-                cell.knowledge().keep(stake.owner, self.background.now() + ttl);
+                cell.knowledge().keep(entry.owner, self.background.now() + ttl);
                 Ok(Some(ttl))
             }
             // Other data has replaced the lock.
@@ -102,42 +102,42 @@ impl Client {
         }
     }
 
-    pub(super) async fn release(&self, cell: &KnownCell, stake: &Stake) -> Result<Released> {
-        let key = self.full_key(&stake.key);
-        let call = holder_call(cell, &key, stake, Lane::Others);
+    pub(super) async fn release(&self, cell: &KnownCell, entry: &LockEntry) -> Result<Released> {
+        let key = self.full_key(&entry.key);
+        let call = holder_call(cell, &key, entry, Lane::Others);
         let (had_entry, data_losses) = {
             let knowledge = cell.knowledge();
-            (knowledge.may_have_entry(stake.owner), knowledge.data_losses())
+            (knowledge.may_have_entry(entry.owner), knowledge.data_losses())
         };
         // A throttled write and a stale read look like a deletion. If the release took their word for it, the entry
         // would block the key for its whole TTL, so only a write may end it then.
         let needs_proof = |knowledge: &Knowledge| had_entry && knowledge.data_losses() != data_losses;
-        let rule = |rules: &Rules<'_>| Ok(rules.release(stake.owner, needs_proof(rules.knowledge)));
+        let rule = |rules: &Rules<'_>| Ok(rules.release(entry.owner, needs_proof(rules.knowledge)));
         let released = match self.run(&call, rule).await {
             Err(error) if error.kind() == ErrorKind::NotALock => Ok(Released::WasLost),
             released => released,
         };
         let mut knowledge = cell.knowledge();
         if released.is_ok() {
-            knowledge.forget(stake.owner);
+            knowledge.forget(entry.owner);
         } else {
-            knowledge.change_standing(stake.owner, Standing::Holding, Standing::Abandoned);
+            knowledge.change_standing(entry.owner, Standing::Holding, Standing::Abandoned);
             if needs_proof(&knowledge) {
-                knowledge.require_proof(stake.owner);
+                knowledge.require_proof(entry.owner);
             }
         }
         released
     }
 
-    pub(super) async fn store_record(&self, stake: &Stake, record: &Record) -> Result<()> {
-        let key = self.full_key(&stake.key);
-        let cell = self.cell_of(&stake.key);
-        let call = holder_call(&cell, &key, stake, Lane::Others);
-        self.run(&call, |rules| Ok(rules.store_record(stake.owner, record))).await?
+    pub(super) async fn store_record(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+        let key = self.full_key(&entry.key);
+        let cell = self.cell_of(&entry.key);
+        let call = holder_call(&cell, &key, entry, Lane::Others);
+        self.run(&call, |rules| Ok(rules.store_record(entry.owner, record))).await?
     }
 }
 
 /// Describes a holder's call. It normally takes one write, because the holder wrote the current version itself.
-fn holder_call<'a>(cell: &'a KnownCell, key: &'a str, stake: &Stake, lane: Lane) -> Call<'a> {
-    Call { cell, key, lane, max_clock_age: stake.term, acquirer: None }
+fn holder_call<'a>(cell: &'a KnownCell, key: &'a str, entry: &LockEntry, lane: Lane) -> Call<'a> {
+    Call { cell, key, lane, max_clock_age: entry.term, acquirer: None }
 }

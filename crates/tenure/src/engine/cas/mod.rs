@@ -52,8 +52,8 @@ use crate::base::url::parse::{checked_prefix, clamp_timeout, invalid};
 use crate::contract::interest::Interest;
 use crate::contract::update::not_held;
 use crate::contract::{
-    Answer, Claim, Cursor, Doubt, Grant, Mode, Page, PrunePage, Record, RecordPage, Released, Renewed, Stake,
-    View, update,
+    AcquireRequest, Answer, Cursor, Grant, LockEntry, LossHints, Mode, Page, PrunePage, Record, RecordPage,
+    Released, Renewed, View, update,
 };
 use crate::engine_common::driver;
 
@@ -130,52 +130,52 @@ impl driver::Driver for CasEngine {
         Guarantees { longest_term: max_ttl, ..guarantees }
     }
 
-    fn on_doubt(&self, doubt: Doubt) {
-        self.0.events.register(doubt);
+    fn on_doubt(&self, hints: LossHints) {
+        self.0.events.register(hints);
     }
 
-    async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        check_mode(claim.mode)?;
-        driver::check_value(claim)?;
-        let cell = self.0.cell_of(&claim.key);
+    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
+        check_mode(request.mode)?;
+        driver::check_value(request)?;
+        let cell = self.0.cell_of(&request.key);
         // It is registered before its task starts, so that a release that follows can stop it.
         cell.knowledge().begin_acquire(
-            claim.owner,
+            request.owner,
             self.0.background.now(),
-            claim.term + self.0.options.timeout,
+            request.term + self.0.options.timeout,
         );
-        let claim = claim.clone();
-        self.spawn(|client| async move { client.acquire(&cell, &claim).await }).await?
+        let request = request.clone();
+        self.spawn(|client| async move { client.acquire(&cell, &request).await }).await?
     }
 
-    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
-        let claim = update::as_claim(stake, value);
-        check_mode(claim.mode)?;
-        driver::check_value(&claim)?;
-        let grant = self.spawn(|client| async move { client.update_lock(&claim).await }).await??;
+    async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
+        let request = update::as_request(entry, value);
+        check_mode(request.mode)?;
+        driver::check_value(&request)?;
+        let grant = self.spawn(|client| async move { client.update_lock(&request).await }).await??;
         grant.ok_or_else(not_held)
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
-        let stakes = stakes.to_vec();
+    async fn renew(&self, entries: &[LockEntry]) -> Result<Vec<Renewed>> {
+        let entries = entries.to_vec();
         let interest = Interest::current();
-        self.spawn(|client| async move { client.renew_batch(stakes, interest).await }).await
+        self.spawn(|client| async move { client.renew_batch(entries, interest).await }).await
     }
 
-    fn renewal_group(&self, stake: &Stake) -> u64 {
-        driver::group_of(stake.key.as_str())
+    fn renewal_group(&self, entry: &LockEntry) -> u64 {
+        driver::group_of(entry.key.as_str())
     }
 
-    async fn release(&self, stake: &Stake) -> Result<Released> {
-        let cell = self.0.cell_of(&stake.key);
-        cell.knowledge().change_standing(stake.owner, Standing::Acquiring, Standing::Abandoned);
-        let stake = stake.clone();
-        self.spawn(|client| async move { client.release(&cell, &stake).await }).await?
+    async fn release(&self, entry: &LockEntry) -> Result<Released> {
+        let cell = self.0.cell_of(&entry.key);
+        cell.knowledge().change_standing(entry.owner, Standing::Acquiring, Standing::Abandoned);
+        let entry = entry.clone();
+        self.spawn(|client| async move { client.release(&cell, &entry).await }).await?
     }
 
-    async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        let (stake, record) = (stake.clone(), record.clone());
-        self.spawn(|client| async move { client.store_record(&stake, &record).await }).await?
+    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+        let (entry, record) = (entry.clone(), record.clone());
+        self.spawn(|client| async move { client.store_record(&entry, &record).await }).await?
     }
 
     async fn look(&self, key: &Key) -> Result<View> {

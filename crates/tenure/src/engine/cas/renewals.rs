@@ -16,7 +16,7 @@ use crate::base::error::Result;
 use crate::base::request_slots::RequestSlots;
 use crate::base::time::DEFAULT_TIMEOUT;
 use crate::contract::interest::{AttemptKind, Interest, not_needed};
-use crate::contract::{Renewed, Stake};
+use crate::contract::{LockEntry, Renewed};
 
 const MAX_CONCURRENT_RENEWALS: usize = 64;
 const MAX_CONCURRENT_SECOND_ATTEMPTS: usize = 8;
@@ -47,15 +47,16 @@ impl RenewalSlots {
 impl Client {
     pub(super) async fn renew_batch(
         self: &Arc<Self>,
-        stakes: Vec<Stake>,
+        lock_entries: Vec<LockEntry>,
         interest: Interest,
     ) -> Vec<Renewed> {
         // In a batch of several keys, a slow one must not delay the replies for the others. Its renewal continues.
-        let shortest_ttl = stakes.iter().map(|stake| stake.term).min().filter(|_| stakes.len() > 1);
+        let shortest_ttl =
+            lock_entries.iter().map(|lock_entry| lock_entry.term).min().filter(|_| lock_entries.len() > 1);
         let timeout = shortest_ttl.map_or(Duration::MAX, |ttl| (ttl / 3).min(self.options.timeout));
-        let replies = stakes.into_iter().map(|stake| {
+        let replies = lock_entries.into_iter().map(|lock_entry| {
             let client = self.clone();
-            let renewal = interest.clone().scope(async move { client.renew_in_turn(&stake).await });
+            let renewal = interest.clone().scope(async move { client.renew_in_turn(&lock_entry).await });
             let task = super::join(self.background.renewals().spawn(renewal));
             async move {
                 let outcome = tokio::time::timeout(timeout, task).await;
@@ -70,16 +71,16 @@ impl Client {
     }
 
     /// Returns the granted TTL, or `None` if the lock is lost.
-    async fn renew_in_turn(&self, stake: &Stake) -> Result<Option<Duration>> {
+    async fn renew_in_turn(&self, lock_entry: &LockEntry) -> Result<Option<Duration>> {
         match Interest::current().kind() {
-            Some(AttemptKind::First) => self.first_attempt(stake).await,
-            Some(AttemptKind::Second) => self.second_attempt(stake).await,
-            None => self.renewal_slots.extensions.run(self.renew(stake)).await,
+            Some(AttemptKind::First) => self.first_attempt(lock_entry).await,
+            Some(AttemptKind::Second) => self.second_attempt(lock_entry).await,
+            None => self.renewal_slots.extensions.run(self.renew(lock_entry)).await,
         }
     }
 
-    async fn first_attempt(&self, stake: &Stake) -> Result<Option<Duration>> {
-        let cell = self.cell_of(&stake.key);
+    async fn first_attempt(&self, lock_entry: &LockEntry) -> Result<Option<Duration>> {
+        let cell = self.cell_of(&lock_entry.key);
         let mut queue_time = cell.renewal_queue_time.lock().await;
         let began = self.background.now();
         let _slot = while_needed(self.renewal_slots.first_attempts.acquire()).await?;
@@ -87,12 +88,12 @@ impl Client {
         drop(queue_time);
         // With a long request timeout, a hung request would otherwise keep its slot long after it was replaced.
         let timeout = self.options.timeout.min(DEFAULT_TIMEOUT);
-        let outcome = Interest::current().timeout(timeout, self.renew(stake)).await;
+        let outcome = Interest::current().timeout(timeout, self.renew(lock_entry)).await;
         outcome.unwrap_or_else(|| Err(no_reply(timeout).maybe()))
     }
 
-    async fn second_attempt(&self, stake: &Stake) -> Result<Option<Duration>> {
-        let cell = self.cell_of(&stake.key);
+    async fn second_attempt(&self, lock_entry: &LockEntry) -> Result<Option<Duration>> {
+        let cell = self.cell_of(&lock_entry.key);
         let began = self.background.now();
         let turn = async {
             // The time for which the first attempt has waited for its slot says nothing about its connection.
@@ -102,7 +103,7 @@ impl Client {
         };
         let _slot = while_needed(turn).await?;
         self.probe(&cell).await;
-        self.renew(stake).await
+        self.renew(lock_entry).await
     }
 
     /// Reads a cell with a short timeout. The idle connections may be hung like that of the first attempt, and

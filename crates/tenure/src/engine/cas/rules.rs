@@ -28,7 +28,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::{Owner, Token};
 use crate::base::time::Moment;
 use crate::contract::update::not_held;
-use crate::contract::{Claim, Grant, Holder, Mode, Record, Released, Stake};
+use crate::contract::{AcquireRequest, Grant, Holder, LockEntry, Mode, Record, Released};
 
 /// How long a cell must have been unused before it is pruned, in addition to the head start of its tokens.
 const MIN_IDLE: Duration = Duration::from_secs(60);
@@ -66,32 +66,32 @@ pub(super) struct Rules<'a> {
 }
 
 impl Rules<'_> {
-    pub(super) fn acquire(&self, claim: &Claim, host: &str) -> Result<Step<Acquired>> {
-        if self.knowledge.standing(claim.owner).is_none_or(|standing| standing == Standing::Abandoned) {
+    pub(super) fn acquire(&self, request: &AcquireRequest, host: &str) -> Result<Step<Acquired>> {
+        if self.knowledge.standing(request.owner).is_none_or(|standing| standing == Standing::Abandoned) {
             return Err(Error::new(ErrorKind::Lost, "the owner was released before it acquired the lock"));
         }
-        if let Some(held) = self.held_by(claim.owner) {
-            return self.update_entry(claim, held, Acquired::Granted);
+        if let Some(held) = self.held_by(request.owner) {
+            return self.update_entry(request, held, Acquired::Granted);
         }
-        if let Some(busy) = self.blocker(claim.owner) {
+        if let Some(busy) = self.blocker(request.owner) {
             return Ok(Step::Reply(busy));
         }
         let mut body = self.next_body();
         let token = self.issue_token(&mut body)?;
         let entry = Entry {
-            owner: claim.owner,
-            mode: claim.mode,
+            owner: request.owner,
+            mode: request.mode,
             token,
             host: host.to_owned(),
             since: self.now.estimate,
-            value: claim.value.clone(),
+            value: request.value.clone(),
             heartbeat: self.write,
-            ttl: claim.term,
-            until: self.now.latest + claim.term,
+            ttl: request.term,
+            until: self.now.latest + request.term,
         };
         let shown = self.shown(&entry);
         body.holders = vec![entry];
-        let grant = Grant { raw: token, term: claim.term, made: true };
+        let grant = Grant { raw: token, term: request.term, made: true };
         let reply = match self.knowledge.creation_deadline() {
             Some(deadline) => Acquired::Created(grant, deadline),
             None => Acquired::Granted(grant),
@@ -100,26 +100,31 @@ impl Rules<'_> {
     }
 
     /// Replies with the holder's new grant, or with `None` if the lock is lost.
-    pub(super) fn update_lock(&self, claim: &Claim) -> Result<Step<Option<Grant>>> {
-        match self.held_by(claim.owner) {
-            Some(held) => self.update_entry(claim, held, Some),
+    pub(super) fn update_lock(&self, request: &AcquireRequest) -> Result<Step<Option<Grant>>> {
+        match self.held_by(request.owner) {
+            Some(held) => self.update_entry(request, held, Some),
             None => Ok(Step::Reply(None)),
         }
     }
 
     /// Changes the value and the token of a held lock, but not its heartbeat.
-    fn update_entry<T>(&self, claim: &Claim, held: &Entry, reply: fn(Grant) -> T) -> Result<Step<T>> {
+    fn update_entry<T>(
+        &self,
+        request: &AcquireRequest,
+        held: &Entry,
+        reply: fn(Grant) -> T,
+    ) -> Result<Step<T>> {
         let mut body = self.next_body();
         let token = self.issue_token(&mut body)?;
-        replace_entry(&mut body, Entry { token, value: claim.value.clone(), ..held.clone() });
+        replace_entry(&mut body, Entry { token, value: request.value.clone(), ..held.clone() });
         let grant = Grant { raw: token, term: self.remaining(held), made: false };
         Ok(Step::Write { body, shown: Shown::Unchanged, reply: reply(grant) })
     }
 
     /// Replies with the granted TTL, or with `None` if the lock is lost.
-    pub(super) fn renew(&self, stake: &Stake) -> Step<Option<Duration>> {
-        let Some(held) = self.held_by(stake.owner) else { return Step::Reply(None) };
-        let ttl = stake.term.max(self.remaining(held));
+    pub(super) fn renew(&self, lock_entry: &LockEntry) -> Step<Option<Duration>> {
+        let Some(held) = self.held_by(lock_entry.owner) else { return Step::Reply(None) };
+        let ttl = lock_entry.term.max(self.remaining(held));
         let entry = Entry { heartbeat: self.write, ttl, until: self.now.latest + ttl, ..held.clone() };
         let shown = self.shown(&entry);
         let mut body = self.next_body();

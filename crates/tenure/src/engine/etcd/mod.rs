@@ -41,8 +41,8 @@ use crate::base::error::{Error, Result};
 use crate::base::guarantees::{Ends, Guarantees, Wakes};
 use crate::base::key::Key;
 use crate::contract::{
-    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, RecordPage, Released, Renewed,
-    Stake, View,
+    AcquireRequest, Answer, Cursor, Engine, Grant, LockEntry, LossHints, Page, PrunePage, Record, RecordPage,
+    Released, Renewed, View,
 };
 use crate::engine_common::batch::Batched;
 pub use crate::engine_common::credentials::Credentials;
@@ -126,24 +126,24 @@ impl Engine for Etcd {
         self.batched.promises()
     }
 
-    async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        self.batched.claim(claim).await
+    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
+        self.batched.claim(request).await
     }
 
-    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
-        self.batched.update_lock(stake, value).await
+    async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
+        self.batched.update_lock(entry, value).await
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {
-        self.batched.renew(stakes).await
+    async fn renew(&self, entries: &[LockEntry]) -> Vec<Renewed> {
+        self.batched.renew(entries).await
     }
 
-    async fn release(&self, stake: &Stake) -> Result<Released> {
-        self.batched.release(stake).await
+    async fn release(&self, entry: &LockEntry) -> Result<Released> {
+        self.batched.release(entry).await
     }
 
-    async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        self.batched.note(stake, record).await
+    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+        self.batched.note(entry, record).await
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
@@ -171,7 +171,7 @@ impl Engine for Etcd {
         self.batched.prune(idle, after).await
     }
 
-    fn on_doubt(&self, doubt: Doubt) {
-        self.batched.on_doubt(doubt);
+    fn on_doubt(&self, hints: LossHints) {
+        self.batched.on_doubt(hints);
     }
 }

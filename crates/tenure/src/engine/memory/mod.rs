@@ -26,8 +26,8 @@ use crate::base::key::{Key, Owner};
 use crate::base::time::{MAX_TTL, MIN_TTL};
 use crate::contract::update::not_held;
 use crate::contract::{
-    Answer, Claim, Cursor, Engine, Grant, Holder, Page, PrunePage, RateReply, RateRequest, Record,
-    RecordPage, Released, Renewed, Stake, View, Wake, update,
+    AcquireRequest, Answer, Cursor, Engine, Grant, Holder, LockEntry, Page, PrunePage, RateReply,
+    RateRequest, Record, RecordPage, Released, Renewed, View, Wake, update,
 };
 use crate::engine_common::driver::Waiters;
 use crate::engine_common::{admission, driver};
@@ -206,59 +206,62 @@ impl driver::Driver for Memory {
         guarantees()
     }
 
-    async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        self.store.with_queue(&claim.key, |queue, counter, now| {
+    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
+        self.store.with_queue(&request.key, |queue, counter, now| {
             let all = queue.entries().map(|entry| (entry.owner, entry.mode));
-            admission::check(claim.mode, admission::in_use(all, claim.owner))?;
-            if let Some(held) = queue.holders.iter().position(|held| held.owner == claim.owner) {
-                return Ok(queue.claim_again(held, claim, counter, now));
+            admission::check(request.mode, admission::in_use(all, request.owner))?;
+            if let Some(held) = queue.holders.iter().position(|held| held.owner == request.owner) {
+                return Ok(queue.claim_again(held, request, counter, now));
             }
-            let new = |expires_at, raw| Entry::of(claim, self.host.clone(), expires_at, raw);
-            let position = match queue.position(claim.owner) {
+            let new = |expires_at, raw| Entry::of(request, self.host.clone(), expires_at, raw);
+            let position = match queue.position(request.owner) {
                 Some(position) => position,
-                None if admission::fits(queue.entries().map(|entry| entry.mode), claim.mode) => {
+                None if admission::fits(queue.entries().map(|entry| entry.mode), request.mode) => {
                     let raw = store::mint(counter);
-                    queue.hold(new(now + claim.term, raw));
+                    queue.hold(new(now + request.term, raw));
                     queue.notify_watchers();
-                    return Ok(Answer::Granted(Grant { raw, term: claim.term, made: true }));
+                    return Ok(Answer::Granted(Grant { raw, term: request.term, made: true }));
                 }
-                None if claim.join => queue.join(new(queue_entry_expiry(claim.term, now), 0))?,
-                None => return Ok(Answer::Busy(queue.busy(None, claim.term, Wake::never(), now))),
+                None if request.join => queue.join(new(queue_entry_expiry(request.term, now), 0))?,
+                None => return Ok(Answer::Busy(queue.busy(None, request.term, Wake::never(), now))),
             };
             let waiter = &mut queue.waiters[position];
-            waiter.value.clone_from(&claim.value);
+            waiter.value.clone_from(&request.value);
             waiter.expires_at = queue_entry_expiry(waiter.ttl, now);
-            let wake = self.store.mailbox(&claim.key, waiter);
-            Ok(Answer::Busy(queue.busy(Some(position), claim.term, wake, now)))
+            let wake = self.store.mailbox(&request.key, waiter);
+            Ok(Answer::Busy(queue.busy(Some(position), request.term, wake, now)))
         })
     }
 
-    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
-        self.store.with_queue(&stake.key, |queue, counter, now| {
-            let held = queue.holders.iter().position(|held| held.owner == stake.owner);
+    async fn update_lock(&self, lock_entry: &LockEntry, value: &[u8]) -> Result<Grant> {
+        self.store.with_queue(&lock_entry.key, |queue, counter, now| {
+            let held = queue.holders.iter().position(|held| held.owner == lock_entry.owner);
             let held = held.ok_or_else(not_held)?;
             let all = queue.entries().map(|entry| (entry.owner, entry.mode));
-            admission::check(stake.mode, admission::in_use(all, stake.owner))?;
-            update::grant_of(queue.claim_again(held, &update::as_claim(stake, value), counter, now))
+            admission::check(lock_entry.mode, admission::in_use(all, lock_entry.owner))?;
+            update::grant_of(queue.claim_again(held, &update::as_request(lock_entry, value), counter, now))
         })
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
-        Ok(stakes
+    async fn renew(&self, lock_entries: &[LockEntry]) -> Result<Vec<Renewed>> {
+        Ok(lock_entries
             .iter()
-            .map(|stake| self.store.with_queue(&stake.key, |queue, _, now| queue.renew(stake, now)))
+            .map(|lock_entry| {
+                self.store.with_queue(&lock_entry.key, |queue, _, now| queue.renew(lock_entry, now))
+            })
             .collect())
     }
 
-    async fn release(&self, stake: &Stake) -> Result<Released> {
-        let was_present =
-            self.store.with_queue(&stake.key, |queue, _, _| queue.remove(|entry| entry.owner == stake.owner));
+    async fn release(&self, lock_entry: &LockEntry) -> Result<Released> {
+        let was_present = self
+            .store
+            .with_queue(&lock_entry.key, |queue, _, _| queue.remove(|entry| entry.owner == lock_entry.owner));
         Ok(if was_present { Released::Released } else { Released::WasLost })
     }
 
-    async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        self.store.with_queue(&stake.key, |queue, _, now| {
-            if !queue.holders.iter().any(|held| held.owner == stake.owner) {
+    async fn note(&self, lock_entry: &LockEntry, record: &Record) -> Result<()> {
+        self.store.with_queue(&lock_entry.key, |queue, _, now| {
+            if !queue.holders.iter().any(|held| held.owner == lock_entry.owner) {
                 return Err(not_held());
             }
             if !queue.note.as_ref().is_some_and(|(stored, _)| record.is_older_than(stored)) {

@@ -10,7 +10,7 @@ use super::store::mint;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Owner;
 use crate::base::time::{Moment, pushed_term, refresh_interval};
-use crate::contract::{Answer, Busy, Claim, Grant, Mode, Record, Renewed, Stake, Wake, Woken};
+use crate::contract::{AcquireRequest, Answer, Busy, Grant, LockEntry, Mode, Record, Renewed, Wake, Woken};
 use crate::engine_common::admission;
 
 /// The complete state of one key.
@@ -41,9 +41,9 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    pub(super) fn of(claim: &Claim, host: String, expires_at: Moment, raw: u64) -> Entry {
-        let Claim { owner, mode, term: ttl, .. } = *claim;
-        Entry { owner, mode, ttl, expires_at, raw, host, value: claim.value.clone(), mailboxes: Vec::new() }
+    pub(super) fn of(request: &AcquireRequest, host: String, expires_at: Moment, raw: u64) -> Entry {
+        let AcquireRequest { owner, mode, term: ttl, .. } = *request;
+        Entry { owner, mode, ttl, expires_at, raw, host, value: request.value.clone(), mailboxes: Vec::new() }
     }
 }
 
@@ -131,16 +131,16 @@ impl Queue {
         }
     }
 
-    pub(super) fn renew(&mut self, stake: &Stake, now: Moment) -> Renewed {
-        if let Some(held) = self.holders.iter_mut().find(|held| held.owner == stake.owner) {
+    pub(super) fn renew(&mut self, lock_entry: &LockEntry, now: Moment) -> Renewed {
+        if let Some(held) = self.holders.iter_mut().find(|held| held.owner == lock_entry.owner) {
             // A renewal never shortens the TTL, so a delayed request cannot undo a longer extension.
-            held.expires_at = held.expires_at.max(now + stake.term);
+            held.expires_at = held.expires_at.max(now + lock_entry.term);
             return Renewed::Kept(held.expires_at.since(now));
         }
-        let Some(position) = self.position(stake.owner) else { return Renewed::Lost };
+        let Some(position) = self.position(lock_entry.owner) else { return Renewed::Lost };
         let waiter = &mut self.waiters[position];
         waiter.expires_at = queue_entry_expiry(waiter.ttl, now);
-        Renewed::Waiting(self.busy(Some(position), stake.term, Wake::never(), now))
+        Renewed::Waiting(self.busy(Some(position), lock_entry.term, Wake::never(), now))
     }
 
     /// Handles an acquire request from the holder at index `held`.
@@ -150,18 +150,18 @@ impl Queue {
     pub(super) fn claim_again(
         &mut self,
         held: usize,
-        claim: &Claim,
+        request: &AcquireRequest,
         counter: &mut u64,
         now: Moment,
     ) -> Answer {
         let others = self.holders.iter().enumerate().filter(|(index, _)| *index != held);
-        if !admission::fits(others.map(|(_, other)| other.mode), claim.mode) {
+        if !admission::fits(others.map(|(_, other)| other.mode), request.mode) {
             let wake = self.watch();
-            return Answer::Busy(self.busy(None, claim.term, wake, now));
+            return Answer::Busy(self.busy(None, request.term, wake, now));
         }
         let holder = &mut self.holders[held];
-        holder.mode = claim.mode;
-        holder.value.clone_from(&claim.value);
+        holder.mode = request.mode;
+        holder.value.clone_from(&request.value);
         holder.raw = mint(counter);
         let grant = Grant { raw: holder.raw, term: holder.expires_at.since(now), made: false };
         self.notify_watchers();

@@ -14,38 +14,38 @@ fn engine() -> Memory {
     Memory::new(&Background::on_this_runtime(1))
 }
 
-fn ask(owner: u128, mode: Mode) -> Claim {
+fn ask(owner: u128, mode: Mode) -> AcquireRequest {
     let key = Key::new("orders/42").unwrap();
-    Claim { key, owner: Owner::from_id(owner), mode, term: TTL, value: Vec::new(), join: true }
+    AcquireRequest { key, owner: Owner::from_id(owner), mode, term: TTL, value: Vec::new(), join: true }
 }
 
-async fn granted(engine: &Memory, claim: &Claim) -> Grant {
-    match engine.claim(claim).await.unwrap() {
+async fn granted(engine: &Memory, request: &AcquireRequest) -> Grant {
+    match engine.claim(request).await.unwrap() {
         Answer::Granted(grant) => grant,
         Answer::Busy(busy) => panic!("busy: {busy:?}"),
     }
 }
 
 /// Creates a store that has granted `claim`.
-async fn held_by(claim: &Claim) -> Memory {
+async fn held_by(request: &AcquireRequest) -> Memory {
     let engine = engine();
-    granted(&engine, claim).await;
+    granted(&engine, request).await;
     engine
 }
 
-async fn busy(engine: &Memory, claim: &Claim) -> Busy {
-    match engine.claim(claim).await.unwrap() {
+async fn busy(engine: &Memory, request: &AcquireRequest) -> Busy {
+    match engine.claim(request).await.unwrap() {
         Answer::Busy(busy) => busy,
         Answer::Granted(grant) => panic!("granted: {grant:?}"),
     }
 }
 
-async fn renew(engine: &Memory, claim: &Claim) -> Renewed {
-    engine.renew(&[claim.stake()]).await.remove(0)
+async fn renew(engine: &Memory, request: &AcquireRequest) -> Renewed {
+    engine.renew(&[request.lock_entry()]).await.remove(0)
 }
 
-async fn release(engine: &Memory, claim: &Claim) -> Released {
-    engine.release(&claim.stake()).await.unwrap()
+async fn release(engine: &Memory, request: &AcquireRequest) -> Released {
+    engine.release(&request.lock_entry()).await.unwrap()
 }
 
 fn woken(wake: &mut Wake) -> Option<Woken> {
@@ -103,7 +103,7 @@ async fn queue_entries_expire_unless_they_are_refreshed() {
 
 #[tokio::test(start_paused = true)]
 async fn the_head_retries_at_expiry_and_others_at_their_next_refresh() {
-    let engine = held_by(&Claim { term: Duration::from_millis(500), ..ask(1, EXCLUSIVE) }).await;
+    let engine = held_by(&AcquireRequest { term: Duration::from_millis(500), ..ask(1, EXCLUSIVE) }).await;
     let head = busy(&engine, &ask(2, EXCLUSIVE)).await;
     let next = busy(&engine, &ask(3, EXCLUSIVE)).await;
     assert_eq!(head.ask_within, Duration::from_millis(502));
@@ -117,7 +117,7 @@ async fn a_repeated_acquire_changes_the_value_but_not_the_ttl() {
     let engine = engine();
     let first = granted(&engine, &ask(1, EXCLUSIVE)).await;
     advance(Duration::from_secs(10)).await;
-    let again = Claim { value: b"new".to_vec(), ..ask(1, EXCLUSIVE) };
+    let again = AcquireRequest { value: b"new".to_vec(), ..ask(1, EXCLUSIVE) };
     let second = granted(&engine, &again).await;
     assert!(second.raw > first.raw && !second.made);
     assert_eq!(second.term, TTL - Duration::from_secs(10));
@@ -154,16 +154,16 @@ async fn a_queue_is_bounded() {
 #[tokio::test(start_paused = true)]
 async fn a_run_record_needs_the_lock_and_outlives_it() {
     let engine = engine();
-    let claim = ask(1, EXCLUSIVE);
+    let request = ask(1, EXCLUSIVE);
     let done = Record(b"done".to_vec());
-    assert!(engine.note(&claim.stake(), &done).await.unwrap_err().is_lost());
-    granted(&engine, &claim).await;
-    let view = engine.look(&claim.key).await.unwrap();
-    engine.note(&claim.stake(), &done).await.unwrap();
+    assert!(engine.note(&request.lock_entry(), &done).await.unwrap_err().is_lost());
+    granted(&engine, &request).await;
+    let view = engine.look(&request.key).await.unwrap();
+    engine.note(&request.lock_entry(), &done).await.unwrap();
     assert_eq!(view.wake.await, Woken::Ask);
-    let _ = release(&engine, &claim).await;
+    let _ = release(&engine, &request).await;
     advance(Duration::from_secs(60)).await;
-    let view = engine.look(&claim.key).await.unwrap();
+    let view = engine.look(&request.key).await.unwrap();
     assert_eq!(view.note, Some((done, Duration::from_secs(60))));
     assert!(view.holders.is_empty());
 }
@@ -173,9 +173,9 @@ async fn listings_are_paged_and_show_only_held_keys() {
     let engine = engine();
     for number in 0..PAGE_SIZE + 5 {
         let key = Key::new(format!("a/{number:05}")).unwrap();
-        granted(&engine, &Claim { key, ..ask(1, EXCLUSIVE) }).await;
+        granted(&engine, &AcquireRequest { key, ..ask(1, EXCLUSIVE) }).await;
     }
-    granted(&engine, &Claim { key: Key::new("b").unwrap(), ..ask(1, EXCLUSIVE) }).await;
+    granted(&engine, &AcquireRequest { key: Key::new("b").unwrap(), ..ask(1, EXCLUSIVE) }).await;
     let page = engine.list("a/", None).await.unwrap();
     assert_eq!((page.keys.len(), page.keys[0].as_str()), (PAGE_SIZE, "a/00000"));
     let rest = engine.list("a/", page.next).await.unwrap();
@@ -189,7 +189,7 @@ async fn expired_keys_are_removed_by_other_requests() {
     let engine = engine();
     for number in 0..20 {
         let key = Key::new(format!("{number}")).unwrap();
-        granted(&engine, &Claim { key, ..ask(1, EXCLUSIVE) }).await;
+        granted(&engine, &AcquireRequest { key, ..ask(1, EXCLUSIVE) }).await;
     }
     advance(TTL).await;
     for _ in 0..25 {

@@ -13,7 +13,8 @@ use crate::base::error::{Error, Result};
 use crate::base::guarantees::Guarantees;
 use crate::base::key::Key;
 use crate::contract::{
-    Claim, Cursor, Doubt, Mode, Page, PrunePage, RateReply, RateRequest, Record, RecordPage, Stake,
+    AcquireRequest, Cursor, LockEntry, LossHints, Mode, Page, PrunePage, RateReply, RateRequest, Record,
+    RecordPage,
 };
 use crate::engine_common::batch::{
     ActiveOwners, Capacity, Database, OptionalRoutine, RenewReply, Reply, Request, Snapshot, cannot_poll,
@@ -98,14 +99,14 @@ impl Tables {
     }
 
     /// Encodes a batch of renewals. They are sorted by name, so that two batches cannot deadlock.
-    fn renewal(&self, stakes: &[Stake]) -> Call {
-        let mut sorted: Vec<(String, usize, &Stake)> =
-            stakes.iter().zip(1..).map(|(stake, index)| (self.name(&stake.key), index, stake)).collect();
+    fn renewal(&self, entries: &[LockEntry]) -> Call {
+        let mut sorted: Vec<(String, usize, &LockEntry)> =
+            entries.iter().zip(1..).map(|(entry, index)| (self.name(&entry.key), index, entry)).collect();
         sorted.sort_by(|one, other| one.0.cmp(&other.0));
         let mut text = Vec::new();
-        for (name, index, stake) in sorted {
-            text.extend(format!("{index:010}{:019}", micros(stake.term)).bytes());
-            text.extend(owner_bytes(stake.owner));
+        for (name, index, entry) in sorted {
+            text.extend(format!("{index:010}{:019}", micros(entry.term)).bytes());
+            text.extend(owner_bytes(entry.owner));
             text.extend(format!("{:04}{name}", name.len()).bytes());
         }
         Call { sql: RENEW, values: vec![Value::Bytes(text)] }
@@ -168,7 +169,7 @@ impl Database for Tables {
     }
 
     async fn execute(&self, requests: &[Request], alone: bool) -> Result<Vec<Reply>> {
-        if requests.iter().any(|request| matches!(request, Request::Claim(_))) {
+        if requests.iter().any(|request| matches!(request, Request::Acquire(_))) {
             self.check_renewals().await?;
         }
         let on_conflict = if alone { OnConflict::Retry } else { OnConflict::Fail };
@@ -178,39 +179,39 @@ impl Database for Tables {
         }
     }
 
-    async fn update_lock(&self, claim: &Claim) -> Result<Option<Reply>> {
-        let request = [Request::Claim(claim.clone())];
+    async fn update_lock(&self, acquire: &AcquireRequest) -> Result<Option<Reply>> {
+        let request = [Request::Acquire(acquire.clone())];
         let rows = self.call(UPDATE_LOCK, self.batch(&request, true).values).await;
         codec::update_reply(rows.and_then(|rows| lines(&rows)), &request, mode_in_use)
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
-        let rows = self.pools.renewals.renew(self.renewal(stakes), stakes).await?;
-        codec::renew_replies(&lines(&rows)?, stakes.len())
+    async fn renew(&self, entries: &[LockEntry]) -> Result<Vec<RenewReply>> {
+        let rows = self.pools.renewals.renew(self.renewal(entries), entries).await?;
+        codec::renew_replies(&lines(&rows)?, entries.len())
     }
 
-    async fn renew_alone(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
-        let call = Call { sql: RENEW_ALONE, ..self.renewal(stakes) };
-        let rows = self.pools.renew_alone(call, stakes).await?;
-        codec::renew_replies(&lines(&rows)?, stakes.len())
+    async fn renew_alone(&self, entries: &[LockEntry]) -> Result<Vec<RenewReply>> {
+        let call = Call { sql: RENEW_ALONE, ..self.renewal(entries) };
+        let rows = self.pools.renew_alone(call, entries).await?;
+        codec::renew_replies(&lines(&rows)?, entries.len())
     }
 
     fn active_owners(&self) -> Option<&ActiveOwners> {
         self.pools.owners.as_ref()
     }
 
-    async fn poll(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
+    async fn poll(&self, entries: &[LockEntry]) -> Result<Vec<RenewReply>> {
         let read = async {
-            let call = Call { sql: POLL, ..self.renewal(stakes) };
-            optional(self.pools.renewals.renew(call, stakes).await.map_err(Error::from))
+            let call = Call { sql: POLL, ..self.renewal(entries) };
+            optional(self.pools.renewals.renew(call, entries).await.map_err(Error::from))
         };
         let rows = self.poll_routine.call(read).await?.ok_or_else(cannot_poll)?;
-        codec::renew_replies(&lines(&rows)?, stakes.len())
+        codec::renew_replies(&lines(&rows)?, entries.len())
     }
 
-    async fn note(&self, stake: &Stake, record: &Record) -> Result<bool> {
-        let name = Value::Bytes(self.name(&stake.key).into_bytes());
-        let values = vec![name, Value::Bytes(owner_bytes(stake.owner)), Value::Bytes(record.0.clone())];
+    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<bool> {
+        let name = Value::Bytes(self.name(&entry.key).into_bytes());
+        let values = vec![name, Value::Bytes(owner_bytes(entry.owner)), Value::Bytes(record.0.clone())];
         Ok(codec::single_number(&self.call(NOTE, values).await?)? > 0)
     }
 
@@ -246,8 +247,8 @@ impl Database for Tables {
         Ok(codec::duration(codec::single_number(&self.call(sql, Vec::new()).await?)?))
     }
 
-    fn on_doubt(&self, doubt: Doubt) {
-        self.pools.requests.driver.server.events.register(doubt);
+    fn on_doubt(&self, hints: LossHints) {
+        self.pools.requests.driver.server.events.register(hints);
     }
 }
 

@@ -5,19 +5,19 @@
 
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::contract::permits::PORTABLE_PERMITS;
-use crate::contract::{Claim, Mode};
+use crate::contract::{AcquireRequest, Mode};
 use crate::engine_common::batch::Database;
 
 /// Fails if the true total has room for a blocked request, and the stored one has none.
-pub(super) async fn check_blocked(database: &impl Database, claim: &Claim) -> Result<()> {
-    let Mode::Permits { take, of } = claim.mode else { return Ok(()) };
+pub(super) async fn check_blocked(database: &impl Database, request: &AcquireRequest) -> Result<()> {
+    let Mode::Permits { take, of } = request.mode else { return Ok(()) };
     if of <= PORTABLE_PERMITS {
         return Ok(());
     }
     // Waiting is safe, so a failed read rejects nothing.
-    let Ok(snapshot) = database.look(&claim.key).await else { return Ok(()) };
-    let is_granted = snapshot.holders.iter().any(|holder| holder.owner == Some(claim.owner));
-    let is_behind_a_waiter = snapshot.waiters.first().is_some_and(|first| *first != claim.owner);
+    let Ok(snapshot) = database.look(&request.key).await else { return Ok(()) };
+    let is_granted = snapshot.holders.iter().any(|holder| holder.owner == Some(request.owner));
+    let is_behind_a_waiter = snapshot.waiters.first().is_some_and(|first| *first != request.owner);
     if snapshot.holders.is_empty() || is_granted || is_behind_a_waiter {
         return Ok(());
     }
@@ -34,5 +34,5 @@ pub(super) async fn check_blocked(database: &impl Database, claim: &Claim) -> Re
     let error =
         Error::new(ErrorKind::Invalid, what).advice("count in a larger unit, such as KiB instead of bytes");
     // The caller must remove the queue entry.
-    Err(if claim.join { error.maybe() } else { error })
+    Err(if request.join { error.maybe() } else { error })
 }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio_postgres::types::{ToSql, Type};
 
 use super::options::Options;
-use crate::contract::Stake;
+use crate::contract::LockEntry;
 use crate::engine_common::batch::Request;
 use crate::engine_common::sql::codec::renewal_verdict::{LOST, WAITS};
 use crate::engine_common::sql::codec::{Arguments, micros, owner_bytes};
@@ -97,26 +97,26 @@ impl Statements {
         self.call(text, Vec::new())
     }
 
-    pub(super) fn renew(&self, stakes: &[Stake]) -> Call {
-        self.call("select * from @.renew($1,$2,$3,$4)", self.renewal_values(stakes))
+    pub(super) fn renew(&self, entries: &[LockEntry]) -> Call {
+        self.call("select * from @.renew($1,$2,$3,$4)", self.renewal_values(entries))
     }
 
-    /// Builds the renewal of one key's stakes, which waits for that key's row.
-    pub(super) fn renew_alone(&self, stakes: &[Stake]) -> Call {
-        self.call("select * from @.renew_alone($1,$2,$3,$4)", self.renewal_values(stakes))
+    /// Builds the renewal of one key's entries, which waits for that key's row.
+    pub(super) fn renew_alone(&self, entries: &[LockEntry]) -> Call {
+        self.call("select * from @.renew_alone($1,$2,$3,$4)", self.renewal_values(entries))
     }
 
-    fn renewal_values(&self, stakes: &[Stake]) -> Vec<Value> {
+    fn renewal_values(&self, entries: &[LockEntry]) -> Vec<Value> {
         vec![
             value(self.channel.clone(), Type::TEXT),
-            array(stakes, |stake| self.options.row(&stake.key), Type::TEXT_ARRAY),
-            array(stakes, |stake| owner_bytes(stake.owner), Type::BYTEA_ARRAY),
-            array(stakes, |stake| micros(stake.term), Type::INT8_ARRAY),
+            array(entries, |entry| self.options.row(&entry.key), Type::TEXT_ARRAY),
+            array(entries, |entry| owner_bytes(entry.owner), Type::BYTEA_ARRAY),
+            array(entries, |entry| micros(entry.term), Type::INT8_ARRAY),
         ]
     }
 
     /// Builds a query for the positions of queue entries, whose reply has the format of a renewal's.
-    pub(super) fn poll(&self, stakes: &[Stake]) -> Call {
+    pub(super) fn poll(&self, entries: &[LockEntry]) -> Call {
         let text = format!(
             "select request.at, case when entry.seq is null then {LOST} else {WAITS} end, null, \
                  @.before(entry.key, entry.seq, @.clock()), null, null \
@@ -124,8 +124,8 @@ impl Statements {
              left join @.places entry on entry.key = request.key and entry.owner = request.owner"
         );
         let values = vec![
-            array(stakes, |stake| self.options.row(&stake.key), Type::TEXT_ARRAY),
-            array(stakes, |stake| owner_bytes(stake.owner), Type::BYTEA_ARRAY),
+            array(entries, |entry| self.options.row(&entry.key), Type::TEXT_ARRAY),
+            array(entries, |entry| owner_bytes(entry.owner), Type::BYTEA_ARRAY),
         ];
         self.call(&text, values)
     }

@@ -14,7 +14,8 @@ use crate::base::error::Result;
 use crate::base::guarantees::{Guarantees, Wakes};
 use crate::base::key::Key;
 use crate::contract::{
-    Claim, Cursor, Doubt, Mode, Page, PrunePage, RateReply, RateRequest, Record, RecordPage, Stake,
+    AcquireRequest, Cursor, LockEntry, LossHints, Mode, Page, PrunePage, RateReply, RateRequest, Record,
+    RecordPage,
 };
 use crate::engine_common::batch::{ActiveOwners, Capacity, Database, RenewReply, Reply, Request, Snapshot};
 use crate::engine_common::renewal_check::RenewalCheck;
@@ -99,7 +100,7 @@ impl Database for Tables {
     }
 
     async fn execute(&self, requests: &[Request], alone: bool) -> Result<Vec<Reply>> {
-        if requests.iter().any(|request| matches!(request, Request::Claim(_))) {
+        if requests.iter().any(|request| matches!(request, Request::Acquire(_))) {
             self.check_renewals().await?;
         }
         let on_conflict = if alone { OnConflict::Retry } else { OnConflict::Fail };
@@ -109,39 +110,39 @@ impl Database for Tables {
         }
     }
 
-    async fn check_blocked(&self, claim: &Claim) -> Result<()> {
-        permits::check_blocked(self, claim).await
+    async fn check_blocked(&self, request: &AcquireRequest) -> Result<()> {
+        permits::check_blocked(self, request).await
     }
 
-    async fn update_lock(&self, claim: &Claim) -> Result<Option<Reply>> {
-        let request = [Request::Claim(claim.clone())];
+    async fn update_lock(&self, acquire: &AcquireRequest) -> Result<Option<Reply>> {
+        let request = [Request::Acquire(acquire.clone())];
         codec::update_reply(self.call(self.statements.update_lock(&request)).await, &request, mode_in_use)
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
-        let rows = self.pools.renewals.renew(self.statements.renew(stakes), stakes).await?;
-        codec::renew_replies(&rows, stakes.len())
+    async fn renew(&self, entries: &[LockEntry]) -> Result<Vec<RenewReply>> {
+        let rows = self.pools.renewals.renew(self.statements.renew(entries), entries).await?;
+        codec::renew_replies(&rows, entries.len())
     }
 
-    async fn renew_alone(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
-        let call = self.statements.renew_alone(stakes);
-        let rows = self.pools.renew_alone(call, stakes).await?;
-        codec::renew_replies(&rows, stakes.len())
+    async fn renew_alone(&self, entries: &[LockEntry]) -> Result<Vec<RenewReply>> {
+        let call = self.statements.renew_alone(entries);
+        let rows = self.pools.renew_alone(call, entries).await?;
+        codec::renew_replies(&rows, entries.len())
     }
 
     fn active_owners(&self) -> Option<&ActiveOwners> {
         self.pools.owners.as_ref()
     }
 
-    async fn poll(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
-        let rows = self.pools.renewals.renew(self.statements.poll(stakes), stakes).await?;
-        codec::renew_replies(&rows, stakes.len())
+    async fn poll(&self, entries: &[LockEntry]) -> Result<Vec<RenewReply>> {
+        let rows = self.pools.renewals.renew(self.statements.poll(entries), entries).await?;
+        codec::renew_replies(&rows, entries.len())
     }
 
-    async fn note(&self, stake: &Stake, record: &Record) -> Result<bool> {
+    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<bool> {
         let values = vec![
-            value(self.statements.options.row(&stake.key), Type::TEXT),
-            value(owner_bytes(stake.owner), Type::BYTEA),
+            value(self.statements.options.row(&entry.key), Type::TEXT),
+            value(owner_bytes(entry.owner), Type::BYTEA),
             value(record.0.clone(), Type::BYTEA),
         ];
         let rows = self.call(self.statements.call("select @.note($1,$2,$3)", values)).await?;
@@ -183,8 +184,8 @@ impl Database for Tables {
         Ok(codec::duration(codec::single_number(&rows)?))
     }
 
-    fn on_doubt(&self, doubt: Doubt) {
-        self.pools.requests.driver.server.events.register(doubt);
+    fn on_doubt(&self, hints: LossHints) {
+        self.pools.requests.driver.server.events.register(hints);
     }
 }
 

@@ -49,7 +49,7 @@ use self::lock::names::{self, Names};
 use self::lock::replies::{
     self, Blocker, FOREIGN_POLL, FastPath, Reply, parse_fast_path, parse_reply, parse_view,
 };
-use self::lock::requests::{self, ClaimKind, Entry};
+use self::lock::requests::{self, AcquireKind, Entry};
 use self::lock::value;
 use self::options::Deployment;
 pub use self::options::{DEFAULT_REQUEST_LIMIT, Options};
@@ -64,8 +64,8 @@ use crate::base::time::drift;
 use crate::contract::events::{EventSender, StoreEvent};
 use crate::contract::update::not_held;
 use crate::contract::{
-    Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, RateReply, RateRequest, Record,
-    RecordPage, Released, Renewed, Stake, View, Wake, update,
+    AcquireRequest, Answer, Busy, Cursor, Engine, Grant, LockEntry, LossHints, Mode, Page, PrunePage,
+    RateReply, RateRequest, Record, RecordPage, Released, Renewed, View, Wake, update,
 };
 pub use crate::engine_common::credentials::Credentials;
 use crate::engine_common::driver::Waiters;
@@ -238,53 +238,59 @@ impl Redis {
     }
 
     /// Acquires a key on the server, without waiting for replicas. An exclusive request tries the fast path first.
-    async fn claim_on_server(&self, claim: &Claim) -> Result<Answer> {
-        let names = self.names(&claim.key)?;
-        if claim.mode != Mode::Exclusive {
-            return Box::pin(self.claim_by_script(claim, names, ClaimKind::Ordinary)).await;
+    async fn claim_on_server(&self, acquire: &AcquireRequest) -> Result<Answer> {
+        let names = self.names(&acquire.key)?;
+        if acquire.mode != Mode::Exclusive {
+            return Box::pin(self.claim_by_script(acquire, names, AcquireKind::Ordinary)).await;
         }
         let sent = self.background.now();
         let encode = |value: &[&[u8]]| {
-            requests::claim_free(names, claim, value, &self.counter(&names, &self.commands))
+            requests::claim_free(names, acquire, value, &self.counter(&names, &self.commands))
         };
-        let request = value::encode_parts(claim.owner, &self.process, value::unix_ms(), &claim.value, encode);
+        let request =
+            value::encode_parts(acquire.owner, &self.process, value::unix_ms(), &acquire.value, encode);
         let replies = self.commands.request(request).await?;
         let replies = replies.list()?;
         // A server that is out of memory rejects SET even if the owner was handed the lock and only needs its token.
         // The script can still serve that owner.
-        if !claim.join && replies.first().is_some_and(is_out_of_memory) {
-            return Box::pin(self.claim_by_script(claim, names, ClaimKind::Ordinary)).await;
+        if !acquire.join && replies.first().is_some_and(is_out_of_memory) {
+            return Box::pin(self.claim_by_script(acquire, names, AcquireKind::Ordinary)).await;
         }
         let kind = match parse_fast_path(replies)? {
             FastPath::Acquired { raw, bypassed_queue: false } if raw > self.commands.minimum() => {
                 // SET and INCR are separate commands. Only a reply within the TTL proves that INCR ran while the lock
                 // was held, and therefore that every later holder gets a larger token.
-                if self.background.now().since(sent) + drift(claim.term) >= claim.term {
+                if self.background.now().since(sent) + drift(acquire.term) >= acquire.term {
                     let what = "the reply arrived after the requested TTL had passed";
                     return Err(Error::new(ErrorKind::Unavailable, what).maybe().inconclusive());
                 }
                 // An unread handoff message for this owner is now stale, and must not cause this lock to be released.
-                self.mailboxes.accept(claim.owner);
-                return Ok(Answer::Granted(Grant { raw, term: claim.term, made: true }));
+                self.mailboxes.accept(acquire.owner);
+                return Ok(Answer::Granted(Grant { raw, term: acquire.term, made: true }));
             }
-            FastPath::Acquired { .. } => ClaimKind::AfterCreation,
-            FastPath::Occupied => ClaimKind::Ordinary,
+            FastPath::Acquired { .. } => AcquireKind::AfterCreation,
+            FastPath::Occupied => AcquireKind::Ordinary,
         };
-        self.group.events.send(StoreEvent::StepAnswered(claim.owner));
+        self.group.events.send(StoreEvent::StepAnswered(acquire.owner));
         // Boxing keeps the future small on the fast path.
-        Box::pin(self.claim_by_script(claim, names, kind)).await
+        Box::pin(self.claim_by_script(acquire, names, kind)).await
     }
 
     /// Runs the acquire script, for shared and permit modes, for a holder, and whenever the fast path was not enough.
-    async fn claim_by_script(&self, claim: &Claim, names: Names<'_>, kind: ClaimKind) -> Result<Answer> {
-        let value = value::encode(claim.owner, &self.process, value::unix_ms(), &claim.value);
+    async fn claim_by_script(
+        &self,
+        acquire: &AcquireRequest,
+        names: Names<'_>,
+        kind: AcquireKind,
+    ) -> Result<Answer> {
+        let value = value::encode(acquire.owner, &self.process, value::unix_ms(), &acquire.value);
         // The mailbox and the subscription must exist before the request, so that no wakeup is missed.
-        let mailbox = claim.join.then(|| self.mailboxes.register(&claim.key, claim.owner));
+        let mailbox = acquire.join.then(|| self.mailboxes.register(&acquire.key, acquire.owner));
         // Once a step has granted the lock, no later failure is without effect.
-        let mut has_lock = kind == ClaimKind::AfterCreation;
+        let mut has_lock = kind == AcquireKind::AfterCreation;
         let failure = |error: Error, has_lock| if has_lock { error.maybe() } else { error };
-        let channel = if claim.join {
-            let subscribing = self.group.events.step(claim.owner, self.ensure_subscribed(names.slot()));
+        let channel = if acquire.join {
+            let subscribing = self.group.events.step(acquire.owner, self.ensure_subscribed(names.slot()));
             subscribing.await.map_err(|error| failure(error.surely(), has_lock))?
         } else {
             Cow::default()
@@ -292,25 +298,25 @@ impl Redis {
         for attempt in 0..MAX_TOKEN_ATTEMPTS {
             let minimum = self.commands.minimum();
             let kind =
-                if attempt > 0 && kind == ClaimKind::AfterCreation { ClaimKind::Ordinary } else { kind };
+                if attempt > 0 && kind == AcquireKind::AfterCreation { AcquireKind::Ordinary } else { kind };
             let counter = self.counter(&names, &self.commands);
-            let request = requests::claim(names, claim, &value, &counter, &channel, minimum, kind);
+            let request = requests::claim(names, acquire, &value, &counter, &channel, minimum, kind);
             let reply = self.commands.request(request).await.and_then(|reply| parse_reply(&reply));
             match reply.map_err(|error| failure(error, has_lock))? {
                 // The counter was lost between two requests. The next attempt gets a new token while the lock is held.
                 Reply::Granted(grant) if grant.raw <= self.commands.minimum() => has_lock = true,
                 Reply::Granted(grant) => {
-                    self.mailboxes.accept(claim.owner);
+                    self.mailboxes.accept(acquire.owner);
                     return Ok(Answer::Granted(grant));
                 }
                 Reply::Busy(blocker) => {
                     let wake = mailbox.map_or_else(Wake::never, mailboxes::Registration::into_wake);
-                    return Ok(Answer::Busy(self.busy(blocker, claim.term, wake)));
+                    return Ok(Answer::Busy(self.busy(blocker, acquire.term, wake)));
                 }
                 Reply::ModeConflict(mode) => {
-                    admission::check(claim.mode, Some(mode)).map_err(|error| failure(error, has_lock))?;
+                    admission::check(acquire.mode, Some(mode)).map_err(|error| failure(error, has_lock))?;
                 }
-                Reply::Lost if kind == ClaimKind::HolderOnly => return Err(not_held()),
+                Reply::Lost if kind == AcquireKind::HolderOnly => return Err(not_held()),
                 Reply::Kept(_) | Reply::Lost => return Err(unexpected(&[])),
             }
         }
@@ -380,49 +386,49 @@ impl driver::Driver for Redis {
     }
 
     /// With `min_replicas`, a grant counts only after the replicas have acknowledged it.
-    async fn claim(&self, claim: &Claim) -> Result<Answer> {
+    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
         let server_changes = self.group.server_changes();
-        let answer = self.claim_on_server(claim).await?;
+        let answer = self.claim_on_server(request).await?;
         let Answer::Granted(grant) = answer else { return Ok(answer) };
         if self.acks.is_some() {
             // Boxing keeps the future small for clients that need no acknowledgment.
-            Box::pin(self.confirm_grant(claim, grant, server_changes)).await?;
+            Box::pin(self.confirm_grant(request, grant, server_changes)).await?;
         }
         Ok(answer)
     }
 
-    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
-        self.mailboxes.check_not_finished(stake)?;
+    async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
+        self.mailboxes.check_not_finished(entry)?;
         let server_changes = self.group.server_changes();
-        let claim = update::as_claim(stake, value);
-        let answer = self.claim_by_script(&claim, self.names(&stake.key)?, ClaimKind::HolderOnly).await?;
+        let request = update::as_request(entry, value);
+        let answer = self.claim_by_script(&request, self.names(&entry.key)?, AcquireKind::HolderOnly).await?;
         let grant = update::grant_of(answer)?;
-        self.await_replicas(server_changes, &stake.key).await.map_err(Error::maybe)?;
+        self.await_replicas(server_changes, &entry.key).await.map_err(Error::maybe)?;
         Ok(grant)
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
-        self.renewals.send(|connection| self.renew_on(connection, stakes)).await
+    async fn renew(&self, entries: &[LockEntry]) -> Result<Vec<Renewed>> {
+        self.renewals.send(|connection| self.renew_on(connection, entries)).await
     }
 
-    async fn release(&self, stake: &Stake) -> Result<Released> {
-        let names = self.names(&stake.key)?;
+    async fn release(&self, entry: &LockEntry) -> Result<Released> {
+        let names = self.names(&entry.key)?;
         let counter = self.counter(&names, &self.commands);
-        let request = requests::release(names, stake.owner, &counter, Entry::of(stake));
+        let request = requests::release(names, entry.owner, &counter, Entry::of(entry));
         let answered = self.commands.request(request);
         // The mailbox is removed only after the release is enqueued. A handoff without a mailbox is released
         // automatically, and if that release came first, this one would report the lock as lost.
-        self.mailboxes.finish(stake.owner);
+        self.mailboxes.finish(entry.owner);
         Ok(if was_held(&answered.await?)? { Released::Released } else { Released::WasLost })
     }
 
-    async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        let names = self.names(&stake.key)?;
+    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+        let names = self.names(&entry.key)?;
         let server_changes = self.group.server_changes();
-        if !was_held(&self.commands.request(requests::note(names, stake.owner, &record.0)).await?)? {
+        if !was_held(&self.commands.request(requests::note(names, entry.owner, &record.0)).await?)? {
             return Err(not_held());
         }
-        self.await_replicas(server_changes, &stake.key).await.map_err(Error::maybe)
+        self.await_replicas(server_changes, &entry.key).await.map_err(Error::maybe)
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
@@ -477,7 +483,7 @@ impl driver::Driver for Redis {
         self.commands.request(Request::command(&[b"TIME"])).await?.time()
     }
 
-    fn on_doubt(&self, doubt: Doubt) {
-        self.group.events.register(doubt);
+    fn on_doubt(&self, hints: LossHints) {
+        self.group.events.register(hints);
     }
 }

@@ -11,7 +11,7 @@ use super::lock::scripts::RENEW;
 use super::resp::{Encoder, Value};
 use super::server_error::{is_no_script, unexpected};
 use crate::base::error::Result;
-use crate::contract::{Renewed, Stake};
+use crate::contract::{LockEntry, Renewed};
 
 /// The maximum number of renewals in one request.
 const MAX_RENEWALS_PER_REQUEST: usize = 256;
@@ -26,14 +26,18 @@ enum ScriptForm {
 }
 
 impl Redis {
-    /// Returns one reply per stake, or an error if the connection has failed.
-    pub(super) async fn renew_on(&self, connection: &Connection, stakes: &[Stake]) -> Result<Vec<Renewed>> {
+    /// Returns one reply per entry, or an error if the connection has failed.
+    pub(super) async fn renew_on(
+        &self,
+        connection: &Connection,
+        entries: &[LockEntry],
+    ) -> Result<Vec<Renewed>> {
         if self.is_cluster_node() {
             connection.ensure_repl_id().await?;
         }
         let server_changes = self.group.server_changes();
         let sent = self.background.now();
-        let mut renewed = self.renew_on_server(connection, stakes).await?;
+        let mut renewed = self.renew_on_server(connection, entries).await?;
         let latency = self.background.now().since(sent);
         if self.renewals.is_spare(connection) {
             self.commands.check_socket();
@@ -42,7 +46,7 @@ impl Redis {
         // If replicas do not acknowledge a renewal in time, its outcome is unknown, and the lease is not extended.
         if let Some(at) = renewed.iter().position(is_kept)
             && let Err(error) =
-                self.confirm_renewal(connection, latency, server_changes, &stakes[at].key).await
+                self.confirm_renewal(connection, latency, server_changes, &entries[at].key).await
         {
             for kept in renewed.iter_mut().filter(|renewed| is_kept(renewed)) {
                 *kept = Renewed::Unknown(error.clone());
@@ -52,9 +56,9 @@ impl Redis {
     }
 
     /// Renews without waiting for replicas.
-    async fn renew_on_server(&self, connection: &Connection, stakes: &[Stake]) -> Result<Vec<Renewed>> {
+    async fn renew_on_server(&self, connection: &Connection, entries: &[LockEntry]) -> Result<Vec<Renewed>> {
         let valid: Vec<_> =
-            stakes.iter().filter_map(|stake| Some((stake, self.names(&stake.key).ok()?))).collect();
+            entries.iter().filter_map(|entry| Some((entry, self.names(&entry.key).ok()?))).collect();
         let mut answers = Vec::with_capacity(valid.len());
         for round in valid.chunks(MAX_RENEWALS_PER_REQUEST * MAX_RENEWAL_REQUESTS_IN_FLIGHT) {
             let chunks = round.chunks(MAX_RENEWALS_PER_REQUEST);
@@ -67,10 +71,10 @@ impl Redis {
         let mut answers = answers.into_iter();
         let mut answer =
             |key| self.names(key).and_then(|_| answers.next().unwrap_or_else(|| Err(unexpected(&[]))));
-        Ok(stakes.iter().map(|stake| self.renewed(stake, answer(&stake.key))).collect())
+        Ok(entries.iter().map(|entry| self.renewed(entry, answer(&entry.key))).collect())
     }
 
-    async fn renew_batch(&self, connection: &Connection, batch: &[(&Stake, Names<'_>)]) -> Result<Value> {
+    async fn renew_batch(&self, connection: &Connection, batch: &[(&LockEntry, Names<'_>)]) -> Result<Value> {
         let replies = connection.request(self.renewal_request(connection, batch, ScriptForm::Hash)).await?;
         if !replies.list()?.iter().any(is_no_script) {
             return Ok(replies);
@@ -84,32 +88,32 @@ impl Redis {
     fn renewal_request(
         &self,
         connection: &Connection,
-        stakes: &[(&Stake, Names<'_>)],
+        entries: &[(&LockEntry, Names<'_>)],
         script: ScriptForm,
     ) -> Request {
-        let mut out = Encoder::with_capacity(stakes.len() * 400);
+        let mut out = Encoder::with_capacity(entries.len() * 400);
         let mut repl_id = None;
-        for (stake, names) in stakes {
+        for (entry, names) in entries {
             let counter = self.counter(names, connection);
             repl_id = counter.repl_id;
-            requests::renew(&mut out, *names, stake, &counter);
+            requests::renew(&mut out, *names, entry, &counter);
         }
         let bytes = match script {
             ScriptForm::Hash => out.into_bytes(),
             ScriptForm::Source => RENEW.with_source(&out.into_bytes()),
         };
-        Request { repl_id, ..Request::several(bytes, stakes.len()) }.into_renewal()
+        Request { repl_id, ..Request::several(bytes, entries.len()) }.into_renewal()
     }
 
-    fn renewed(&self, stake: &Stake, answer: Result<Reply>) -> Renewed {
+    fn renewed(&self, entry: &LockEntry, answer: Result<Reply>) -> Renewed {
         match answer {
             Ok(Reply::Kept(ttl)) => Renewed::Kept(ttl),
             Ok(Reply::Busy(blocker)) => {
-                let wake = self.mailboxes.listen_again(stake.owner);
-                Renewed::Waiting(self.busy(blocker, stake.term, wake))
+                let wake = self.mailboxes.listen_again(entry.owner);
+                Renewed::Waiting(self.busy(blocker, entry.term, wake))
             }
             Ok(Reply::Lost) => {
-                self.mailboxes.entry_lost(stake.owner);
+                self.mailboxes.entry_lost(entry.owner);
                 Renewed::Lost
             }
             Ok(Reply::Granted(_) | Reply::ModeConflict(_)) => Renewed::Unknown(unexpected(&[])),

@@ -33,7 +33,7 @@ use crate::base::error::{Error, ErrorKind, Result, closed};
 use crate::base::key::Key;
 use crate::base::time::millis;
 use crate::contract::interest::Interest;
-use crate::contract::{Claim, Engine, Grant};
+use crate::contract::{AcquireRequest, Engine, Grant};
 
 /// A caller that waits for the end of a round.
 struct Waiter {
@@ -141,12 +141,17 @@ impl Redis {
     }
 
     /// Waits until replicas have a grant, and undoes the grant if they do not acknowledge it in time.
-    pub(super) async fn confirm_grant(&self, claim: &Claim, grant: Grant, server_changes: u64) -> Result<()> {
-        let Err(error) = self.await_replicas(server_changes, &claim.key).await else { return Ok(()) };
+    pub(super) async fn confirm_grant(
+        &self,
+        request: &AcquireRequest,
+        grant: Grant,
+        server_changes: u64,
+    ) -> Result<()> {
+        let Err(error) = self.await_replicas(server_changes, &request.key).await else { return Ok(()) };
         // A lock that existed before this request must not be released. If the server has changed, the former primary
         // may still have the grant.
         let undone = grant.made
-            && self.release(&claim.stake()).await.is_ok()
+            && self.release(&request.lock_entry()).await.is_ok()
             && self.group.server_changes() == server_changes;
         if undone {
             // The owner is finished, so the error must not carry a hint that makes a cluster repeat the request.

@@ -49,8 +49,8 @@ use crate::base::unpoisoned::Mutex;
 use crate::contract::interest::Interest;
 use crate::contract::update::not_held;
 use crate::contract::{
-    Answer, Busy, Claim, Cursor, Engine, Grant, Page, PrunePage, RateReply, RateRequest, Record, RecordPage,
-    Released, Renewed, Stake, View, Wake, update,
+    AcquireRequest, Answer, Busy, Cursor, Engine, Grant, LockEntry, Page, PrunePage, RateReply, RateRequest,
+    Record, RecordPage, Released, Renewed, View, Wake, update,
 };
 use crate::engine_common::driver;
 use crate::engine_common::driver::Waiters;
@@ -191,21 +191,25 @@ impl Sqlite {
     }
 
     /// Renews each lock for its `lifetime`, and refreshes the queue entries.
-    async fn renew_for(&self, stakes: &[Stake], lifetime: fn(&Stake) -> Duration) -> Result<Vec<Renewed>> {
-        let request = stakes.to_vec();
+    async fn renew_for(
+        &self,
+        entries: &[LockEntry],
+        lifetime: fn(&LockEntry) -> Duration,
+    ) -> Result<Vec<Renewed>> {
+        let request = entries.to_vec();
         let renew = move |transaction: &mut Transaction<'_>| {
-            request.iter().map(|stake| transaction.renew(stake, lifetime(stake))).collect::<Step<Vec<_>>>()
+            request.iter().map(|entry| transaction.renew(entry, lifetime(entry))).collect::<Step<Vec<_>>>()
         };
         let answers = self.submit(Priority::Renewal, renew).await?;
-        let track = |(stake, (renewed, blockers)): (&Stake, _)| {
+        let track = |(entry, (renewed, blockers)): (&LockEntry, _)| {
             match &renewed {
-                Renewed::Waiting(_) => self.shared.watch(stake.owner, blockers),
-                Renewed::Lost => self.shared.forget(stake.owner),
+                Renewed::Waiting(_) => self.shared.watch(entry.owner, blockers),
+                Renewed::Lost => self.shared.forget(entry.owner),
                 Renewed::Kept(_) | Renewed::Unknown(_) => {}
             }
             renewed
         };
-        Ok(stakes.iter().zip(answers).map(track).collect())
+        Ok(entries.iter().zip(answers).map(track).collect())
     }
 
     /// Sends a request to the worker thread and waits for its reply. Dropping the future does not cancel the request.
@@ -323,10 +327,10 @@ impl driver::Driver for Sqlite {
         Guarantees { longest_term: self.max_ttl, ..guarantees() }
     }
 
-    async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        let mailbox = claim.join.then(|| self.shared.register(&claim.key, claim.owner));
-        let request = claim.clone();
-        let owner = claim.owner;
+    async fn claim(&self, acquire: &AcquireRequest) -> Result<Answer> {
+        let mailbox = acquire.join.then(|| self.shared.register(&acquire.key, acquire.owner));
+        let request = acquire.clone();
+        let owner = acquire.owner;
         let shared = self.shared.clone();
         let work = move |transaction: &mut Transaction<'_>| {
             // The check is inside the transaction, so another client's cleanup runs entirely before or after this
@@ -356,26 +360,26 @@ impl driver::Driver for Sqlite {
     }
 
     /// The new token protects the lock from the release of an unwanted handoff, which compares the handoff's token.
-    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
-        let request = update::as_claim(stake, value);
+    async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
+        let request = update::as_request(entry, value);
         let grant =
             self.submit(Priority::Normal, move |transaction| transaction.update_lock(&request)).await?;
-        self.shared.forget(stake.owner);
+        self.shared.forget(entry.owner);
         grant.ok_or_else(not_held)
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
+    async fn renew(&self, entries: &[LockEntry]) -> Result<Vec<Renewed>> {
         // The engine detects a client's death directly, so a renewed lock need not expire, and a suspended machine
         // keeps its locks. `max_ttl` does not apply here, because it limits only the TTL that a client may request.
-        self.renew_for(stakes, |_| MAX_TTL).await
+        self.renew_for(entries, |_| MAX_TTL).await
     }
 
-    async fn renew_once(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
-        self.renew_for(stakes, |stake| stake.term).await
+    async fn renew_once(&self, entries: &[LockEntry]) -> Result<Vec<Renewed>> {
+        self.renew_for(entries, |entry| entry.term).await
     }
 
-    async fn release(&self, stake: &Stake) -> Result<Released> {
-        let request = stake.clone();
+    async fn release(&self, entry: &LockEntry) -> Result<Released> {
+        let request = entry.clone();
         let shared = self.shared.clone();
         let release = move |transaction: &mut Transaction<'_>| {
             // The waiter must not be forgotten earlier. A grant to an unknown owner is released immediately, and this
@@ -386,8 +390,8 @@ impl driver::Driver for Sqlite {
         self.submit(Priority::Normal, release).await
     }
 
-    async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        let request = stake.clone();
+    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+        let request = entry.clone();
         let record = record.clone();
         self.submit(Priority::Normal, move |transaction| transaction.note(&request, &record)).await?;
         self.flush_log().await.map_err(Error::maybe)

@@ -85,10 +85,10 @@ impl Fixture {
         Sqlite::start(Boot(boot.into()), options, &self.background).await.unwrap()
     }
 
-    fn claim(&self) -> Claim {
+    fn claim(&self) -> AcquireRequest {
         let key = Key::new("a/key").unwrap();
         let owner = self.background.owner();
-        Claim { key, owner, mode: Mode::Exclusive, term: LONG, value: Vec::new(), join: false }
+        AcquireRequest { key, owner, mode: Mode::Exclusive, term: LONG, value: Vec::new(), join: false }
     }
 
     /// Deletes the database as a user's cleanup would.
@@ -99,15 +99,15 @@ impl Fixture {
     }
 }
 
-async fn granted(engine: &Sqlite, claim: &Claim) -> Grant {
-    match engine.claim(claim).await {
+async fn granted(engine: &Sqlite, request: &AcquireRequest) -> Grant {
+    match engine.claim(request).await {
         Ok(Answer::Granted(grant)) => grant,
         other => panic!("{other:?}"),
     }
 }
 
-async fn is_busy(engine: &Sqlite, claim: &Claim) -> bool {
-    matches!(engine.claim(claim).await, Ok(Answer::Busy(_)))
+async fn is_busy(engine: &Sqlite, request: &AcquireRequest) -> bool {
+    matches!(engine.claim(request).await, Ok(Answer::Busy(_)))
 }
 
 #[tokio::test]
@@ -117,15 +117,15 @@ async fn r1_ttls_elapse_while_the_machine_is_suspended() {
     let holder = Tenure::with_background(engine.clone(), fixture.background.clone());
     let lease = holder.mutex("a/key").ttl(LONG).acquire().await.unwrap();
     let other = fixture.open().await;
-    let claim = fixture.claim();
+    let request = fixture.claim();
     // Less than a third of the TTL passes, so no renewal is due yet.
     fixture.clock.sleep(LONG / 4);
     assert!(lease.is_held());
-    assert!(is_busy(&other, &claim).await);
+    assert!(is_busy(&other, &request).await);
     // The renewer is suspended too, so the lease is not renewed in time.
     fixture.clock.sleep(LONG);
     assert!(!lease.is_held(), "valid after its term");
-    let next = granted(&other, &claim).await;
+    let next = granted(&other, &request).await;
     assert!(next.raw > lease.token().raw());
     assert_eq!(tokio::time::timeout(LONG / 10, lease.lost()).await.unwrap(), LossCause::Expired);
 }
@@ -136,10 +136,10 @@ async fn max_ttl_bounds_claims_but_not_what_was_renewed() {
     let options = Options { max_ttl: LONG, ..Options::at(fixture.path()) };
     let engine = Sqlite::connect(options, &fixture.background).await.unwrap();
     let held = fixture.claim();
-    let error = engine.claim(&Claim { term: LONG * 2, ..fixture.claim() }).await.unwrap_err();
+    let error = engine.claim(&AcquireRequest { term: LONG * 2, ..fixture.claim() }).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
     granted(&engine, &held).await;
-    assert!(matches!(engine.renew(&[held.stake()]).await[..], [Renewed::Kept(_)]));
+    assert!(matches!(engine.renew(&[held.lock_entry()]).await[..], [Renewed::Kept(_)]));
     fixture.clock.sleep(LONG * 2);
     assert!(is_busy(&engine, &fixture.claim()).await, "a suspended machine lost its lock");
 }
@@ -185,7 +185,8 @@ async fn a_key_is_listed_whose_live_holder_comes_after_many_expired_or_dead_ones
     let engine = fixture.open().await;
     let keys = ["dead", "expired"].map(|name| Key::new(name).unwrap());
     for key in keys.clone() {
-        let last = Claim { key, owner: Owner::from_id(u128::MAX), mode: Mode::Shared, ..fixture.claim() };
+        let last =
+            AcquireRequest { key, owner: Owner::from_id(u128::MAX), mode: Mode::Shared, ..fixture.claim() };
         granted(&engine, &last).await;
     }
     // No process has locked the file of client 0, so it is dead. Client 1 has no file, so only its expiry times count.
@@ -211,8 +212,8 @@ async fn containers_with_boot_ids_of_their_own_share_a_file() {
         granted(&engine, &held).await;
         let other = fixture.open_in(&round.to_string()).await;
         assert!(is_busy(&other, &fixture.claim()).await, "two hold in round {round}");
-        assert!(matches!(engine.renew(&[held.stake()]).await[..], [Renewed::Kept(_)]));
-        assert_eq!(engine.release(&held.stake()).await.unwrap(), Released::Released);
+        assert!(matches!(engine.renew(&[held.lock_entry()]).await[..], [Renewed::Kept(_)]));
+        assert_eq!(engine.release(&held.lock_entry()).await.unwrap(), Released::Released);
         engine = other;
     }
 }
@@ -223,11 +224,11 @@ async fn r6_numbers_grow_whatever_becomes_of_the_file() {
     let mut last = 0;
     let mut engine = fixture.open().await;
     for round in 0..12 {
-        let claim = fixture.claim();
-        let raw = granted(&engine, &claim).await.raw;
+        let request = fixture.claim();
+        let raw = granted(&engine, &request).await.raw;
         assert!(raw > last, "{raw} after {last} in round {round}");
         last = raw;
-        assert_eq!(engine.release(&claim.stake()).await.unwrap(), Released::Released);
+        assert_eq!(engine.release(&request.lock_entry()).await.unwrap(), Released::Released);
         match round % 4 {
             0 => fixture.delete(),
             1 => std::fs::remove_file(fixture.path()).unwrap(),
@@ -249,12 +250,12 @@ async fn a_deleted_file_is_reported_as_a_loss_and_recreated() {
     let held = fixture.claim();
     let first = granted(&one, &held).await;
     fixture.delete();
-    assert!(matches!(one.renew(&[held.stake()]).await[..], [Renewed::Lost]));
+    assert!(matches!(one.renew(&[held.lock_entry()]).await[..], [Renewed::Lost]));
     let next = fixture.claim();
     assert!(granted(&two, &next).await.raw > first.raw);
     // Both clients see the same new file.
     assert!(is_busy(&one, &held).await);
-    assert_eq!(one.release(&next.stake()).await.unwrap(), Released::Released);
+    assert_eq!(one.release(&next.lock_entry()).await.unwrap(), Released::Released);
 }
 
 #[tokio::test(start_paused = true)]
@@ -283,27 +284,27 @@ async fn r16_a_renewal_passes_claims_that_wait() {
     let slow = fixture.after("BEGIN IMMEDIATE");
     // Tasks resume in the order of their replies, however slow the machine is.
     let answered = Arc::new(AtomicUsize::new(0));
-    let mut claims = Vec::new();
+    let mut requests = Vec::new();
     for number in 0..600 {
         let engine = engine.clone();
         let key = Key::new(format!("behind/{number}")).unwrap();
-        let claim = Claim { key, ..fixture.claim() };
+        let request = AcquireRequest { key, ..fixture.claim() };
         let answered = answered.clone();
-        claims.push(tokio::spawn(async move {
-            let _ = engine.claim(&claim).await;
+        requests.push(tokio::spawn(async move {
+            let _ = engine.claim(&request).await;
             answered.fetch_add(1, Ordering::Relaxed);
         }));
     }
     tokio::task::yield_now().await;
     let renewal = tokio::spawn(async move {
-        let stakes = [held.stake()];
+        let entries = [held.lock_entry()];
         let go_on = async move { slow.execute_batch("ROLLBACK").unwrap() };
-        let (renewed, ()) = tokio::join!(biased; engine.renew(&stakes), go_on);
+        let (renewed, ()) = tokio::join!(biased; engine.renew(&entries), go_on);
         assert!(matches!(renewed[..], [Renewed::Kept(_)]), "{renewed:?}");
         answered.load(Ordering::Relaxed)
     });
     assert!(renewal.await.unwrap() < 600, "the renewal came after all claims");
-    try_join_all(claims).await.unwrap();
+    try_join_all(requests).await.unwrap();
 }
 
 #[tokio::test]
@@ -311,14 +312,14 @@ async fn r3_a_request_that_nobody_could_take_up_is_given_up_for_certain() {
     let fixture = Fixture::new();
     let engine = fixture.open().await;
     let slow = fixture.after("BEGIN IMMEDIATE");
-    let claim = fixture.claim();
-    let error = engine.claim(&claim).await.unwrap_err();
+    let request = fixture.claim();
+    let error = engine.claim(&request).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert!(!error.may_have_taken_effect() && error.to_string().contains("could not be written"), "{error}");
     slow.execute_batch("ROLLBACK").unwrap();
     let other = fixture.open().await;
     granted(&other, &fixture.claim()).await;
-    assert_eq!(engine.release(&claim.stake()).await.unwrap(), Released::WasLost);
+    assert_eq!(engine.release(&request.lock_entry()).await.unwrap(), Released::WasLost);
 }
 
 #[tokio::test]
@@ -330,8 +331,8 @@ async fn r16_a_failed_batch_changes_nothing_and_its_requests_are_retried_alone()
     let slow = fixture.after(&format!("{refuse}; BEGIN IMMEDIATE"));
     let asked = ["good", "bad", "well"].map(|key| {
         let engine = engine.clone();
-        let claim = Claim { key: Key::new(key).unwrap(), ..fixture.claim() };
-        tokio::spawn(async move { engine.claim(&claim).await })
+        let request = AcquireRequest { key: Key::new(key).unwrap(), ..fixture.claim() };
+        tokio::spawn(async move { engine.claim(&request).await })
     });
     tokio::time::sleep(Duration::from_millis(20)).await;
     slow.execute_batch("ROLLBACK").unwrap();
@@ -353,14 +354,14 @@ async fn without_the_clients_files_ttls_and_refreshes_decide() {
     let one = fixture.open().await;
     let two = fixture.open().await;
     let held = fixture.claim();
-    let waits = Claim { join: true, ..fixture.claim() };
+    let waits = AcquireRequest { join: true, ..fixture.claim() };
     granted(&one, &held).await;
     let Ok(Answer::Busy(_busy)) = two.claim(&waits).await else { panic!("it is held") };
     std::fs::remove_dir_all(fixture.clients()).unwrap();
-    assert!(matches!(two.renew(&[waits.stake()]).await[..], [Renewed::Waiting(_)]));
-    assert!(matches!(one.renew(&[held.stake()]).await[..], [Renewed::Kept(_)]));
-    assert_eq!(one.release(&held.stake()).await.unwrap(), Released::Released);
-    assert!(matches!(two.renew(&[waits.stake()]).await[..], [Renewed::Kept(_)]));
+    assert!(matches!(two.renew(&[waits.lock_entry()]).await[..], [Renewed::Waiting(_)]));
+    assert!(matches!(one.renew(&[held.lock_entry()]).await[..], [Renewed::Kept(_)]));
+    assert_eq!(one.release(&held.lock_entry()).await.unwrap(), Released::Released);
+    assert!(matches!(two.renew(&[waits.lock_entry()]).await[..], [Renewed::Kept(_)]));
     // A new client recreates the folder.
     assert!(is_busy(&fixture.open().await, &fixture.claim()).await);
 }
@@ -369,29 +370,29 @@ async fn without_the_clients_files_ttls_and_refreshes_decide() {
 async fn the_first_wait_succeeds_after_the_client_directory_was_deleted() {
     let fixture = Fixture::without_time_limits();
     let engine = fixture.open().await;
-    let held = Claim { join: true, ..fixture.claim() };
-    let waits = Claim { join: true, ..fixture.claim() };
+    let held = AcquireRequest { join: true, ..fixture.claim() };
+    let waits = AcquireRequest { join: true, ..fixture.claim() };
     granted(&engine, &held).await;
     assert_eq!(std::fs::read_dir(fixture.clients()).unwrap().count(), 1, "a free lock needs no pipe");
     std::fs::remove_dir_all(fixture.clients()).unwrap();
     let Ok(Answer::Busy(_busy)) = engine.claim(&waits).await else { panic!("it is held") };
-    assert_eq!(engine.release(&held.stake()).await.unwrap(), Released::Released);
-    assert!(matches!(engine.renew(&[waits.stake()]).await[..], [Renewed::Kept(_)]));
+    assert_eq!(engine.release(&held.lock_entry()).await.unwrap(), Released::Released);
+    assert!(matches!(engine.renew(&[waits.lock_entry()]).await[..], [Renewed::Kept(_)]));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_client_with_nothing_left_removes_its_files_though_a_copy_of_its_liveness_is_open() {
     let fixture = Fixture::without_time_limits();
     let engine = fixture.open().await;
-    let claim = Claim { join: true, ..fixture.claim() };
-    granted(&engine, &claim).await;
-    assert!(is_busy(&engine, &Claim { join: true, ..fixture.claim() }).await);
+    let request = AcquireRequest { join: true, ..fixture.claim() };
+    granted(&engine, &request).await;
+    assert!(is_busy(&engine, &AcquireRequest { join: true, ..fixture.claim() }).await);
     let copy = engine.liveness().try_clone_to_owned().unwrap();
     assert_eq!(std::fs::read_dir(fixture.clients()).unwrap().count(), 2);
-    for owner in engine.look(&claim.key).await.unwrap().waiters {
-        let _ = engine.release(&Claim { owner, ..claim.clone() }.stake()).await.unwrap();
+    for owner in engine.look(&request.key).await.unwrap().waiters {
+        let _ = engine.release(&AcquireRequest { owner, ..request.clone() }.lock_entry()).await.unwrap();
     }
-    assert_eq!(engine.release(&claim.stake()).await.unwrap(), Released::Released);
+    assert_eq!(engine.release(&request.lock_entry()).await.unwrap(), Released::Released);
     drop(engine);
     // Dropping the engine waits only briefly for the worker thread, which removes the files.
     let until = Moment::now() + HANG;
@@ -411,8 +412,8 @@ async fn a_claim_that_is_queued_when_the_client_ends_is_not_made() {
     let shared = engine.shared.clone();
     let slow = fixture.after("BEGIN IMMEDIATE");
     let claiming = engine.clone();
-    let claim = fixture.claim();
-    let asked = tokio::spawn(async move { claiming.claim(&claim).await });
+    let request = fixture.claim();
+    let asked = tokio::spawn(async move { claiming.claim(&request).await });
     tokio::time::sleep(Duration::from_millis(20)).await;
     asked.abort();
     assert!(asked.await.unwrap_err().is_cancelled());
@@ -434,7 +435,7 @@ async fn a_pipe_that_was_made_before_something_failed_is_taken_again() {
     let engine = fixture.open().await;
     drop(engine.shared.me.folder.create_pipe(engine.shared.me.id).unwrap());
     let held = fixture.claim();
-    let waits = Claim { join: true, ..fixture.claim() };
+    let waits = AcquireRequest { join: true, ..fixture.claim() };
     granted(&engine, &held).await;
     assert!(is_busy(&engine, &waits).await);
 }
@@ -461,7 +462,7 @@ async fn a_client_that_is_being_made_is_not_taken_for_dead() {
     stop.store(true, Ordering::SeqCst);
     sweeping.join().unwrap();
     let owner = Owner::from_id(1);
-    granted(&engine, &Claim { owner, ..fixture.claim() }).await;
+    granted(&engine, &AcquireRequest { owner, ..fixture.claim() }).await;
     folder.dead().into_iter().for_each(|client| folder.remove(client));
     assert_eq!(std::fs::read_dir(fixture.clients()).unwrap().count(), 1);
 }

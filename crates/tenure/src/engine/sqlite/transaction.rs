@@ -30,7 +30,7 @@ use super::failure::{Step, explain_io};
 use crate::base::error::{Error, ErrorKind};
 use crate::base::key::{Key, Owner, Token};
 use crate::base::time::pushed_term;
-use crate::contract::{Answer, Busy, Claim, Grant, Mode, Released, Renewed, Stake, Wake};
+use crate::contract::{AcquireRequest, Answer, Busy, Grant, LockEntry, Mode, Released, Renewed, Wake};
 use crate::engine_common::admission;
 
 /// The maximum number of clients whose death a waiter watches for. It learns about the others at its next queue
@@ -101,14 +101,14 @@ pub(super) struct Transaction<'a> {
 impl Settled {
     /// Returns whether an acquire request can be granted now. `held` is its owner's current lock, which lets it pass
     /// the queue.
-    fn admits(&self, claim: &Claim, held: Option<&Entry>) -> bool {
-        self.holders.have_room_for(claim.mode, held) && (held.is_some() || self.head.is_none())
+    fn admits(&self, request: &AcquireRequest, held: Option<&Entry>) -> bool {
+        self.holders.have_room_for(request.mode, held) && (held.is_some() || self.head.is_none())
     }
 
     /// Rejects an acquire request whose mode cannot be combined with the mode in which the key is used.
-    fn check(&self, claim: &Claim) -> Result<(), Error> {
+    fn check(&self, request: &AcquireRequest) -> Result<(), Error> {
         let all = self.holders.earliest().iter().chain(&self.head).map(|entry| (entry.owner, entry.mode));
-        admission::check(claim.mode, admission::in_use(all, claim.owner))
+        admission::check(request.mode, admission::in_use(all, request.owner))
     }
 }
 
@@ -255,70 +255,80 @@ impl<'a> Transaction<'a> {
     /// Handles an acquire request. `listen` prepares this client for notifications, and is called only if it must wait.
     pub(super) fn claim(
         &mut self,
-        claim: &Claim,
+        request: &AcquireRequest,
         listen: impl FnOnce() -> io::Result<()>,
     ) -> Step<(Answer, Blockers)> {
-        let mut settled = self.settle(&claim.key)?;
-        let mut held = self.hold_of(&claim.key, &settled.holders, claim.owner)?;
-        if !settled.admits(claim, held.as_ref()) || settled.check(claim).is_err() {
-            settled = self.settle_without_dead_holders(&claim.key)?;
-            held = self.hold_of(&claim.key, &settled.holders, claim.owner)?;
+        let mut settled = self.settle(&request.key)?;
+        let mut held = self.hold_of(&request.key, &settled.holders, request.owner)?;
+        if !settled.admits(request, held.as_ref()) || settled.check(request).is_err() {
+            settled = self.settle_without_dead_holders(&request.key)?;
+            held = self.hold_of(&request.key, &settled.holders, request.owner)?;
         }
-        settled.check(claim)?;
-        if settled.admits(claim, held.as_ref()) {
+        settled.check(request)?;
+        if settled.admits(request, held.as_ref()) {
             let grant = match held {
-                Some(held) => self.claim_again(claim, &held)?,
-                None => self.grant(claim)?,
+                Some(held) => self.claim_again(request, &held)?,
+                None => self.grant(request)?,
             };
             return Ok((Answer::Granted(grant), Vec::new()));
         }
-        if claim.join && held.is_none() {
+        if request.join && held.is_none() {
             let what = "cannot create the notification pipe next to";
             listen().map_err(|error| explain_io(error, what, &self.database.path))?;
         }
         let ahead = match held {
             Some(_) => None,
-            None => self.wait(claim, settled.head.is_some())?,
+            None => self.wait(request, settled.head.is_some())?,
         };
-        let (busy, blockers) = self.busy(&claim.key, &settled.holders, ahead, claim.term)?;
+        let (busy, blockers) = self.busy(&request.key, &settled.holders, ahead, request.term)?;
         Ok((Answer::Busy(busy), blockers))
     }
 
     /// Handles a request that only the current holder may make. Returns `None` if the owner does not hold the key, or
     /// if the new mode does not fit beside the other holders.
-    pub(super) fn update_lock(&mut self, claim: &Claim) -> Step<Option<Grant>> {
-        let settled = self.settle_without_dead_holders(&claim.key)?;
-        let Some(held) = self.hold_of(&claim.key, &settled.holders, claim.owner)? else { return Ok(None) };
-        settled.check(claim)?;
-        settled.admits(claim, Some(&held)).then(|| self.claim_again(claim, &held)).transpose()
+    pub(super) fn update_lock(&mut self, request: &AcquireRequest) -> Step<Option<Grant>> {
+        let settled = self.settle_without_dead_holders(&request.key)?;
+        let Some(held) = self.hold_of(&request.key, &settled.holders, request.owner)? else {
+            return Ok(None);
+        };
+        settled.check(request)?;
+        settled.admits(request, Some(&held)).then(|| self.claim_again(request, &held)).transpose()
     }
 
-    fn grant(&mut self, claim: &Claim) -> Step<Grant> {
+    fn grant(&mut self, request: &AcquireRequest) -> Step<Grant> {
         let held = Entry {
-            owner: claim.owner,
-            mode: claim.mode,
+            owner: request.owner,
+            mode: request.mode,
             client: self.me.id,
-            until: self.after(claim.term),
+            until: self.after(request.term),
             host: self.me.host.clone(),
         };
-        let raw = self.add_hold(&claim.key, &held, &claim.value)?;
-        Ok(Grant { raw, term: claim.term, made: true })
+        let raw = self.add_hold(&request.key, &held, &request.value)?;
+        Ok(Grant { raw, term: request.term, made: true })
     }
 
     /// Handles an acquire request from a current holder, which gets a new value and a new token but keeps its expiry.
     /// If the mode differs, the lock is converted atomically.
-    fn claim_again(&mut self, claim: &Claim, held: &Entry) -> Step<Grant> {
+    fn claim_again(&mut self, request: &AcquireRequest, held: &Entry) -> Step<Grant> {
         let raw = self.mint()?;
-        let (mode, take, total) = mode_numbers(claim.mode);
+        let (mode, take, total) = mode_numbers(request.mode);
         // The column `client` is unchanged, so the lock stays tied to the same process.
         let sql = "UPDATE holds SET mode = ?3, take = ?4, total = ?5, raw = ?6, value = ?7 WHERE key = ?1 AND owner = ?2";
         self.run(
             sql,
-            (claim.key.as_str(), owner_bytes(claim.owner), mode, take, total, number(raw), &claim.value),
+            (
+                request.key.as_str(),
+                owner_bytes(request.owner),
+                mode,
+                take,
+                total,
+                number(raw),
+                &request.value,
+            ),
         )?;
-        self.adjust_sum(&claim.key, take - permits_of(held.mode))?;
+        self.adjust_sum(&request.key, take - permits_of(held.mode))?;
         // A downgrade, or a smaller number of permits, may admit waiters.
-        self.settle(&claim.key)?;
+        self.settle(&request.key)?;
         Ok(Grant { raw, term: duration(held.until - self.now), made: false })
     }
 
@@ -341,13 +351,13 @@ impl<'a> Transaction<'a> {
         Ok((Busy { ahead, wake: Wake::never(), ask_within, holder }, blockers))
     }
 
-    pub(super) fn renew(&mut self, stake: &Stake, lifetime: Duration) -> Step<(Renewed, Blockers)> {
-        let key = &stake.key;
-        let owner = stake.owner;
+    pub(super) fn renew(&mut self, lock_entry: &LockEntry, lifetime: Duration) -> Step<(Renewed, Blockers)> {
+        let key = &lock_entry.key;
+        let owner = lock_entry.owner;
         if let Some(left) = self.extend(key, owner, lifetime)? {
             return Ok((Renewed::Kept(left), Vec::new()));
         }
-        let Some(seq) = self.refresh_waiter(key, owner, stake.term)? else {
+        let Some(seq) = self.refresh_waiter(key, owner, lock_entry.term)? else {
             return Ok((Renewed::Lost, Vec::new()));
         };
         let settled = self.settle_without_dead_holders(key)?;
@@ -355,13 +365,13 @@ impl<'a> Transaction<'a> {
             return Ok((Renewed::Kept(left), Vec::new()));
         }
         let ahead = self.ahead(key, seq)?;
-        let (busy, blockers) = self.busy(key, &settled.holders, Some(ahead), stake.term)?;
+        let (busy, blockers) = self.busy(key, &settled.holders, Some(ahead), lock_entry.term)?;
         Ok((Renewed::Waiting(busy), blockers))
     }
 
-    pub(super) fn release(&mut self, stake: &Stake) -> Step<Released> {
-        let key = &stake.key;
-        let owner = stake.owner;
+    pub(super) fn release(&mut self, lock_entry: &LockEntry) -> Step<Released> {
+        let key = &lock_entry.key;
+        let owner = lock_entry.owner;
         // The common case takes one statement, because it affects no sum of permits.
         let sql = "DELETE FROM holds WHERE key = ?1 AND owner = ?2 AND until > ?3 AND take = 0";
         let released = if self.run(sql, (key.as_str(), owner_bytes(owner), self.now))? > 0 {

@@ -34,8 +34,8 @@ use crate::base::guarantees::{Ends, Guarantees, Wakes};
 use crate::base::key::Key;
 use crate::base::time::{MAX_TTL, MIN_TTL};
 use crate::contract::{
-    Answer, Claim, Cursor, Doubt, Engine, Grant, Page, PrunePage, Record, RecordPage, Released, Renewed,
-    Stake, View, update,
+    AcquireRequest, Answer, Cursor, Engine, Grant, LockEntry, LossHints, Page, PrunePage, Record, RecordPage,
+    Released, Renewed, View, update,
 };
 pub use crate::engine_common::credentials::Credentials;
 use crate::engine_common::driver::{self, Driver};
@@ -112,32 +112,32 @@ impl Driver for Zookeeper {
         self.0.promises()
     }
 
-    async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        driver::check_value(claim)?;
-        let (node, guard) = self.0.node_for(claim);
-        run_detached(self.0.background(), self.0.clone().acquire(claim.clone(), node, guard)).await
+    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
+        driver::check_value(request)?;
+        let (node, guard) = self.0.node_for(request);
+        run_detached(self.0.background(), self.0.clone().acquire(request.clone(), node, guard)).await
     }
 
-    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
-        let claim = update::as_claim(stake, value);
-        driver::check_value(&claim)?;
-        run_detached(self.0.background(), self.0.clone().update_lock(claim)).await
+    async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
+        let request = update::as_request(entry, value);
+        driver::check_value(&request)?;
+        run_detached(self.0.background(), self.0.clone().update_lock(request)).await
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
-        Ok(self.0.renew(stakes).await)
+    async fn renew(&self, entries: &[LockEntry]) -> Result<Vec<Renewed>> {
+        Ok(self.0.renew(entries).await)
     }
 
-    fn renewal_group(&self, stake: &Stake) -> u64 {
-        self.0.session_of(stake).unwrap_or_default().cast_unsigned()
+    fn renewal_group(&self, entry: &LockEntry) -> u64 {
+        self.0.session_of(entry).unwrap_or_default().cast_unsigned()
     }
 
-    async fn release(&self, stake: &Stake) -> Result<Released> {
-        run_detached(self.0.background(), self.0.clone().release(stake.clone())).await
+    async fn release(&self, entry: &LockEntry) -> Result<Released> {
+        run_detached(self.0.background(), self.0.clone().release(entry.clone())).await
     }
 
-    async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        run_detached(self.0.background(), self.0.clone().write_record(stake.clone(), record.clone())).await
+    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+        run_detached(self.0.background(), self.0.clone().write_record(entry.clone(), record.clone())).await
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
@@ -160,7 +160,7 @@ impl Driver for Zookeeper {
         run_detached(self.0.background(), self.0.clone().server_time()).await
     }
 
-    fn on_doubt(&self, doubt: Doubt) {
-        self.0.set_loss_hints(doubt);
+    fn on_doubt(&self, hints: LossHints) {
+        self.0.set_loss_hints(hints);
     }
 }

@@ -32,7 +32,7 @@ use crate::base::key::{Key, Owner};
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
 use crate::contract::events::EventSender;
-use crate::contract::{Claim, Mode};
+use crate::contract::{AcquireRequest, Mode};
 
 /// The record of one entry.
 #[derive(Debug)]
@@ -183,20 +183,20 @@ impl Nodes {
     }
 
     /// Registers an entry before its acquire request is sent, so that a release finds it. It has no expiry yet.
-    pub(super) fn register(&self, claim: &Claim) -> Arc<Node> {
+    pub(super) fn register(&self, request: &AcquireRequest) -> Arc<Node> {
         let node = Arc::new(Node {
-            key: claim.key.clone(),
-            owner: claim.owner,
-            mode: claim.mode,
+            key: request.key.clone(),
+            owner: request.owner,
+            mode: request.mode,
             request_lock: Arc::default(),
             state: Mutex::new(NodeState {
-                ttl: claim.term,
-                value: claim.value.clone(),
+                ttl: request.term,
+                value: request.value.clone(),
                 ..NodeState::default()
             }),
         });
         let registered = Registered { node: node.clone(), expires_at: None, has_expired: false };
-        self.lock().by_owner.insert(claim.owner, registered);
+        self.lock().by_owner.insert(request.owner, registered);
         node
     }
 

@@ -76,7 +76,7 @@ impl Pending {
 
     /// Returns whether this is an acquire request whose caller has cancelled it. A release is never discarded.
     fn is_cancelled(&self) -> bool {
-        matches!(self.request, Request::Claim(_)) && self.reply_to.is_closed()
+        matches!(self.request, Request::Acquire(_)) && self.reply_to.is_closed()
     }
 }
 
@@ -166,7 +166,7 @@ impl Batcher {
                 .entry(pending.key().clone())
                 .or_insert_with_key(|key| if state.keys_in_flight.contains_key(key) { 0 } else { of_a_key });
             if *room > 0 {
-                let is_last = ends_with_a_claim && matches!(pending.request, Request::Claim(_));
+                let is_last = ends_with_a_claim && matches!(pending.request, Request::Acquire(_));
                 *room = if is_last { 0 } else { *room - 1 };
                 *state.keys_in_flight.entry(pending.key().clone()).or_default() += 1;
                 batch.push(pending);
@@ -265,8 +265,8 @@ impl Batcher {
         let last_progress = self.lock().last_progress;
         for pending in batch.iter().filter(|pending| pending.requeues == 0 && pending.queued < last_progress)
         {
-            if let Request::Claim(claim) = &pending.request {
-                self.events.send(StoreEvent::StepAnswered(claim.owner));
+            if let Request::Acquire(request) = &pending.request {
+                self.events.send(StoreEvent::StepAnswered(request.owner));
             }
         }
     }

@@ -68,8 +68,8 @@ use crate::base::request_slots::RequestSlots;
 use crate::base::time::refresh_interval;
 use crate::contract::update::not_held;
 use crate::contract::{
-    Answer, Busy, Claim, Cursor, Doubt, Grant, Holder, Page, PrunePage, RateReply, RateRequest, Record,
-    RecordPage, Released, Renewed, Stake, View, Wake, update,
+    AcquireRequest, Answer, Busy, Cursor, Grant, Holder, LockEntry, LossHints, Page, PrunePage, RateReply,
+    RateRequest, Record, RecordPage, Released, Renewed, View, Wake, update,
 };
 
 /// How long after a lock's expiry the first waiter retries. The margin is needed because timers count whole
@@ -80,16 +80,16 @@ const EXPIRY_MARGIN: Duration = Duration::from_millis(2);
 #[derive(Clone, Debug)]
 pub(crate) enum Request {
     /// Acquires the key, or joins its queue.
-    Claim(Claim),
+    Acquire(AcquireRequest),
     /// Releases the key, or leaves its queue.
-    Release(Stake),
+    Release(LockEntry),
 }
 
 impl Request {
     pub(crate) fn key(&self) -> &Key {
         match self {
-            Request::Claim(claim) => &claim.key,
-            Request::Release(stake) => &stake.key,
+            Request::Acquire(request) => &request.key,
+            Request::Release(entry) => &entry.key,
         }
     }
 }
@@ -207,25 +207,25 @@ pub(crate) trait Database: fmt::Debug + Send + Sync + 'static {
     async fn execute(&self, requests: &[Request], alone: bool) -> Result<Vec<Reply>>;
 
     /// Fails if an acquire request was answered with [`Reply::Busy`] only because of a limit of the database.
-    async fn check_blocked(&self, _claim: &Claim) -> Result<()> {
+    async fn check_blocked(&self, _request: &AcquireRequest) -> Result<()> {
         Ok(())
     }
 
     /// Executes an acquire request only if its owner already holds the key. A busy reply means that it does not.
     ///
     /// Returns `None`, and changes nothing, if the database's routines are too old for such a request.
-    async fn update_lock(&self, claim: &Claim) -> Result<Option<Reply>>;
+    async fn update_lock(&self, request: &AcquireRequest) -> Result<Option<Reply>>;
 
-    /// Renews locks and refreshes queue entries, without queuing behind batches. Returns one reply per stake, in order.
-    /// The stakes are not sorted, and several may have the same key.
-    async fn renew(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>>;
+    /// Renews locks and refreshes queue entries, without queuing behind batches. Returns one reply per entry, in order.
+    /// The entries are not sorted, and several may have the same key.
+    async fn renew(&self, entries: &[LockEntry]) -> Result<Vec<RenewReply>>;
 
-    /// Like [`renew`](Database::renew), for stakes of one key whose row was locked. It waits for that row, but never on
-    /// a connection that the renewal of another owner needs.
+    /// Like [`renew`](Database::renew), for entries of one key whose row was locked. It waits for that row, but never
+    /// on a connection that the renewal of another owner needs.
     ///
     /// The default suits a database that skips no renewal.
-    async fn renew_alone(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
-        self.renew(stakes).await
+    async fn renew_alone(&self, entries: &[LockEntry]) -> Result<Vec<RenewReply>> {
+        self.renew(entries).await
     }
 
     /// Returns where the engine must record its owners, if the database needs them to choose a connection.
@@ -237,12 +237,12 @@ pub(crate) trait Database: fmt::Debug + Send + Sync + 'static {
     /// renewal will return the token of a handoff.
     ///
     /// The default suits a database that notifies its waiters.
-    async fn poll(&self, _stakes: &[Stake]) -> Result<Vec<RenewReply>> {
+    async fn poll(&self, _entries: &[LockEntry]) -> Result<Vec<RenewReply>> {
         Err(cannot_poll())
     }
 
-    /// Stores a run record if the stake holds the lock, and returns whether it did.
-    async fn note(&self, stake: &Stake, record: &Record) -> Result<bool>;
+    /// Stores a run record if the entry holds the lock, and returns whether it did.
+    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<bool>;
 
     /// Reads the state of a key without changing it.
     async fn look(&self, key: &Key) -> Result<Snapshot>;
@@ -274,7 +274,7 @@ pub(crate) trait Database: fmt::Debug + Send + Sync + 'static {
     async fn time(&self) -> Result<Duration>;
 
     /// Registers the callbacks for loss hints and for events of the store.
-    fn on_doubt(&self, doubt: Doubt);
+    fn on_doubt(&self, hints: LossHints);
 }
 
 /// An engine that sends its requests to a database in batches. Use it through the [`Engine`](crate::contract::Engine)
@@ -338,19 +338,19 @@ impl Batched {
         }
     }
 
-    fn renewed(&self, stake: &Stake, reply: RenewReply) -> Renewed {
+    fn renewed(&self, entry: &LockEntry, reply: RenewReply) -> Renewed {
         match reply {
             RenewReply::Holds { ttl, .. } => Renewed::Kept(ttl),
             RenewReply::Waits(blocker) => {
                 let wake = match &self.poller {
-                    Some(poller) => poller.wakeup(stake.clone(), blocker.ahead.unwrap_or_default()),
-                    None => self.mailboxes.listen_again(stake.owner),
+                    Some(poller) => poller.wakeup(entry.clone(), blocker.ahead.unwrap_or_default()),
+                    None => self.mailboxes.listen_again(entry.owner),
                 };
-                Renewed::Waiting(blocker.into_busy(stake.term, wake))
+                Renewed::Waiting(blocker.into_busy(entry.term, wake))
             }
             RenewReply::Lost => {
-                self.deactivate(stake.owner);
-                self.mailboxes.entry_lost(stake.owner);
+                self.deactivate(entry.owner);
+                self.mailboxes.entry_lost(entry.owner);
                 Renewed::Lost
             }
             RenewReply::Unclear => {
@@ -367,10 +367,10 @@ fn release_unwanted(batcher: &Arc<Batcher>) -> super::mailboxes::ReleaseUnwanted
     Box::new(move |(key, owner)| {
         let Some(batcher) = batcher.upgrade() else { return };
         let mode = crate::contract::Mode::Exclusive;
-        let stake = Stake { key, owner, mode, term: Duration::ZERO, raw: None };
+        let entry = LockEntry { key, owner, mode, term: Duration::ZERO, raw: None };
         batcher.background.clone().spawn(async move {
             // If the release fails, the lock expires after the short TTL of a handoff.
-            let _ = batcher.send(Request::Release(stake)).await;
+            let _ = batcher.send(Request::Release(entry)).await;
         });
     })
 }
@@ -379,9 +379,9 @@ pub(crate) fn cannot_poll() -> Error {
     Error::new(ErrorKind::Unsupported, "the store has no routine that reads a waiter's position")
 }
 
-/// Returns whether none of the stakes is a lock. Only a queue entry has no token.
-pub(crate) fn are_queue_entries(stakes: &[Stake]) -> bool {
-    stakes.iter().all(|stake| stake.raw.is_none())
+/// Returns whether none of the entries is a lock. Only a queue entry has no token.
+pub(crate) fn are_queue_entries(entries: &[LockEntry]) -> bool {
+    entries.iter().all(|entry| entry.raw.is_none())
 }
 
 fn mismatched_reply() -> Error {
@@ -393,45 +393,45 @@ impl driver::Driver for Batched {
         self.guarantees.clone()
     }
 
-    async fn claim(&self, claim: &Claim) -> Result<Answer> {
+    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
         // The limit keeps a full batch of maximum-size values at half of MariaDB's packet size limit.
-        driver::check_value(claim)?;
-        let expects_notification = claim.join && self.poller.is_none();
+        driver::check_value(request)?;
+        let expects_notification = request.join && self.poller.is_none();
         // Register before sending, so that no notification is missed.
-        let mailbox = expects_notification.then(|| self.mailboxes.register(&claim.key, claim.owner));
-        let is_new = self.activate(claim.owner, claim.term);
-        let reply = self.batcher.send(Request::Claim(claim.clone())).await;
+        let mailbox = expects_notification.then(|| self.mailboxes.register(&request.key, request.owner));
+        let is_new = self.activate(request.owner, request.term);
+        let reply = self.batcher.send(Request::Acquire(request.clone())).await;
         if is_new && !matches!(reply, Ok(Reply::Granted { .. } | Reply::Busy(Blocker { ahead: Some(_), .. })))
         {
-            self.deactivate(claim.owner);
+            self.deactivate(request.owner);
         }
         match reply? {
             Reply::Granted { raw, ttl, made } => {
-                self.mailboxes.accept(claim.owner);
+                self.mailboxes.accept(request.owner);
                 Ok(Answer::Granted(Grant { raw, term: ttl, made }))
             }
             Reply::Busy(blocker) => {
-                self.batcher.database.check_blocked(claim).await?;
+                self.batcher.database.check_blocked(request).await?;
                 let wake = match (blocker.ahead, &self.poller) {
-                    (Some(ahead), Some(poller)) => poller.wakeup(claim.stake(), ahead),
+                    (Some(ahead), Some(poller)) => poller.wakeup(request.lock_entry(), ahead),
                     (Some(_), None) => mailbox.map_or_else(Wake::never, Registration::into_wake),
                     (None, _) => Wake::never(),
                 };
-                Ok(Answer::Busy(blocker.into_busy(claim.term, wake)))
+                Ok(Answer::Busy(blocker.into_busy(request.term, wake)))
             }
             Reply::Refused(error) => Err(error),
             Reply::Released(_) | Reply::Alone | Reply::Unfinished => Err(mismatched_reply()),
         }
     }
 
-    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
-        let claim = update::as_claim(stake, value);
-        driver::check_value(&claim)?;
+    async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
+        let request = update::as_request(entry, value);
+        driver::check_value(&request)?;
         if self.poller.is_none() {
-            self.mailboxes.check_not_finished(stake)?;
+            self.mailboxes.check_not_finished(entry)?;
         }
-        match self.update_routine.call(self.queries.run(self.batcher.database.update_lock(&claim))).await? {
-            None => update::by_claim(self, stake, value).await,
+        match self.update_routine.call(self.queries.run(self.batcher.database.update_lock(&request))).await? {
+            None => update::by_claim(self, entry, value).await,
             Some(Reply::Granted { raw, ttl, .. }) => Ok(Grant { raw, term: ttl, made: false }),
             Some(Reply::Busy(_)) => Err(not_held()),
             Some(Reply::Refused(error)) => Err(error),
@@ -440,22 +440,22 @@ impl driver::Driver for Batched {
         }
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
-        for stake in stakes {
-            self.activate(stake.owner, stake.term);
+    async fn renew(&self, entries: &[LockEntry]) -> Result<Vec<Renewed>> {
+        for entry in entries {
+            self.activate(entry.owner, entry.term);
         }
-        let replies = self.renewals.renew(stakes).await?;
-        Ok(stakes.iter().zip(replies).map(|(stake, reply)| self.renewed(stake, reply)).collect())
+        let replies = self.renewals.renew(entries).await?;
+        Ok(entries.iter().zip(replies).map(|(entry, reply)| self.renewed(entry, reply)).collect())
     }
 
-    fn renewal_group(&self, stake: &Stake) -> u64 {
-        self.renewals.group_of(&stake.key)
+    fn renewal_group(&self, entry: &LockEntry) -> u64 {
+        self.renewals.group_of(&entry.key)
     }
 
-    async fn release(&self, stake: &Stake) -> Result<Released> {
-        self.deactivate(stake.owner);
-        self.mailboxes.finish(stake.owner);
-        match self.batcher.send(Request::Release(stake.clone())).await? {
+    async fn release(&self, entry: &LockEntry) -> Result<Released> {
+        self.deactivate(entry.owner);
+        self.mailboxes.finish(entry.owner);
+        match self.batcher.send(Request::Release(entry.clone())).await? {
             Reply::Released(true) => Ok(Released::Released),
             Reply::Released(false) => Ok(Released::WasLost),
             Reply::Refused(error) => Err(error),
@@ -465,8 +465,8 @@ impl driver::Driver for Batched {
         }
     }
 
-    async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        let is_stored = self.queries.run(self.batcher.database.note(stake, record)).await?;
+    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+        let is_stored = self.queries.run(self.batcher.database.note(entry, record)).await?;
         if is_stored { Ok(()) } else { Err(not_held()) }
     }
 
@@ -503,9 +503,9 @@ impl driver::Driver for Batched {
         self.queries.run(self.batcher.database.time()).await
     }
 
-    fn on_doubt(&self, doubt: Doubt) {
-        self.batcher.events.register(doubt.clone());
-        self.batcher.database.on_doubt(doubt);
+    fn on_doubt(&self, hints: LossHints) {
+        self.batcher.events.register(hints.clone());
+        self.batcher.database.on_doubt(hints);
     }
 }
 

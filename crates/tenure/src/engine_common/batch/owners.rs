@@ -34,10 +34,10 @@ impl ActiveOwners {
         self.0.lock().remove(&owner);
     }
 
-    /// Returns whether the client has no active owner besides those of `stakes`.
+    /// Returns whether the client has no active owner besides those of `entries`.
     #[cfg(any(feature = "mysql", feature = "postgres"))]
-    pub(crate) fn are_all_in(&self, stakes: &[crate::contract::Stake], now: Moment) -> bool {
-        let is_included = |owner: Owner| stakes.iter().any(|stake| stake.owner == owner);
+    pub(crate) fn are_all_in(&self, entries: &[crate::contract::LockEntry], now: Moment) -> bool {
+        let is_included = |owner: Owner| entries.iter().any(|entry| entry.owner == owner);
         self.0.lock().iter().all(|(owner, expiry)| *expiry <= now || is_included(*owner))
     }
 }

@@ -20,7 +20,7 @@ use super::renewals::Renewals;
 use super::{Database, RenewReply};
 use crate::base::background::Background;
 use crate::base::time::refresh_interval;
-use crate::contract::{Grant, Stake, Wake, Woken};
+use crate::contract::{Grant, LockEntry, Wake, Woken};
 
 /// The first waiter's shortest poll interval, which is the resolution of the timer.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -53,18 +53,18 @@ impl Poller {
     }
 
     /// Returns the wakeup for a queue entry that has `ahead` waiters before it.
-    pub(super) fn wakeup(self: &Arc<Self>, stake: Stake, ahead: usize) -> Wake {
+    pub(super) fn wakeup(self: &Arc<Self>, entry: LockEntry, ahead: usize) -> Wake {
         let poller = self.clone();
-        Wake::new(async move { poller.wait_for_grant(stake, ahead).await.map_or(Woken::Ask, Woken::Granted) })
+        Wake::new(async move { poller.wait_for_grant(entry, ahead).await.map_or(Woken::Ask, Woken::Granted) })
     }
 
-    async fn wait_for_grant(self: Arc<Self>, stake: Stake, ahead: usize) -> Option<Grant> {
-        let last_poll = self.run(self.clone().poll_while_queued(stake.clone(), ahead)).await?;
+    async fn wait_for_grant(self: Arc<Self>, entry: LockEntry, ahead: usize) -> Option<Grant> {
+        let last_poll = self.run(self.clone().poll_while_queued(entry.clone(), ahead)).await?;
         if !matches!(last_poll, RenewReply::Holds { .. }) {
             return None;
         }
         let renewals = self.renewals.clone();
-        match self.run(async move { renewals.renew(&[stake]).await.ok()?.pop() }).await? {
+        match self.run(async move { renewals.renew(&[entry]).await.ok()?.pop() }).await? {
             RenewReply::Holds { ttl, raw: Some(raw) } => Some(Grant { raw, term: ttl, made: false }),
             _ => None,
         }
@@ -81,7 +81,7 @@ impl Poller {
     }
 
     /// Returns the first reply that does not show the entry waiting, or `None` if a poll fails.
-    async fn poll_while_queued(self: Arc<Self>, stake: Stake, mut ahead: usize) -> Option<RenewReply> {
+    async fn poll_while_queued(self: Arc<Self>, entry: LockEntry, mut ahead: usize) -> Option<RenewReply> {
         let mut advanced_at = self.background.now();
         let mut sent = advanced_at;
         let mut previous_latency = Duration::ZERO;
@@ -91,15 +91,15 @@ impl Poller {
             let latency = now.since(sent).min(previous_latency);
             previous_latency = now.since(sent);
             let interval =
-                poll_interval(ahead, now.since(advanced_at), latency).min(refresh_interval(stake.term));
+                poll_interval(ahead, now.since(advanced_at), latency).min(refresh_interval(entry.term));
             // Jitter spreads the polls when many keys become free at the same time. The timer rounds up, by half a
             // tick on average.
             let interval = self.background.jitter(interval * 3 / 4..interval * 5 / 4);
             tokio::time::sleep(interval.saturating_sub(MIN_POLL_INTERVAL / 2)).await;
             sent = self.background.now();
-            let Ok(mut replies) = self.polls.refresh(std::slice::from_ref(&stake)).await else {
+            let Ok(mut replies) = self.polls.refresh(std::slice::from_ref(&entry)).await else {
                 let position = u32::try_from(ahead + 1).unwrap_or(u32::MAX);
-                let pause = FALLBACK_INTERVAL.saturating_mul(position).min(refresh_interval(stake.term));
+                let pause = FALLBACK_INTERVAL.saturating_mul(position).min(refresh_interval(entry.term));
                 tokio::time::sleep(pause).await;
                 return None;
             };

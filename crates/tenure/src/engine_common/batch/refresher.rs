@@ -29,7 +29,7 @@ use crate::base::error::{Error, Result, closed};
 use crate::base::time::{Moment, refresh_interval};
 use crate::base::unpoisoned::Mutex;
 use crate::contract::interest::{Interest, not_needed};
-use crate::contract::{MOST_RENEWED, Stake};
+use crate::contract::{LockEntry, MOST_RENEWED};
 
 /// The method of the [`Database`] that a refresher calls.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -53,7 +53,7 @@ pub(super) struct Refresher {
 /// The refreshes of one caller.
 struct Pending {
     number: u64,
-    stakes: Vec<Stake>,
+    lock_entries: Vec<LockEntry>,
     interest: Interest,
     queued: Moment,
     reply_to: oneshot::Sender<Result<Vec<RenewReply>>>,
@@ -81,30 +81,31 @@ impl Refresher {
         self.waiting.lock()
     }
 
-    async fn call(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
+    async fn call(&self, lock_entries: &[LockEntry]) -> Result<Vec<RenewReply>> {
         match self.method {
-            Method::Renew => self.database.renew(stakes).await,
-            Method::RenewAlone => self.database.renew_alone(stakes).await,
-            Method::Poll => self.database.poll(stakes).await,
+            Method::Renew => self.database.renew(lock_entries).await,
+            Method::RenewAlone => self.database.renew_alone(lock_entries).await,
+            Method::Poll => self.database.poll(lock_entries).await,
         }
     }
 
-    /// Renews locks or refreshes queue entries. Returns one reply per stake, in order.
-    pub(super) async fn refresh(self: &Arc<Self>, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
+    /// Renews locks or refreshes queue entries. Returns one reply per entry, in order.
+    pub(super) async fn refresh(self: &Arc<Self>, lock_entries: &[LockEntry]) -> Result<Vec<RenewReply>> {
         if let Ok(_turn) = self.turns.try_acquire() {
-            return self.call(stakes).await;
+            return self.call(lock_entries).await;
         }
         let (reply_to, replies) = oneshot::channel();
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
         let interest = Interest::current();
         self.lock().push_back(Pending {
             number,
-            stakes: stakes.to_vec(),
+            lock_entries: lock_entries.to_vec(),
             interest: interest.clone(),
             queued: self.background.now(),
             reply_to,
         });
-        let interval = stakes.iter().map(|stake| refresh_interval(stake.term)).min().unwrap_or_default();
+        let interval =
+            lock_entries.iter().map(|lock_entry| refresh_interval(lock_entry.term)).min().unwrap_or_default();
         let max_wait = if self.method == Method::RenewAlone { interval } else { interval / 4 };
         self.background.renewals().spawn(self.clone().send(number, max_wait, interest));
         replies.await.unwrap_or_else(|_| Err(closed().maybe()))
@@ -124,11 +125,12 @@ impl Refresher {
         if batch.is_empty() {
             return;
         }
-        let stakes: Vec<Stake> = batch.iter().flat_map(|pending| pending.stakes.iter().cloned()).collect();
+        let lock_entries: Vec<LockEntry> =
+            batch.iter().flat_map(|pending| pending.lock_entries.iter().cloned()).collect();
         let interest = Interest::union(batch.iter().map(|pending| &pending.interest));
         let sent = self.background.now();
-        let mut replies = interest.scope(self.call(&stakes)).await.map(Vec::into_iter);
-        for Pending { stakes, interest, queued, reply_to, .. } in batch {
+        let mut replies = interest.scope(self.call(&lock_entries)).await.map(Vec::into_iter);
+        for Pending { lock_entries, interest, queued, reply_to, .. } in batch {
             // The renewer counts a TTL from before the wait for this call, but the store cannot have started it
             // earlier.
             let waited = if interest.kind().is_some() { sent.since(queued) } else { Duration::ZERO };
@@ -137,7 +139,7 @@ impl Refresher {
                 reply => reply,
             };
             let own = match &mut replies {
-                Ok(replies) => Ok(replies.take(stakes.len()).map(add_wait).collect()),
+                Ok(replies) => Ok(replies.take(lock_entries.len()).map(add_wait).collect()),
                 Err(error) => Err(error.clone()),
             };
             // The caller may have been cancelled.
@@ -157,16 +159,22 @@ impl Refresher {
     fn take_batch(&self, number: u64) -> Vec<Pending> {
         let mut waiting = self.lock();
         let Some(first) = take(&mut waiting, number) else { return Vec::new() };
-        let mut owners: HashSet<_> = first.stakes.iter().map(|stake| stake.owner).collect();
-        let only_key =
-            first.stakes.first().filter(|_| self.method == Method::RenewAlone).map(|stake| &stake.key);
+        let mut owners: HashSet<_> = first.lock_entries.iter().map(|lock_entry| lock_entry.owner).collect();
+        let only_key = first
+            .lock_entries
+            .first()
+            .filter(|_| self.method == Method::RenewAlone)
+            .map(|lock_entry| &lock_entry.key);
         let only_key = only_key.cloned();
         let mut batch = vec![first];
         let mut index = 0;
         while let Some(next) = waiting.get(index) {
-            if only_key.as_ref().is_some_and(|key| next.stakes.iter().any(|stake| stake.key != *key)) {
+            if only_key
+                .as_ref()
+                .is_some_and(|key| next.lock_entries.iter().any(|lock_entry| lock_entry.key != *key))
+            {
                 index += 1;
-            } else if next.stakes.iter().all(|stake| owners.insert(stake.owner))
+            } else if next.lock_entries.iter().all(|lock_entry| owners.insert(lock_entry.owner))
                 && owners.len() <= MOST_RENEWED
             {
                 batch.extend(waiting.remove(index));
@@ -190,35 +198,37 @@ mod tests {
     use super::*;
     use crate::base::guarantees::Guarantees;
     use crate::base::key::{Key, Owner};
-    use crate::contract::{Claim, Cursor, Doubt, Mode, Page, Record};
+    use crate::contract::{AcquireRequest, Cursor, LossHints, Mode, Page, Record};
     use crate::engine_common::batch::{Blocker, Capacity, Reply, Request, Snapshot};
 
     const CALL_TIME: Duration = Duration::from_millis(5);
     /// A call with this owner is never answered.
     const UNANSWERED: u128 = 0;
 
-    /// Records the size of each call, and names each stake's owner in its reply.
+    /// Records the size of each call, and names each entry's owner in its reply.
     #[derive(Debug, Default)]
     struct Calls(Mutex<Vec<usize>>);
 
     #[async_trait]
     impl Database for Calls {
-        async fn renew(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
-            self.0.lock().push(stakes.len());
-            if stakes.iter().any(|stake| stake.owner == Owner::from_id(UNANSWERED)) {
+        async fn renew(&self, lock_entries: &[LockEntry]) -> Result<Vec<RenewReply>> {
+            self.0.lock().push(lock_entries.len());
+            if lock_entries.iter().any(|lock_entry| lock_entry.owner == Owner::from_id(UNANSWERED)) {
                 std::future::pending::<()>().await;
             }
             tokio::time::sleep(CALL_TIME).await;
-            let blocker =
-                |stake: &Stake| Blocker { holder: Some(stake.owner.to_string()), ..Blocker::default() };
-            Ok(stakes.iter().map(blocker).map(RenewReply::Waits).collect())
+            let blocker = |lock_entry: &LockEntry| Blocker {
+                holder: Some(lock_entry.owner.to_string()),
+                ..Blocker::default()
+            };
+            Ok(lock_entries.iter().map(blocker).map(RenewReply::Waits).collect())
         }
 
-        async fn update_lock(&self, _: &Claim) -> Result<Option<Reply>> {
+        async fn update_lock(&self, _: &AcquireRequest) -> Result<Option<Reply>> {
             unreachable!()
         }
 
-        fn on_doubt(&self, _: Doubt) {}
+        fn on_doubt(&self, _: LossHints) {}
 
         fn promises(&self) -> Guarantees {
             unreachable!()
@@ -232,7 +242,7 @@ mod tests {
             unreachable!()
         }
 
-        async fn note(&self, _: &Stake, _: &Record) -> Result<bool> {
+        async fn note(&self, _: &LockEntry, _: &Record) -> Result<bool> {
             unreachable!()
         }
 
@@ -258,8 +268,9 @@ mod tests {
     async fn refresh(refresher: &Arc<Refresher>, id: u128) {
         let owner = Owner::from_id(id);
         let key = Key::new("k").unwrap();
-        let stake = Stake { key, owner, mode: Mode::Exclusive, term: Duration::from_secs(30), raw: None };
-        let replies = refresher.refresh(&[stake]).await.unwrap();
+        let lock_entry =
+            LockEntry { key, owner, mode: Mode::Exclusive, term: Duration::from_secs(30), raw: None };
+        let replies = refresher.refresh(&[lock_entry]).await.unwrap();
         let [RenewReply::Waits(blocker)] = &replies[..] else { panic!("{replies:?}") };
         assert_eq!(blocker.holder, Some(owner.to_string()));
     }

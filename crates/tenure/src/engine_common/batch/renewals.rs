@@ -21,7 +21,7 @@ use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
-use crate::contract::Stake;
+use crate::contract::LockEntry;
 use crate::contract::interest::{AttemptKind, Interest};
 use crate::engine_common::driver::group_of;
 
@@ -73,15 +73,15 @@ impl Renewals {
         if skipped_until.is_some_and(|until| self.background.now() < until) { group_of(key) } else { 0 }
     }
 
-    /// Renews locks or refreshes queue entries. Returns one reply per stake, in order.
-    pub(super) async fn renew(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
-        let mut replies = self.send_in_batch(stakes).await?;
+    /// Renews locks or refreshes queue entries. Returns one reply per entry, in order.
+    pub(super) async fn renew(&self, entries: &[LockEntry]) -> Result<Vec<RenewReply>> {
+        let mut replies = self.send_in_batch(entries).await?;
         let is_skipped = |reply: &RenewReply| matches!(reply, RenewReply::Unclear);
-        let skipped = stakes.iter().zip(&replies).filter(|(_, reply)| is_skipped(reply));
-        let skipped: Vec<Stake> = skipped.map(|(stake, _)| stake.clone()).collect();
+        let skipped = entries.iter().zip(&replies).filter(|(_, reply)| is_skipped(reply));
+        let skipped: Vec<LockEntry> = skipped.map(|(entry, _)| entry.clone()).collect();
         let Some(first) = skipped.first() else { return Ok(replies) };
         self.mark(&skipped);
-        if stakes.iter().all(|stake| stake.key == first.key)
+        if entries.iter().all(|entry| entry.key == first.key)
             && let Some(retried) = self.retry_alone(&skipped).await?
         {
             for (reply, retried) in replies.iter_mut().filter(|reply| is_skipped(reply)).zip(retried) {
@@ -91,33 +91,33 @@ impl Renewals {
         Ok(replies)
     }
 
-    async fn send_in_batch(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
+    async fn send_in_batch(&self, entries: &[LockEntry]) -> Result<Vec<RenewReply>> {
         let refresher = match Interest::current().kind() {
-            None if are_queue_entries(stakes) => &self.refreshes,
-            _ if self.database.capacity().is_pipelined => return self.database.renew(stakes).await,
+            None if are_queue_entries(entries) => &self.refreshes,
+            _ if self.database.capacity().is_pipelined => return self.database.renew(entries).await,
             None => &self.extensions,
             Some(AttemptKind::First) => &self.first_attempts,
             Some(AttemptKind::Second) => &self.second_attempts,
         };
-        refresher.refresh(stakes).await
+        refresher.refresh(entries).await
     }
 
-    fn mark(&self, skipped: &[Stake]) {
+    fn mark(&self, skipped: &[LockEntry]) {
         let now = self.background.now();
         let mut keys = self.skipped_keys.lock();
         keys.retain(|_, until| now < *until);
-        for stake in skipped {
-            if keys.len() < MAX_SKIPPED_KEYS || keys.contains_key(&stake.key) {
-                keys.insert(stake.key.clone(), now + stake.term);
+        for entry in skipped {
+            if keys.len() < MAX_SKIPPED_KEYS || keys.contains_key(&entry.key) {
+                keys.insert(entry.key.clone(), now + entry.term);
             }
         }
     }
 
-    /// Renews stakes of one key in a call that waits for their row. Returns `None` if that has had no effect.
-    async fn retry_alone(&self, stakes: &[Stake]) -> Result<Option<Vec<RenewReply>>> {
-        let retries = if are_queue_entries(stakes) { &self.queue_entry_retries } else { &self.lock_retries };
+    /// Renews entries of one key in a call that waits for their row. Returns `None` if that has had no effect.
+    async fn retry_alone(&self, entries: &[LockEntry]) -> Result<Option<Vec<RenewReply>>> {
+        let retries = if are_queue_entries(entries) { &self.queue_entry_retries } else { &self.lock_retries };
         // Other keys wait for the turn, so the call has the ordinary timeout, however long its lease could wait.
-        let retry = Interest::default().scope(async { optional(retries.refresh(stakes).await) });
+        let retry = Interest::default().scope(async { optional(retries.refresh(entries).await) });
         // The store has just answered the batch, so no failure of this call is evidence of an outage.
         match self.retry_routine.call(retry).await {
             Err(error) if error.may_have_taken_effect() => Err(error.contended()),

@@ -62,11 +62,11 @@ pub(crate) struct Arguments<'a> {
 impl<'a> From<&'a Request> for Arguments<'a> {
     fn from(request: &'a Request) -> Arguments<'a> {
         let (kind, key, owner, mode) = match request {
-            Request::Claim(claim) => (1, &claim.key, claim.owner, claim.mode),
-            Request::Release(stake) => (2, &stake.key, stake.owner, stake.mode),
+            Request::Acquire(acquire) => (1, &acquire.key, acquire.owner, acquire.mode),
+            Request::Release(entry) => (2, &entry.key, entry.owner, entry.mode),
         };
         let (ttl, value, joins) = match request {
-            Request::Claim(claim) => (micros(claim.term), &*claim.value, claim.join),
+            Request::Acquire(acquire) => (micros(acquire.term), &*acquire.value, acquire.join),
             Request::Release(_) => (0, &[][..], false),
         };
         let (mode, take, total) = match mode {
@@ -131,7 +131,9 @@ pub(crate) fn replies<R: Columns>(
             Some(verdict::BUSY) => Reply::Busy(row.blocker(4, 3, 5)?),
             Some(verdict::RELEASED) => Reply::Released(true),
             // PostgreSQL's outdated functions give this verdict for a skipped row that a prune has deleted since.
-            Some(verdict::NOTHING_TO_RELEASE) if matches!(requests[index], Request::Claim(_)) => Reply::Alone,
+            Some(verdict::NOTHING_TO_RELEASE) if matches!(requests[index], Request::Acquire(_)) => {
+                Reply::Alone
+            }
             Some(verdict::NOTHING_TO_RELEASE) => Reply::Released(false),
             Some(verdict::RETRY_ALONE) => Reply::Alone,
             Some(verdict::MODE_CONFLICT) => Reply::Refused(mode_conflict(in_use(row)?, &requests[index])),
@@ -193,8 +195,8 @@ fn in_order<R: Columns, T>(
 
 /// Returns the error for an acquire request whose mode conflicts with the mode in which the key is used.
 fn mode_conflict(used: Mode, request: &Request) -> Error {
-    let Request::Claim(claim) = request else { return bad_reply("a mode conflict for a release") };
-    match admission::check(claim.mode, Some(used)) {
+    let Request::Acquire(acquire) = request else { return bad_reply("a mode conflict for a release") };
+    match admission::check(acquire.mode, Some(used)) {
         Err(error) => error,
         Ok(()) => bad_reply("a mode conflict between compatible modes"),
     }

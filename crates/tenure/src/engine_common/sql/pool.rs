@@ -53,7 +53,7 @@ use crate::base::background::Background;
 use crate::base::error::{Error, Result, closed};
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
-use crate::contract::Stake;
+use crate::contract::LockEntry;
 use crate::contract::interest::{AttemptKind, Interest};
 use crate::engine_common::batch::{ActiveOwners, are_queue_entries};
 
@@ -182,14 +182,14 @@ impl<D: SqlDriver> Pools<D> {
         pool.call(call, OnConflict::Retry).await
     }
 
-    /// Executes the renewal of `stakes` that waits for their row. A queue entry waits where its acquire request would,
+    /// Executes the renewal of `entries` that waits for their row. A queue entry waits where its acquire request would,
     /// so that a crowd of waiting clients opens no further connections. However, a client's only connection must stay
     /// free if another owner may need it for a renewal.
-    pub(crate) async fn renew_alone(&self, call: D::Call, stakes: &[Stake]) -> Rows<D> {
+    pub(crate) async fn renew_alone(&self, call: D::Call, entries: &[LockEntry]) -> Rows<D> {
         let now = self.requests.background.now();
-        let pool = if !are_queue_entries(stakes) {
+        let pool = if !are_queue_entries(entries) {
             &self.row_waits
-        } else if self.owners.as_ref().is_none_or(|owners| owners.are_all_in(stakes, now)) {
+        } else if self.owners.as_ref().is_none_or(|owners| owners.are_all_in(entries, now)) {
             &self.requests
         } else {
             &self.entry_waits
@@ -308,9 +308,9 @@ impl<D: SqlDriver> Pool<D> {
         self.spawn(call, on_conflict, self.timeout).await
     }
 
-    /// Executes the renewal of `stakes`, which does not time out while the current [`Interest`] is active.
-    pub(crate) async fn renew(self: &Arc<Self>, call: D::Call, stakes: &[Stake]) -> Rows<D> {
-        let max_wait = stakes.iter().map(|stake| stake.term / 10).min().unwrap_or_default();
+    /// Executes the renewal of `entries`, which does not time out while the current [`Interest`] is active.
+    pub(crate) async fn renew(self: &Arc<Self>, call: D::Call, entries: &[LockEntry]) -> Rows<D> {
+        let max_wait = entries.iter().map(|entry| entry.term / 10).min().unwrap_or_default();
         self.spawn(call, OnConflict::Fail, max_wait).await
     }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use tenure::engine::{Claim, Mode, Record};
+use tenure::engine::{AcquireRequest, Mode, Record};
 use tenure::{Begun, ErrorKind, JobStatus, Key, Once, Owner, Tenure};
 
 use super::faulty_store::{NEW_YEAR, Store};
@@ -39,7 +39,7 @@ impl Calendar {
 
     async fn store_record(&self, record: &str) {
         let key = Key::new("job").unwrap();
-        let claim = Claim {
+        let request = AcquireRequest {
             key,
             owner: Owner::from_id(1),
             mode: Mode::Exclusive,
@@ -48,9 +48,9 @@ impl Calendar {
             join: false,
         };
         let engine = self.tenure.engine();
-        let _ = engine.claim(&claim).await.unwrap();
-        engine.note(&claim.stake(), &Record(record.into())).await.unwrap();
-        let _ = engine.release(&claim.stake()).await.unwrap();
+        let _ = engine.claim(&request).await.unwrap();
+        engine.note(&request.lock_entry(), &Record(record.into())).await.unwrap();
+        let _ = engine.release(&request.lock_entry()).await.unwrap();
     }
 }
 

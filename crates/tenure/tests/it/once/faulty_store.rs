@@ -7,7 +7,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tenure::engine::memory::Memory;
 use tenure::engine::{
-    Answer, Claim, Cursor, Doubt, Engine, Page, PrunePage, Record, RecordPage, Renewed, Stake, View,
+    AcquireRequest, Answer, Cursor, Engine, LockEntry, LossHints, Page, PrunePage, Record, RecordPage,
+    Renewed, View,
 };
 use tenure::{Background, Error, ErrorKind, Guarantees, Key, Released, Result, Tenure};
 use tokio::time::Instant;
@@ -38,7 +39,7 @@ pub(super) struct Store {
     clock: Mutex<(Duration, Instant)>,
     /// The stored record, with the store's time of its write.
     written: Mutex<Option<(Record, Duration)>>,
-    late: Mutex<Vec<(Stake, Record)>>,
+    late: Mutex<Vec<(LockEntry, Record)>>,
 }
 
 impl Store {
@@ -79,14 +80,14 @@ impl Store {
 
     pub(super) async fn deliver_late_writes(&self) {
         let late = std::mem::take(&mut *self.late.lock().unwrap());
-        for (stake, record) in late {
-            let _ = self.write(&stake, &record).await;
+        for (entry, record) in late {
+            let _ = self.write(&entry, &record).await;
         }
     }
 
-    async fn write(&self, stake: &Stake, record: &Record) -> Result<()> {
-        self.memory.note(stake, record).await?;
-        if self.memory.look(&stake.key).await?.note.is_some_and(|(stored, _)| stored == *record) {
+    async fn write(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+        self.memory.note(entry, record).await?;
+        if self.memory.look(&entry.key).await?.note.is_some_and(|(stored, _)| stored == *record) {
             *self.written.lock().unwrap() = Some((record.clone(), self.now()));
         }
         Ok(())
@@ -129,32 +130,32 @@ impl Engine for Connection {
         self.memory.promises()
     }
 
-    async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        self.if_up()?.claim(claim).await
+    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
+        self.if_up()?.claim(request).await
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {
+    async fn renew(&self, entries: &[LockEntry]) -> Vec<Renewed> {
         match self.if_up() {
-            Ok(memory) => memory.renew(stakes).await,
-            Err(error) => stakes.iter().map(|_| Renewed::Unknown(error.clone())).collect(),
+            Ok(memory) => memory.renew(entries).await,
+            Err(error) => entries.iter().map(|_| Renewed::Unknown(error.clone())).collect(),
         }
     }
 
-    async fn release(&self, stake: &Stake) -> Result<Released> {
-        self.if_up()?.release(stake).await
+    async fn release(&self, entry: &LockEntry) -> Result<Released> {
+        self.if_up()?.release(entry).await
     }
 
-    async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
+    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
         self.if_up()?;
         let fault = self.fault.lock().unwrap().take();
         match fault {
-            Some(Fault::Late) => self.store.late.lock().unwrap().push((stake.clone(), record.clone())),
+            Some(Fault::Late) => self.store.late.lock().unwrap().push((entry.clone(), record.clone())),
             Some(Fault::Slow(delay)) => {
                 self.store.set_clock(self.store.now() + delay);
-                return self.store.write(stake, record).await;
+                return self.store.write(entry, record).await;
             }
-            Some(_) => self.store.write(stake, record).await?,
-            None => return self.store.write(stake, record).await,
+            Some(_) => self.store.write(entry, record).await?,
+            None => return self.store.write(entry, record).await,
         }
         if fault == Some(Fault::Silence) {
             std::future::pending::<()>().await;
@@ -188,7 +189,7 @@ impl Engine for Connection {
         self.if_up().map(|_| self.store.now())
     }
 
-    fn on_doubt(&self, doubt: Doubt) {
-        self.memory.on_doubt(doubt);
+    fn on_doubt(&self, hints: LossHints) {
+        self.memory.on_doubt(hints);
     }
 }

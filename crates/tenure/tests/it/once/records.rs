@@ -5,7 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use tenure::engine::{Answer, Claim, Cursor, Doubt, Engine, Page, Record, Renewed, Stake, View};
+use tenure::engine::{
+    AcquireRequest, Answer, Cursor, Engine, LockEntry, LossHints, Page, Record, Renewed, View,
+};
 use tenure::{
     Background, Error, ErrorKind, Guarantees, JobOutcome, Key, LastRun, Once, Released, Result, Run,
     RunState, Tenure,
@@ -157,22 +159,22 @@ impl Engine for LosesOneReply {
         self.store.promises()
     }
 
-    async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        self.store.claim(claim).await
+    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
+        self.store.claim(request).await
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {
-        self.store.renew(stakes).await
+    async fn renew(&self, entries: &[LockEntry]) -> Vec<Renewed> {
+        self.store.renew(entries).await
     }
 
-    async fn release(&self, stake: &Stake) -> Result<Released> {
-        let released = self.store.release(stake).await;
+    async fn release(&self, entry: &LockEntry) -> Result<Released> {
+        let released = self.store.release(entry).await;
         sleep(ms(1_000)).await;
         released
     }
 
-    async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        self.store.note(stake, record).await?;
+    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+        self.store.note(entry, record).await?;
         if self.has_lost.swap(true, Ordering::SeqCst) {
             return Ok(());
         }
@@ -187,8 +189,8 @@ impl Engine for LosesOneReply {
         self.store.list(starts_with, after).await
     }
 
-    fn on_doubt(&self, doubt: Doubt) {
-        self.store.on_doubt(doubt);
+    fn on_doubt(&self, hints: LossHints) {
+        self.store.on_doubt(hints);
     }
 }
 

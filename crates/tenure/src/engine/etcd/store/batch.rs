@@ -9,7 +9,7 @@ use super::{LOG_TARGET, Store};
 use crate::base::error::{Error, Result};
 use crate::base::time::Moment;
 use crate::contract::events::StoreEvent;
-use crate::contract::{Claim, Stake};
+use crate::contract::{AcquireRequest, LockEntry};
 use crate::engine::etcd::client::Failure;
 use crate::engine::etcd::client::proto::{Op, OpResult, RangeRequest, TxnRequest, TxnResponse};
 use crate::engine::etcd::entries::OwnEntry;
@@ -22,12 +22,12 @@ const MAX_BATCH_VALUE_BYTES: usize = 512 << 10;
 
 /// What the transaction does for one request of a batch.
 pub(super) enum Planned<'a> {
-    Acquire(&'a Claim, OwnEntry),
-    Release(&'a Stake, OwnEntry),
+    Acquire(&'a AcquireRequest, OwnEntry),
+    Release(&'a LockEntry, OwnEntry),
     /// Checks whether an owner without a local record has an entry. Usually it has none, because acquire requests that
     /// were never sent are released too.
     FindEntry {
-        stake: &'a Stake,
+        lock_entry: &'a LockEntry,
         /// Whether the request uses the read of the previous request, and has no operation of its own.
         shares_read: bool,
     },
@@ -89,8 +89,8 @@ impl Store {
             }
             self.uncontended.record(false);
             for request in requests {
-                if let Request::Claim(claim) = request {
-                    self.events.send(StoreEvent::StepAnswered(claim.owner));
+                if let Request::Acquire(acquire) = request {
+                    self.events.send(StoreEvent::StepAnswered(acquire.owner));
                 }
             }
         }
@@ -103,7 +103,7 @@ impl Store {
     /// The transaction with one operation for each request that needs one.
     fn nested_txn(&self, requests: &[Request], planned: &[Planned<'_>]) -> TxnRequest {
         let operations = planned.iter().enumerate().filter_map(|(index, planned)| match planned {
-            Planned::Acquire(claim, own) => Some(self.acquire_op(claim, own)),
+            Planned::Acquire(request, own) => Some(self.acquire_op(request, own)),
             Planned::Release(_, own) => {
                 // A transaction must not write an entry twice, and another request for the same key might notify or
                 // delete the same successor.
@@ -114,7 +114,7 @@ impl Store {
                 };
                 Some(Op::nested(self.deletion_txn(deletion)))
             }
-            Planned::FindEntry { stake, shares_read: false } => Some(self.find_entry_op(stake)),
+            Planned::FindEntry { lock_entry, shares_read: false } => Some(self.find_entry_op(lock_entry)),
             Planned::FindEntry { shares_read: true, .. } | Planned::Alone | Planned::Rejected(_) => None,
         });
         // Older servers do not check permissions inside nested transactions, so they would grant a lock that can be
@@ -130,7 +130,7 @@ impl Store {
     async fn leases_for(&self, requests: &[Request]) -> Result<LeasesByTtl, Failure> {
         let mut leases = HashMap::new();
         for request in requests {
-            if let Request::Claim(Claim { term: ttl, owner, .. }) = request
+            if let Request::Acquire(AcquireRequest { term: ttl, owner, .. }) = request
                 && !leases.contains_key(ttl)
             {
                 let lease = match self.events.step(*owner, self.leases.for_ttl(*ttl, &self.requests)).await {
@@ -149,25 +149,25 @@ impl Store {
         let mut free_bytes = MAX_BATCH_VALUE_BYTES;
         for request in requests {
             planned.push(match request {
-                Request::Claim(claim) if claim.value.len() > free_bytes => Planned::Alone,
+                Request::Acquire(acquire) if acquire.value.len() > free_bytes => Planned::Alone,
                 // An owner must not get a second entry.
-                Request::Claim(claim) if self.entries.get(claim.owner).is_some() => Planned::Alone,
-                Request::Claim(claim) => match &leases[&claim.term] {
+                Request::Acquire(acquire) if self.entries.get(acquire.owner).is_some() => Planned::Alone,
+                Request::Acquire(acquire) => match &leases[&acquire.term] {
                     Ok(lease) => {
-                        free_bytes -= claim.value.len();
-                        Planned::Acquire(claim, self.record_entry(claim, lease.clone(), now))
+                        free_bytes -= acquire.value.len();
+                        Planned::Acquire(acquire, self.record_entry(acquire, lease.clone(), now))
                     }
                     Err(error) => Planned::Rejected(error.clone()),
                 },
-                Request::Release(stake) => match self.entries.get(stake.owner) {
-                    Some(own) => Planned::Release(stake, own),
+                Request::Release(lock_entry) => match self.entries.get(lock_entry.owner) {
+                    Some(own) => Planned::Release(lock_entry, own),
                     None => {
                         let shares_read = matches!(
                             planned.last(),
-                            Some(Planned::FindEntry { stake: previous, .. })
-                                if previous.key == stake.key && previous.raw == stake.raw
+                            Some(Planned::FindEntry { lock_entry: previous, .. })
+                                if previous.key == lock_entry.key && previous.raw == lock_entry.raw
                         );
-                        Planned::FindEntry { stake, shares_read }
+                        Planned::FindEntry { lock_entry, shares_read }
                     }
                 },
             });
@@ -175,11 +175,11 @@ impl Store {
         planned
     }
 
-    /// The read that finds a stake's entry. If the token is known, filtering by that create revision keeps other keys
+    /// The read that finds an entry's entry. If the token is known, filtering by that create revision keeps other keys
     /// out of the response.
-    fn find_entry_op(&self, stake: &Stake) -> Op {
-        let revision = stake.raw.and_then(|raw| i64::try_from(raw).ok()).unwrap_or(0);
-        let queue = RangeRequest::directory(&self.directory(&stake.key));
+    fn find_entry_op(&self, lock_entry: &LockEntry) -> Op {
+        let revision = lock_entry.raw.and_then(|raw| i64::try_from(raw).ok()).unwrap_or(0);
+        let queue = RangeRequest::directory(&self.directory(&lock_entry.key));
         Op::read(RangeRequest { min_create_revision: revision, max_create_revision: revision, ..queue })
     }
 
@@ -191,21 +191,22 @@ impl Store {
         let reply = |planned| match planned {
             Planned::Alone => Reply::Alone,
             Planned::Rejected(error) => Reply::Refused(error),
-            Planned::Acquire(claim, own) => {
+            Planned::Acquire(request, own) => {
                 let txn = results.next().and_then(|result| result.txn);
-                txn.and_then(|txn| self.acquire_reply(claim, &own, revision, txn))
-                    .unwrap_or_else(|| self.undecided_reply(claim))
+                txn.and_then(|txn| self.acquire_reply(request, &own, revision, txn))
+                    .unwrap_or_else(|| self.undecided_reply(request))
             }
-            Planned::Release(stake, own) => {
-                self.entries.remove(stake.owner);
+            Planned::Release(lock_entry, own) => {
+                self.entries.remove(lock_entry.owner);
                 let txn = results.next().and_then(|result| result.txn).unwrap_or_default();
                 Reply::Released(self.finish_deletion(Deletion::without_successors(&own), txn))
             }
-            Planned::FindEntry { stake, shares_read } => {
+            Planned::FindEntry { lock_entry, shares_read } => {
                 if !shares_read {
-                    last_read = Some(self.parse_queue(&stake.key, results.next()));
+                    last_read = Some(self.parse_queue(&lock_entry.key, results.next()));
                 }
-                let exists = last_read.as_ref().is_some_and(|queue| queue.entry_of(stake.owner).is_some());
+                let exists =
+                    last_read.as_ref().is_some_and(|queue| queue.entry_of(lock_entry.owner).is_some());
                 if exists { Reply::Alone } else { Reply::Released(false) }
             }
         };
@@ -214,9 +215,9 @@ impl Store {
 
     /// The reply to an acquire request that the transaction did not decide. If it has left an entry, that entry expires
     /// after one TTL unless the request is completed.
-    pub(super) fn undecided_reply(&self, claim: &Claim) -> Reply {
-        let expires_at = self.background.now() + claim.term;
-        match self.entries.update(claim.owner, |own| own.expires_at = expires_at) {
+    pub(super) fn undecided_reply(&self, request: &AcquireRequest) -> Reply {
+        let expires_at = self.background.now() + request.term;
+        match self.entries.update(request.owner, |own| own.expires_at = expires_at) {
             Some(()) => Reply::Unfinished,
             None => Reply::Alone,
         }
@@ -235,11 +236,12 @@ impl Store {
         }
         for planned in planned {
             match planned {
-                Planned::Acquire(claim, own) if failure.may_have_taken_effect => {
-                    self.entries.update(claim.owner, |current| current.expires_at = own.sent + claim.term);
+                Planned::Acquire(request, own) if failure.may_have_taken_effect => {
+                    self.entries
+                        .update(request.owner, |current| current.expires_at = own.sent + request.term);
                 }
-                Planned::Acquire(claim, _) => {
-                    self.entries.remove(claim.owner);
+                Planned::Acquire(request, _) => {
+                    self.entries.remove(request.owner);
                 }
                 Planned::Release(_, own) => own.guard_against_late_write(&failure),
                 Planned::FindEntry { .. } | Planned::Alone | Planned::Rejected(_) => {}

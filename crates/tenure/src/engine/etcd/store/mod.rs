@@ -78,7 +78,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::Guarantees;
 use crate::base::key::Key;
 use crate::contract::events::EventSender;
-use crate::contract::{Claim, Cursor, Doubt, Page, PrunePage, Record, RecordPage, Stake};
+use crate::contract::{AcquireRequest, Cursor, LockEntry, LossHints, Page, PrunePage, Record, RecordPage};
 use crate::engine_common::batch::{Capacity, Database, RenewReply, Reply, Request, Snapshot};
 use crate::engine_common::mailboxes::Mailboxes;
 use crate::engine_common::renewal_connections::RenewalConnections;
@@ -221,18 +221,19 @@ impl Database for Store {
 
     async fn execute(&self, requests: &[Request], alone: bool) -> Result<Vec<Reply>> {
         match requests {
-            [Request::Claim(claim)] if alone => Ok(vec![self.acquire_alone(claim).await?]),
-            [Request::Release(stake)] if alone => Ok(vec![self.release_alone(stake).await?]),
+            [Request::Acquire(request)] if alone => Ok(vec![self.acquire_alone(request).await?]),
+            [Request::Release(lock_entry)] if alone => Ok(vec![self.release_alone(lock_entry).await?]),
             _ => self.execute_batch(requests).await,
         }
     }
 
-    async fn update_lock(&self, claim: &Claim) -> Result<Option<Reply>> {
-        self.update_entry(claim).await.map(Some)
+    async fn update_lock(&self, request: &AcquireRequest) -> Result<Option<Reply>> {
+        self.update_entry(request).await.map(Some)
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Result<Vec<RenewReply>> {
-        let renew = |moves| self.renewals.send(move |connection| self.renew_all(stakes, moves, connection));
+    async fn renew(&self, lock_entries: &[LockEntry]) -> Result<Vec<RenewReply>> {
+        let renew =
+            |moves| self.renewals.send(move |connection| self.renew_all(lock_entries, moves, connection));
         match renew(Moves::Allowed).await {
             // Moving an entry is a write, which a full store rejects.
             Err(failure) if failure.is_full() => Ok(renew(Moves::Forbidden).await?),
@@ -240,8 +241,8 @@ impl Database for Store {
         }
     }
 
-    async fn note(&self, stake: &Stake, record: &Record) -> Result<bool> {
-        self.write_record(stake, record).await
+    async fn note(&self, lock_entry: &LockEntry, record: &Record) -> Result<bool> {
+        self.write_record(lock_entry, record).await
     }
 
     async fn time(&self) -> Result<Duration> {
@@ -264,7 +265,7 @@ impl Database for Store {
         self.list_record_page(starts_with, after).await
     }
 
-    fn on_doubt(&self, loss_hints: Doubt) {
+    fn on_doubt(&self, loss_hints: LossHints) {
         self.events.register(loss_hints);
     }
 }

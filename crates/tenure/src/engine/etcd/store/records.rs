@@ -15,7 +15,7 @@ use super::inspect::{continues_after, cursor_at, name_of, next_name};
 use super::{LOG_TARGET, Store};
 use crate::base::error::{Error, Result};
 use crate::base::key::Key;
-use crate::contract::{Cursor, PrunePage, Record, RecordPage, Stake};
+use crate::contract::{Cursor, LockEntry, PrunePage, Record, RecordPage};
 use crate::engine::etcd::client::Failure;
 use crate::engine::etcd::client::proto::{Compare, KeyValue, Op, RangeRequest, RevokeRequest, TxnRequest};
 use crate::engine::etcd::leases::Lease;
@@ -36,15 +36,15 @@ impl Store {
         record::name(&self.prefix, key)
     }
 
-    /// Stores a record if the stake holds the lock, and returns whether it holds it.
-    pub(super) async fn write_record(&self, stake: &Stake, record: &Record) -> Result<bool> {
-        let own = self.entries.get(stake.owner);
+    /// Stores a record if the entry holds the lock, and returns whether it holds it.
+    pub(super) async fn write_record(&self, entry: &LockEntry, record: &Record) -> Result<bool> {
+        let own = self.entries.get(entry.owner);
         // Without a known create revision, the comparison would accept any entry with this name.
-        let Some(own) = own.filter(|own| own.holds && own.create_revision != 0 && own.key == stake.key)
+        let Some(own) = own.filter(|own| own.holds && own.create_revision != 0 && own.key == entry.key)
         else {
             return Ok(false);
         };
-        let name = self.record_name(&stake.key);
+        let name = self.record_name(&entry.key);
         let read = RangeRequest::name(name.as_bytes());
         let mut last_revision = None;
         loop {

@@ -4,7 +4,7 @@
 use super::Store;
 use crate::base::error::Result;
 use crate::base::key::Key;
-use crate::contract::{Mode, Stake};
+use crate::contract::{LockEntry, Mode};
 use crate::engine::etcd::client::Failure;
 use crate::engine::etcd::client::proto::{Compare, Op, RangeRequest, TxnRequest, TxnResponse};
 use crate::engine::etcd::entries::OwnEntry;
@@ -46,20 +46,22 @@ impl<'a> Deletion<'a> {
 
 impl Store {
     /// Executes a release outside a batch. The owner may belong to another client.
-    pub(super) async fn release_alone(&self, stake: &Stake) -> Result<Reply> {
-        let Some(own) = self.entries.get(stake.owner) else { return self.release_unrecorded(stake).await };
+    pub(super) async fn release_alone(&self, lock_entry: &LockEntry) -> Result<Reply> {
+        let Some(own) = self.entries.get(lock_entry.owner) else {
+            return self.release_unrecorded(lock_entry).await;
+        };
         let deleted = self.delete_entry(Deletion::without_successors(&own)).await;
         let existed = deleted.inspect_err(|failure| own.guard_against_late_write(failure))?;
-        self.entries.remove(stake.owner);
+        self.entries.remove(lock_entry.owner);
         Ok(Reply::Released(existed))
     }
 
     /// Releases an entry that this client has no record of, as in a forced release.
-    async fn release_unrecorded(&self, stake: &Stake) -> Result<Reply> {
-        let queue = self.scan_queue(&stake.key).await?;
-        let Some(entry) = queue.entry_of(stake.owner) else { return Ok(Reply::Released(false)) };
+    async fn release_unrecorded(&self, lock_entry: &LockEntry) -> Result<Reply> {
+        let queue = self.scan_queue(&lock_entry.key).await?;
+        let Some(entry) = queue.entry_of(lock_entry.owner) else { return Ok(Reply::Released(false)) };
         let deletion = Deletion {
-            key: &stake.key,
+            key: &lock_entry.key,
             name: &entry.name,
             create_revision: entry.create_revision,
             notifies: entry.uses_notifications(),

@@ -13,7 +13,7 @@ use futures_util::future::{join_all, try_join_all};
 use super::wait::WaitFor;
 use super::{MAX_BATCH_REQUESTS, Store};
 use crate::base::time::{Moment, pushed_term};
-use crate::contract::Stake;
+use crate::contract::LockEntry;
 use crate::engine::etcd::client::proto::{KeyValue, Op, OpResult, RangeRequest, TxnRequest};
 use crate::engine::etcd::client::{Connection, Failure};
 use crate::engine::etcd::entries::OwnEntry;
@@ -38,10 +38,10 @@ struct Renewal {
 }
 
 impl Store {
-    /// Returns one reply for each stake, in order.
+    /// Returns one reply for each entry, in order.
     pub(super) async fn renew_all(
         &self,
-        stakes: &[Stake],
+        entries: &[LockEntry],
         moves: Moves,
         connection: &Arc<Connection>,
     ) -> Result<Vec<RenewReply>, Failure> {
@@ -50,8 +50,8 @@ impl Store {
         let mut entry_ops = Vec::new();
         let mut leases = BTreeMap::new();
         let mut awaited_keys = BTreeSet::new();
-        for stake in stakes {
-            let renewal = self.prepare_renewal(stake, now, moves, connection).await?;
+        for entry in entries {
+            let renewal = self.prepare_renewal(entry, now, moves, connection).await?;
             if let Some(Renewal { own, moves_to }) = &renewal {
                 // The lease that an entry is leaving comes first, and needs no keep-alive.
                 let needed = own.leases().skip(usize::from(moves_to.is_some()));
@@ -80,7 +80,7 @@ impl Store {
         let mut queue_results = queue_results.into_iter();
         let queues: HashMap<_, _> =
             awaited_keys.iter().map(|key| (key, self.parse_queue(key, queue_results.next()))).collect();
-        let replies = stakes.iter().zip(renewals).map(|(stake, renewal)| {
+        let replies = entries.iter().zip(renewals).map(|(entry, renewal)| {
             let Some(renewal) = renewal else { return RenewReply::Lost };
             let own = &renewal.own;
             let stored = if own.is_read_by_name() {
@@ -88,16 +88,16 @@ impl Store {
             } else {
                 None
             };
-            let was_found = self.record_read(stake, &renewal, stored);
+            let was_found = self.record_read(entry, &renewal, stored);
             let reply = if !own.holds {
-                self.waiter_reply(stake, own, &queues[&own.key], now)
+                self.waiter_reply(entry, own, &queues[&own.key], now)
             } else if was_found {
-                self.holder_reply(stake, now)
+                self.holder_reply(entry, now)
             } else {
                 RenewReply::Lost
             };
             if matches!(reply, RenewReply::Lost) {
-                self.entries.remove(stake.owner);
+                self.entries.remove(entry.owner);
             }
             reply
         });
@@ -124,24 +124,24 @@ impl Store {
     /// Postpones an entry's expiry, and decides whether it moves. Returns `None` if the owner has no entry.
     async fn prepare_renewal(
         &self,
-        stake: &Stake,
+        entry: &LockEntry,
         now: Moment,
         moves: Moves,
         connection: &Arc<Connection>,
     ) -> Result<Option<Renewal>, Failure> {
         // Postpone the expiry first, so that the client cannot delete the entry within the validity that it will
         // report.
-        let own = self.entries.update(stake.owner, |own| {
-            let ttl = if own.holds { own.lease.ttl.max(stake.term) } else { pushed_term(stake.term) };
+        let own = self.entries.update(entry.owner, |own| {
+            let ttl = if own.holds { own.lease.ttl.max(entry.term) } else { pushed_term(entry.term) };
             own.expires_at = own.expires_at.max(now + ttl);
             own.clone()
         });
         let Some(own) = own else { return Ok(None) };
         let target = match moves {
-            Moves::Allowed => self.choose_lease(stake, &own, connection).await?,
+            Moves::Allowed => self.choose_lease(entry, &own, connection).await?,
             Moves::Forbidden => own.lease.clone(),
         };
-        Ok(self.entries.update(stake.owner, |own| {
+        Ok(self.entries.update(entry.owner, |own| {
             // The entry may have been admitted in the meantime, and a holder must not move to a waiter's short lease.
             let is_long_enough = !own.holds || target.ttl >= own.lease.ttl;
             let must_move = target.id != own.lease.id && is_long_enough && own.may_move_to(&target);
@@ -154,24 +154,24 @@ impl Store {
 
     /// Chooses the lease that an entry should be on.
     ///
-    /// A holder needs a lease with the stake's TTL, and never moves to a shorter one. A waiter gets a short lease, so
+    /// A holder needs a lease with the entry's TTL, and never moves to a shorter one. A waiter gets a short lease, so
     /// that the entry of a dead client delays the waiters behind it only briefly.
     async fn choose_lease(
         &self,
-        stake: &Stake,
+        entry: &LockEntry,
         own: &OwnEntry,
         connection: &Arc<Connection>,
     ) -> Result<Arc<Lease>, Failure> {
-        let waiter_ttl = pushed_term(stake.term);
+        let waiter_ttl = pushed_term(entry.term);
         let is_suitable = if own.holds {
-            own.lease.ttl >= stake.term
+            own.lease.ttl >= entry.term
         } else {
             own.lease.ttl < waiter_ttl + Duration::from_secs(1)
         };
         if is_suitable && !own.lease.is_retired() {
             return Ok(own.lease.clone());
         }
-        let ttl = if own.holds { stake.term.max(own.lease.ttl) } else { waiter_ttl };
+        let ttl = if own.holds { entry.term.max(own.lease.ttl) } else { waiter_ttl };
         let lease = self.leases.for_ttl(ttl, connection).await?;
         if lease.id == own.lease.id || own.may_move_to(&lease) {
             return Ok(lease);
@@ -182,33 +182,33 @@ impl Store {
     }
 
     /// Records what a renewal found under the entry's name. Returns whether it found this entry, and not a newer one.
-    fn record_read(&self, stake: &Stake, renewal: &Renewal, stored: Option<KeyValue>) -> bool {
+    fn record_read(&self, entry: &LockEntry, renewal: &Renewal, stored: Option<KeyValue>) -> bool {
         let own = &renewal.own;
         if renewal.moves_to.is_some() {
-            self.entries.update(stake.owner, |current| current.move_answered(own.lease.id));
+            self.entries.update(entry.owner, |current| current.move_answered(own.lease.id));
         }
         let Some(stored) = stored else { return false };
         let is_same_entry = own.create_revision == 0 || stored.create_revision == own.create_revision;
         if is_same_entry {
-            self.entries.update(stake.owner, |current| current.observe(&stored));
+            self.entries.update(entry.owner, |current| current.observe(&stored));
         }
         is_same_entry
     }
 
     /// The reply for an entry that was waiting when the renewal started at `sent`.
-    fn waiter_reply(&self, stake: &Stake, own: &OwnEntry, queue: &Queue, sent: Moment) -> RenewReply {
+    fn waiter_reply(&self, entry: &LockEntry, own: &OwnEntry, queue: &Queue, sent: Moment) -> RenewReply {
         match queue.position(&own.name) {
             Position::Gone => RenewReply::Lost,
             Position::Holds => {
-                self.entries.update(stake.owner, |own| own.holds = true);
-                self.holder_reply(stake, sent)
+                self.entries.update(entry.owner, |own| own.holds = true);
+                self.holder_reply(entry, sent)
             }
             Position::Waits(ahead) => {
-                let exists = self.entries.update(stake.owner, |own| {
+                let exists = self.entries.update(entry.owner, |own| {
                     own.sent = own.sent.max(sent);
                     !own.is_gone()
                 });
-                self.start_wait_task(stake.owner, queue.predecessors(&own.name), WaitFor::Deletions);
+                self.start_wait_task(entry.owner, queue.predecessors(&own.name), WaitFor::Deletions);
                 if exists == Some(true) {
                     RenewReply::Waits(queue.blocker(Some(ahead)))
                 } else {
@@ -219,8 +219,8 @@ impl Store {
     }
 
     /// The reply for a holder whose entry was found by the renewal that started at `sent`.
-    fn holder_reply(&self, stake: &Stake, sent: Moment) -> RenewReply {
-        let reply = self.entries.update(stake.owner, |own| {
+    fn holder_reply(&self, entry: &LockEntry, sent: Moment) -> RenewReply {
+        let reply = self.entries.update(entry.owner, |own| {
             if own.is_gone() {
                 RenewReply::Lost
             } else {

@@ -40,9 +40,9 @@ impl Store {
         }
         let parts = planned.iter().map(|planned| match planned {
             // An entry has a listener if the key was busy recently.
-            Planned::Acquire(claim, own) if !own.has_listener => {
-                let put = Op::put(&own.name, own.stored_value(&claim.value), own.lease.id);
-                Some((Compare::empty(&self.directory(&claim.key)), put))
+            Planned::Acquire(request, own) if !own.has_listener => {
+                let put = Op::put(&own.name, own.stored_value(&request.value), own.lease.id);
+                Some((Compare::empty(&self.directory(&request.key)), put))
             }
             // An entry that was created in an empty queue notifies nobody.
             Planned::Release(_, own) if own.queue_was_empty => {
@@ -57,11 +57,11 @@ impl Store {
     /// The replies to a batch whose flat transaction has succeeded at `revision`.
     pub(super) fn flat_replies(&self, planned: Vec<Planned<'_>>, revision: i64) -> Vec<Reply> {
         let reply = |planned| match planned {
-            Planned::Acquire(claim, own) => self
-                .grant_in_empty_queue(claim, &own, revision)
-                .unwrap_or_else(|| self.undecided_reply(claim)),
-            Planned::Release(stake, _) => {
-                self.entries.remove(stake.owner);
+            Planned::Acquire(request, own) => self
+                .grant_in_empty_queue(request, &own, revision)
+                .unwrap_or_else(|| self.undecided_reply(request)),
+            Planned::Release(entry, _) => {
+                self.entries.remove(entry.owner);
                 Reply::Released(true)
             }
             Planned::FindEntry { .. } | Planned::Alone | Planned::Rejected(_) => Reply::Alone,

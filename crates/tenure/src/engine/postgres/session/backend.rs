@@ -10,7 +10,7 @@ use super::worker::{Renewal, queue_entry_ttl};
 use super::{Shared, Value};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::{Key, Owner};
-use crate::contract::Claim;
+use crate::contract::AcquireRequest;
 use crate::engine::postgres::connection::{Connection, Messages, dial, drive_while};
 use crate::engine::postgres::failure::failure;
 use crate::engine_common::batch::Blocker;
@@ -67,14 +67,14 @@ pub(super) enum Attempt {
 
 /// What an owner has on the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum StakeKind {
+pub(super) enum EntryKind {
     Held,
     Queued,
 }
 
 /// The server's reply to an acquire request.
 #[derive(Debug)]
-pub(super) enum ClaimReply {
+pub(super) enum AcquireReply {
     Granted {
         raw: u64,
     },
@@ -111,21 +111,21 @@ impl Session {
     pub(super) async fn claim(
         self: Arc<Self>,
         lock: i64,
-        claim: Claim,
+        request: AcquireRequest,
         attempt: Attempt,
         may_take: bool,
         ttl: Duration,
-    ) -> Result<ClaimReply> {
+    ) -> Result<AcquireReply> {
         let Shared { options, channel, host, .. } = &*self.shared;
-        let row = options.row(&claim.key);
-        let owner = owner_bytes(claim.owner);
-        let value = claim.value;
+        let row = options.row(&request.key);
+        let owner = owner_bytes(request.owner);
+        let value = request.value;
         let attempt = attempt as i16;
         let liveness_lock = self.shared.liveness_lock();
         let minimum = self.minimum;
         let max_queue_length = i32::from(MAX_QUEUE_LENGTH);
         let ttl = micros(ttl);
-        let entry_ttl = micros(queue_entry_ttl(claim.term));
+        let entry_ttl = micros(queue_entry_ttl(request.term));
         let values: [&(dyn ToSql + Sync); 13] = [
             &attempt,
             &may_take,
@@ -143,11 +143,11 @@ impl Session {
         ];
         let row = self.call(&self.claim, &values).await?;
         Ok(match get::<Option<i16>>(&row, "verdict")? {
-            Some(1) => ClaimReply::Granted { raw: unsigned(get(&row, "raw")?)? },
-            Some(2) => ClaimReply::Busy(row.blocker(3, 4, 5)?),
-            Some(3) => ClaimReply::Full,
-            Some(4) => ClaimReply::EntryGone,
-            Some(5) => ClaimReply::TokenTooLow,
+            Some(1) => AcquireReply::Granted { raw: unsigned(get(&row, "raw")?)? },
+            Some(2) => AcquireReply::Busy(row.blocker(3, 4, 5)?),
+            Some(3) => AcquireReply::Full,
+            Some(4) => AcquireReply::EntryGone,
+            Some(5) => AcquireReply::TokenTooLow,
             other => return Err(unexpected(&format!("the result code {other:?}"))),
         })
     }
@@ -158,9 +158,9 @@ impl Session {
         lock: i64,
         key: Key,
         owner: Owner,
-        kind: StakeKind,
+        kind: EntryKind,
     ) -> Result<bool> {
-        let held = kind == StakeKind::Held;
+        let held = kind == EntryKind::Held;
         let row = self.shared.options.row(&key);
         get(&self.call(&self.release, &[&lock, &row, &owner_bytes(owner), &held]).await?, "was")
     }
@@ -192,10 +192,14 @@ impl Session {
     }
 
     /// Updates the holder's value and issues it a new token. Returns `None` if the owner no longer holds the lock.
-    pub(super) async fn reissue_token(self: Arc<Self>, lock: i64, claim: Claim) -> Result<Option<u64>> {
+    pub(super) async fn reissue_token(
+        self: Arc<Self>,
+        lock: i64,
+        request: AcquireRequest,
+    ) -> Result<Option<u64>> {
         let text = self.shared.options.sql("select pid, raw from @.session_again($1, $2, $3)");
         let values: [Value<'_>; 3] =
-            [(&lock, Type::INT8), (&owner_bytes(claim.owner), Type::BYTEA), (&claim.value, Type::BYTEA)];
+            [(&lock, Type::INT8), (&owner_bytes(request.owner), Type::BYTEA), (&request.value, Type::BYTEA)];
         let rows = self.client.query_typed(&text, &values).await.map_err(failure)?;
         let Some(row) = rows.first() else { return Ok(None) };
         if get::<Option<i32>>(row, "pid")?.is_none() {

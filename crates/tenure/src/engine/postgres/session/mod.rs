@@ -46,8 +46,8 @@ use crate::base::key::{Key, Owner};
 use crate::contract::interest::Interest;
 use crate::contract::update::not_held;
 use crate::contract::{
-    Answer, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, PrunePage, RateReply, RateRequest, Record,
-    RecordPage, Released, Renewed, Stake, View, Wake, update,
+    AcquireRequest, Answer, Cursor, Engine, Grant, LockEntry, LossHints, Mode, Page, PrunePage, RateReply,
+    RateRequest, Record, RecordPage, Released, Renewed, View, Wake, update,
 };
 use crate::engine_common::batch::{OptionalRoutine, optional};
 use crate::engine_common::driver;
@@ -273,9 +273,9 @@ impl Sessions {
 /// is asked to release it, and this function polls until it has.
 ///
 /// `_open` keeps the control session open even if the engine is dropped in the meantime.
-async fn revoke(shared: Arc<Shared>, _open: Arc<Workers>, stake: Stake) -> Result<Released> {
-    let lock = names::lock(&shared.options, &stake.key);
-    let owner = owner_bytes(stake.owner);
+async fn revoke(shared: Arc<Shared>, _open: Arc<Workers>, entry: LockEntry) -> Result<Released> {
+    let lock = names::lock(&shared.options, &entry.key);
+    let owner = owner_bytes(entry.owner);
     let background = &shared.background;
     let until = background.now() + shared.options.timeout * 3 / 4;
     // Only the first round notifies the holder's client.
@@ -333,28 +333,28 @@ impl driver::Driver for Sessions {
         self.guarantees.clone()
     }
 
-    async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        check_mode(claim.mode)?;
+    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
+        check_mode(request.mode)?;
         self.check_renewals().await?;
-        self.until_not_stalled(&claim.key).await?;
-        self.request(&claim.key, claim.owner, |done| Request::Claim(claim.clone(), done)).await
+        self.until_not_stalled(&request.key).await?;
+        self.request(&request.key, request.owner, |done| Request::Acquire(request.clone(), done)).await
     }
 
-    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
-        check_mode(stake.mode)?;
-        self.until_not_stalled(&stake.key).await?;
-        let request = |done| Request::Update(update::as_claim(stake, value), done);
-        update::grant_of(self.request(&stake.key, stake.owner, request).await?)
+    async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
+        check_mode(entry.mode)?;
+        self.until_not_stalled(&entry.key).await?;
+        let request = |done| Request::Update(update::as_request(entry, value), done);
+        update::grant_of(self.request(&entry.key, entry.owner, request).await?)
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
+    async fn renew(&self, entries: &[LockEntry]) -> Result<Vec<Renewed>> {
         let until = self.shared.background.now() + self.shared.options.timeout / 2;
         let send =
-            |stake: &Stake| self.send(&stake.key, stake.owner, |done| Request::Renew(stake.term, done));
+            |entry: &LockEntry| self.send(&entry.key, entry.owner, |done| Request::Renew(entry.term, done));
         let interest = Interest::current();
-        let mut renewed = Vec::with_capacity(stakes.len());
+        let mut renewed = Vec::with_capacity(entries.len());
         // Send all requests before waiting for any reply, so that each worker can batch them.
-        for reply in stakes.iter().map(send).collect::<Vec<_>>() {
+        for reply in entries.iter().map(send).collect::<Vec<_>>() {
             renewed.push(tokio::select! {
                 biased;
                 // The channel closes if the worker has ended, in which case its session has ended too.
@@ -365,23 +365,23 @@ impl driver::Driver for Sessions {
         Ok(renewed)
     }
 
-    fn renewal_group(&self, stake: &Stake) -> u64 {
-        worker_index(names::lock(&self.shared.options, &stake.key), self.stalls.len()) as u64
+    fn renewal_group(&self, entry: &LockEntry) -> u64 {
+        worker_index(names::lock(&self.shared.options, &entry.key), self.stalls.len()) as u64
     }
 
-    async fn release(&self, stake: &Stake) -> Result<Released> {
-        let reply = self.request(&stake.key, stake.owner, |done| Request::Release(Some(done)));
+    async fn release(&self, entry: &LockEntry) -> Result<Released> {
+        let reply = self.request(&entry.key, entry.owner, |done| Request::Release(Some(done)));
         if let Some(released) = reply.await? {
             return Ok(released);
         }
         // This client does not know the owner. The revocation is spawned, so that cancelling the caller does not cancel
         // it.
-        let revoking = revoke(self.shared.clone(), self.workers.clone(), stake.clone());
+        let revoking = revoke(self.shared.clone(), self.workers.clone(), entry.clone());
         self.shared.background.requests().spawn(revoking).await.map_err(worker_ended)?
     }
 
-    async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
-        let reply = self.request(&stake.key, stake.owner, |done| Request::Note(record.clone(), done));
+    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+        let reply = self.request(&entry.key, entry.owner, |done| Request::Note(record.clone(), done));
         let is_stored = reply.await?;
         if is_stored { Ok(()) } else { Err(not_held()) }
     }
@@ -425,8 +425,8 @@ impl driver::Driver for Sessions {
         codec::single_number(&self.shared.query("select @.session_now()", &[]).await?).map(codec::duration)
     }
 
-    fn on_doubt(&self, doubt: Doubt) {
-        self.shared.events.register(doubt);
+    fn on_doubt(&self, hints: LossHints) {
+        self.shared.events.register(hints);
     }
 }
 

@@ -16,7 +16,7 @@ use super::node::Node;
 use super::nodes::Nodes;
 use crate::base::background::log_off_renewal_thread;
 use crate::base::error::Result;
-use crate::contract::{Renewed, Stake};
+use crate::contract::{LockEntry, Renewed};
 use crate::engine::redis::connection::Request;
 use crate::engine::redis::lock::replies::{Reply, parse_reply};
 use crate::engine::redis::lock::requests;
@@ -24,17 +24,17 @@ use crate::engine::redis::resp::command;
 use crate::engine::redis::server_error::{RetryHint, unexpected};
 
 /// Repeats the renewals that a migrating slot rejected, and replaces the answers of those that succeed.
-pub(super) async fn renew_rejected(nodes: &Nodes, stakes: &[Stake], answers: &mut [Renewed]) {
-    let rejected: Vec<usize> = (0..stakes.len()).filter(|index| is_migrating(&answers[*index])).collect();
+pub(super) async fn renew_rejected(nodes: &Nodes, entries: &[LockEntry], answers: &mut [Renewed]) {
+    let rejected: Vec<usize> = (0..entries.len()).filter(|index| is_migrating(&answers[*index])).collect();
     if rejected.is_empty() {
         return;
     }
     // The other answers of the batch wait for these, so an unresponsive node must not delay them for long.
-    let shortest = stakes.iter().map(|stake| stake.term).min().unwrap_or_default();
+    let shortest = entries.iter().map(|entry| entry.term).min().unwrap_or_default();
     let deadline = nodes.background.now() + shortest / 6;
     let mut renewing: FuturesUnordered<_> = rejected
         .into_iter()
-        .map(|index| async move { (index, renew(nodes, &stakes[index]).await) })
+        .map(|index| async move { (index, renew(nodes, &entries[index]).await) })
         .collect();
     loop {
         let next = tokio::select! {
@@ -59,13 +59,13 @@ fn is_migrating(answer: &Renewed) -> bool {
 }
 
 /// Returns the remaining TTL, or `None` if the lock was not renewed.
-async fn renew(nodes: &Nodes, stake: &Stake) -> Result<Option<Duration>> {
-    let source = nodes.of_slot(nodes.slot(&stake.key)?)?;
-    let call = requests::renew_migrating(source.redis.names(&stake.key)?, stake);
+async fn renew(nodes: &Nodes, entry: &LockEntry) -> Result<Option<Duration>> {
+    let source = nodes.of_slot(nodes.slot(&entry.key)?)?;
+    let call = requests::renew_migrating(source.redis.names(&entry.key)?, entry);
     let server_changes = source.redis.group.server_changes();
     let error = match send(&source, &call, 1).await {
         Ok(None) => return Ok(None),
-        Ok(kept) => return source.redis.await_replicas(server_changes, &stake.key).await.map(|()| kept),
+        Ok(kept) => return source.redis.await_replicas(server_changes, &entry.key).await.map(|()| kept),
         Err(error) => error,
     };
     match RetryHint::cause_of(&error) {

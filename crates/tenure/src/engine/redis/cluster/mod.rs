@@ -30,8 +30,8 @@ use crate::base::guarantees::Guarantees;
 use crate::base::key::Key;
 use crate::contract::interest::{AttemptKind, Interest};
 use crate::contract::{
-    Answer, Claim, Cursor, Doubt, Grant, Page, PrunePage, RateReply, RateRequest, Record, RecordPage,
-    Released, Renewed, Stake, View,
+    AcquireRequest, Answer, Cursor, Grant, LockEntry, LossHints, Page, PrunePage, RateReply, RateRequest,
+    Record, RecordPage, Released, Renewed, View,
 };
 use crate::engine_common::credentials::Credentials;
 use crate::engine_common::driver;
@@ -207,14 +207,14 @@ impl Cluster {
         Options::from_url(url).map_err(|error| error.operation("connect").engine(ENGINE))
     }
 
-    /// Renews the stakes at the `pending` indices, each on its node, and stores the results in `answers`.
+    /// Renews the entries at the `pending` indices, each on its node, and stores the results in `answers`.
     ///
     /// An unresponsive node must not cause the leases on other nodes to be lost. With several nodes, the wait is
     /// therefore limited to a third of the shortest TTL.
-    async fn renew_round(&self, stakes: &[Stake], pending: &[usize], answers: &mut [Renewed]) {
+    async fn renew_round(&self, entries: &[LockEntry], pending: &[usize], answers: &mut [Renewed]) {
         let mut groups: Vec<(Arc<Node>, Vec<usize>)> = Vec::new();
         for &index in pending {
-            let node = self.nodes.slot(&stakes[index].key).and_then(|slot| self.nodes.of_slot(slot));
+            let node = self.nodes.slot(&entries[index].key).and_then(|slot| self.nodes.of_slot(slot));
             match node {
                 Err(error) => answers[index] = Renewed::Unknown(error),
                 Ok(node) => match groups.iter_mut().find(|(other, _)| other.address == node.address) {
@@ -223,19 +223,19 @@ impl Cluster {
                 },
             }
         }
-        let shortest = pending.iter().map(|index| stakes[*index].term).min().unwrap_or_default();
+        let shortest = pending.iter().map(|index| entries[*index].term).min().unwrap_or_default();
         let is_single_node = groups.len() == 1;
         let background = &self.nodes.background;
         let deadline =
             background.now() + if is_single_node { self.nodes.options.timeout } else { shortest / 3 };
         let interest = &if is_single_node { Interest::current() } else { Interest::default() };
         let renewing = groups.into_iter().map(|(node, group)| async move {
-            let node_stakes: Vec<Stake> = group.iter().map(|index| stakes[*index].clone()).collect();
+            let node_entries: Vec<LockEntry> = group.iter().map(|index| entries[*index].clone()).collect();
             let renewed = tokio::select! {
                 biased;
-                renewed = node.renew(&node_stakes) => renewed,
+                renewed = node.renew(&node_entries) => renewed,
                 () = interest.outlast(background.sleep_until(deadline)) => {
-                    node_stakes.iter().map(|_| Renewed::Unknown(no_reply(&node.address))).collect()
+                    node_entries.iter().map(|_| Renewed::Unknown(no_reply(&node.address))).collect()
                 }
             };
             (group, renewed)
@@ -247,15 +247,20 @@ impl Cluster {
         }
     }
 
-    /// Records the `MOVED` replies of a round, and returns the indices of the stakes that were redirected.
-    fn follow_redirections(&self, stakes: &[Stake], pending: &[usize], answers: &[Renewed]) -> Vec<usize> {
+    /// Records the `MOVED` replies of a round, and returns the indices of the entries that were redirected.
+    fn follow_redirections(
+        &self,
+        entries: &[LockEntry],
+        pending: &[usize],
+        answers: &[Renewed],
+    ) -> Vec<usize> {
         let mut moved = Vec::new();
         let mut any_failed = false;
         for &index in pending {
             let Renewed::Unknown(error) = &answers[index] else { continue };
             any_failed = true;
             if let Some(RetryHint::Moved { host, port }) = RetryHint::cause_of(error)
-                && let Ok(slot) = self.nodes.slot(&stakes[index].key)
+                && let Ok(slot) = self.nodes.slot(&entries[index].key)
             {
                 self.nodes.record_moved(slot, host, *port);
                 moved.push(index);
@@ -321,40 +326,40 @@ impl driver::Driver for Cluster {
         Guarantees { longest_term: self.nodes.options.max_ttl, ..guarantees() }
     }
 
-    async fn claim(&self, claim: &Claim) -> Result<Answer> {
+    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
         self.nodes
-            .request(self.nodes.slot(&claim.key)?, Repeat::OnlyIfNotExecuted, |node| async move {
+            .request(self.nodes.slot(&request.key)?, Repeat::OnlyIfNotExecuted, |node| async move {
                 node.ready().await?;
-                node.redis.claim(claim).await
+                node.redis.claim(request).await
             })
             .await
     }
 
-    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
+    async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
         self.nodes
-            .request(self.nodes.slot(&stake.key)?, Repeat::OnlyIfNotExecuted, |node| async move {
+            .request(self.nodes.slot(&entry.key)?, Repeat::OnlyIfNotExecuted, |node| async move {
                 node.ready().await?;
-                node.redis.update_lock(stake, value).await
+                node.redis.update_lock(entry, value).await
             })
             .await
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
+    async fn renew(&self, entries: &[LockEntry]) -> Result<Vec<Renewed>> {
         if Interest::current().kind() == Some(AttemptKind::Second) {
             // The node that has not replied may have been replaced.
             self.nodes.refresh_map_in_background();
         }
         let missing = Error::new(ErrorKind::Internal, "no result was recorded for the renewal");
-        let mut answers: Vec<Renewed> = stakes.iter().map(|_| Renewed::Unknown(missing.clone())).collect();
-        let mut pending: Vec<usize> = (0..stakes.len()).collect();
+        let mut answers: Vec<Renewed> = entries.iter().map(|_| Renewed::Unknown(missing.clone())).collect();
+        let mut pending: Vec<usize> = (0..entries.len()).collect();
         for _ in 0..MAX_RENEWAL_ROUNDS {
             if pending.is_empty() {
                 break;
             }
-            self.renew_round(stakes, &pending, &mut answers).await;
-            pending = self.follow_redirections(stakes, &pending, &answers);
+            self.renew_round(entries, &pending, &mut answers).await;
+            pending = self.follow_redirections(entries, &pending, &answers);
         }
-        migration::renew_rejected(&self.nodes, stakes, &mut answers).await;
+        migration::renew_rejected(&self.nodes, entries, &mut answers).await;
         for answer in &mut answers {
             if let Renewed::Unknown(error) = answer
                 && let Some(RetryHint::Moved { .. } | RetryHint::Ask { .. }) = RetryHint::cause_of(error)
@@ -365,19 +370,19 @@ impl driver::Driver for Cluster {
         Ok(answers)
     }
 
-    fn renewal_group(&self, stake: &Stake) -> u64 {
-        let node = self.nodes.slot(&stake.key).and_then(|slot| self.nodes.of_slot(slot));
+    fn renewal_group(&self, entry: &LockEntry) -> u64 {
+        let node = self.nodes.slot(&entry.key).and_then(|slot| self.nodes.of_slot(slot));
         node.map_or(0, |node| driver::group_of(&node.address))
     }
 
-    async fn release(&self, stake: &Stake) -> Result<Released> {
-        self.nodes.release(stake).await
+    async fn release(&self, entry: &LockEntry) -> Result<Released> {
+        self.nodes.release(entry).await
     }
 
-    async fn note(&self, stake: &Stake, record: &Record) -> Result<()> {
+    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
         self.nodes
-            .request(self.nodes.slot(&stake.key)?, Repeat::OnlyIfNotExecuted, |node| async move {
-                node.redis.note(stake, record).await
+            .request(self.nodes.slot(&entry.key)?, Repeat::OnlyIfNotExecuted, |node| async move {
+                node.redis.note(entry, record).await
             })
             .await
     }
@@ -434,8 +439,8 @@ impl driver::Driver for Cluster {
             .await
     }
 
-    fn on_doubt(&self, doubt: Doubt) {
-        self.nodes.events.register(doubt);
+    fn on_doubt(&self, hints: LossHints) {
+        self.nodes.events.register(hints);
     }
 }
 

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 
 use super::slot_map::{Address, SlotMap};
 use crate::base::error::{Error, Result};
-use crate::contract::{Engine as _, Renewed, Stake};
+use crate::contract::{Engine as _, LockEntry, Renewed};
 use crate::engine::redis::Redis;
 use crate::engine::redis::connection::Request;
 use crate::engine::redis::resp::command;
@@ -49,9 +49,9 @@ impl Node {
     }
 
     /// Renews locks and refreshes queue entries.
-    pub(super) async fn renew(&self, stakes: &[Stake]) -> Vec<Renewed> {
-        self.subscribe_for_waiters(stakes).await;
-        self.redis.renew(stakes).await
+    pub(super) async fn renew(&self, entries: &[LockEntry]) -> Vec<Renewed> {
+        self.subscribe_for_waiters(entries).await;
+        self.redis.renew(entries).await
     }
 
     /// Subscribes to the waiters' channels before their entries are refreshed, because the slot may have come from
@@ -59,11 +59,11 @@ impl Node {
     ///
     /// The wait is short, so that it does not delay renewals. A waiter that cannot be woken is skipped by the next
     /// release, and joins the queue again.
-    async fn subscribe_for_waiters(&self, stakes: &[Stake]) {
+    async fn subscribe_for_waiters(&self, entries: &[LockEntry]) {
         let Redis { options, background, .. } = &self.redis;
-        let waiting = stakes.iter().filter(|stake| stake.raw.is_none());
+        let waiting = entries.iter().filter(|entry| entry.raw.is_none());
         let slots: BTreeSet<u16> =
-            waiting.filter_map(|stake| Some(self.redis.names(&stake.key).ok()?.slot())).collect();
+            waiting.filter_map(|entry| Some(self.redis.names(&entry.key).ok()?.slot())).collect();
         let listening = slots.iter().map(|slot| self.redis.ensure_subscribed(*slot));
         let deadline = background.now() + options.timeout / 8;
         tokio::select! {

@@ -40,7 +40,7 @@ use crate::base::key::{Key, Owner};
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
 use crate::contract::events::{EventSender, StoreEvent};
-use crate::contract::{Engine as _, Mode, Released, Stake};
+use crate::contract::{Engine as _, LockEntry, Mode, Released};
 use crate::engine::redis::Redis;
 use crate::engine::redis::connection::Request;
 use crate::engine::redis::handshake::check_probe;
@@ -239,14 +239,14 @@ impl Nodes {
         }
     }
 
-    pub(super) async fn release(self: &Arc<Self>, stake: &Stake) -> Result<Released> {
+    pub(super) async fn release(self: &Arc<Self>, entry: &LockEntry) -> Result<Released> {
         let release = |node: Arc<Node>| async move {
             node.ready().await?;
-            node.redis.release(stake).await
+            node.redis.release(entry).await
         };
-        let released = self.request(self.slot(&stake.key)?, Repeat::OnlyIfNotExecuted, release).await;
+        let released = self.request(self.slot(&entry.key)?, Repeat::OnlyIfNotExecuted, release).await;
         // The owner is finished even if no node was ready to take the release.
-        self.mailboxes.finish(stake.owner);
+        self.mailboxes.finish(entry.owner);
         released
     }
 
@@ -407,9 +407,9 @@ fn release_unwanted(nodes: Weak<Nodes>, background: &Background) -> mailboxes::R
     Box::new(move |(key, owner)| {
         let Some(nodes) = nodes.upgrade() else { return };
         runtime.spawn(async move {
-            let stake = Stake { key, owner, mode: Mode::Exclusive, term: Duration::ZERO, raw: None };
+            let entry = LockEntry { key, owner, mode: Mode::Exclusive, term: Duration::ZERO, raw: None };
             // If the release cannot be sent, the lock expires after the short TTL of a handoff.
-            if let Err(error) = nodes.release(&stake).await {
+            if let Err(error) = nodes.release(&entry).await {
                 tracing::debug!(%error, "could not release a lock that was handed to a departed waiter");
             }
         });

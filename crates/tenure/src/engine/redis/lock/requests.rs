@@ -11,7 +11,7 @@ use super::value::{OWNER_PREFIX_BYTES, hex, owner_prefix};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Owner;
 use crate::base::time::{millis, pushed_term, refresh_interval};
-use crate::contract::{Claim, Mode, Stake};
+use crate::contract::{AcquireRequest, LockEntry, Mode};
 use crate::engine::redis::connection::Request;
 use crate::engine::redis::identity::Check;
 use crate::engine::redis::merge::Mergeable;
@@ -20,7 +20,7 @@ use crate::engine_common::driver::Waiters;
 
 /// What the acquire script may assume about its request.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ClaimKind {
+pub(crate) enum AcquireKind {
     /// An ordinary acquire request, for which [`claim_free`] has created nothing.
     Ordinary,
     /// [`claim_free`] has created the lock, but bypassed a queue or got a token that is too small. The script either
@@ -40,8 +40,8 @@ pub(crate) enum Entry {
 }
 
 impl Entry {
-    pub(crate) fn of(stake: &Stake) -> Entry {
-        if stake.mode == Mode::Exclusive && stake.raw.is_some() {
+    pub(crate) fn of(lock_entry: &LockEntry) -> Entry {
+        if lock_entry.mode == Mode::Exclusive && lock_entry.raw.is_some() {
             Entry::ExclusiveLock
         } else {
             Entry::Unknown
@@ -55,11 +55,16 @@ fn entry_ttl_ms(ttl: Duration) -> u64 {
 }
 
 /// The fast path for a free key. It sets the key, gets a token, and checks whether it bypassed a queue.
-pub(crate) fn claim_free(names: Names<'_>, claim: &Claim, value: &[&[u8]], counter: &Counter<'_>) -> Request {
-    let mut out = Encoder::with_capacity(448 + claim.value.len() * 2);
+pub(crate) fn claim_free(
+    names: Names<'_>,
+    request: &AcquireRequest,
+    value: &[&[u8]],
+    counter: &Counter<'_>,
+) -> Request {
+    let mut out = Encoder::with_capacity(448 + request.value.len() * 2);
     let set = out.range_of(|out| {
         out.command(6).word(b"SET").parts(&names.lock()).parts(value);
-        out.word(b"NX").word(b"PX").number(millis(claim.term))
+        out.word(b"NX").word(b"PX").number(millis(request.term))
     });
     let counter_name = counter.write_increment(&mut out);
     let queue = out.command(2).word(b"EXISTS").range_of(|out| out.parts(&names.queue()));
@@ -78,19 +83,19 @@ pub(crate) fn claim_free(names: Names<'_>, claim: &Claim, value: &[&[u8]], count
 /// The acquire script, which handles every case that [`claim_free`] cannot.
 pub(crate) fn claim(
     names: Names<'_>,
-    claim: &Claim,
+    request: &AcquireRequest,
     value: &[u8],
     counter: &Counter<'_>,
     channel: &[u8],
     minimum: u64,
-    kind: ClaimKind,
+    kind: AcquireKind,
 ) -> Request {
     let mut out = Encoder::with_capacity(640 + value.len());
     begin_call(&CLAIM, &mut out, 10, names, counter);
-    out.word(&owner_prefix(claim.owner)).number(millis(claim.term)).word(value);
-    out.number(millis(pushed_term(claim.term))).number(entry_ttl_ms(claim.term)).word(channel);
-    out.word(if kind == ClaimKind::HolderOnly { b"h" } else { encode_flag(claim.join) }).number(minimum);
-    out.word(encode_flag(kind == ClaimKind::AfterCreation)).word(encode_mode(claim.mode).as_bytes());
+    out.word(&owner_prefix(request.owner)).number(millis(request.term)).word(value);
+    out.number(millis(pushed_term(request.term))).number(entry_ttl_ms(request.term)).word(channel);
+    out.word(if kind == AcquireKind::HolderOnly { b"h" } else { encode_flag(request.join) }).number(minimum);
+    out.word(encode_flag(kind == AcquireKind::AfterCreation)).word(encode_mode(request.mode).as_bytes());
     Request { check: Check::Required, repl_id: counter.repl_id, ..Request::script(&CLAIM, out) }
 }
 
@@ -111,22 +116,24 @@ pub(crate) fn release(names: Names<'_>, owner: Owner, counter: &Counter<'_>, ent
 }
 
 /// Appends the renewal of a lock or a queue entry.
-pub(crate) fn renew(out: &mut Encoder, names: Names<'_>, stake: &Stake, counter: &Counter<'_>) {
+pub(crate) fn renew(out: &mut Encoder, names: Names<'_>, lock_entry: &LockEntry, counter: &Counter<'_>) {
     begin_call(&RENEW, out, 3, names, counter);
-    out.word(&owner_prefix(stake.owner)).number(millis(stake.term)).number(entry_ttl_ms(stake.term));
+    out.word(&owner_prefix(lock_entry.owner))
+        .number(millis(lock_entry.term))
+        .number(entry_ttl_ms(lock_entry.term));
 }
 
 /// Renews a held lock in a migrating slot. The call carries the script's source, because `ASKING` applies only to the
 /// next command.
-pub(crate) fn renew_migrating(names: Names<'_>, stake: &Stake) -> Vec<u8> {
+pub(crate) fn renew_migrating(names: Names<'_>, lock_entry: &LockEntry) -> Vec<u8> {
     let mut out = Encoder::default();
-    if stake.mode == Mode::Exclusive {
+    if lock_entry.mode == Mode::Exclusive {
         RENEW_MIGRATING.call_with_source(&mut out, 1, 2).parts(&names.lock());
     } else {
         RENEW_MIGRATING.call_with_source(&mut out, 3, 2).parts(&names.lock());
         out.parts(&names.holders()).parts(&names.holds());
     }
-    out.word(&owner_prefix(stake.owner)).number(millis(stake.term));
+    out.word(&owner_prefix(lock_entry.owner)).number(millis(lock_entry.term));
     out.into_bytes()
 }
 
@@ -270,7 +277,7 @@ mod tests {
     fn golden_free_claim() {
         let key = Key::new("a").unwrap();
         let names = Names::new("", &key).unwrap();
-        let claim = Claim {
+        let acquire = AcquireRequest {
             key: key.clone(),
             owner: Owner::from_id(1),
             mode: Mode::Exclusive,
@@ -278,13 +285,13 @@ mod tests {
             value: Vec::new(),
             join: true,
         };
-        let request = claim_free(names, &claim, &[b"v"], &Counter::of_server(b"tenure:token"));
+        let request = claim_free(names, &acquire, &[b"v"], &Counter::of_server(b"tenure:token"));
         let expected = "*6\r\n$3\r\nSET\r\n$1\r\na\r\n$1\r\nv\r\n$2\r\nNX\r\n$2\r\nPX\r\n$5\r\n30000\r\n\
             *2\r\n$4\r\nINCR\r\n$12\r\ntenure:token\r\n*2\r\n$6\r\nEXISTS\r\n$16\r\ntenure:{a}:queue\r\n";
         assert_eq!(String::from_utf8(request.bytes).unwrap(), expected);
         assert_eq!(request.reply_count, Some(3));
         // On a cluster, only the command that gets the token differs.
-        let request = claim_free(names, &claim, &[b"v"], &Counter::of_slot("", names.slot(), Some(0xab)));
+        let request = claim_free(names, &acquire, &[b"v"], &Counter::of_slot("", names.slot(), Some(0xab)));
         let expected = expected.replace(
             "*2\r\n$4\r\nINCR\r\n$12\r\ntenure:token\r\n",
             "*4\r\n$7\r\nHINCRBY\r\n$20\r\ntenure:{20200}:token\r\n$16\r\n00000000000000ab\r\n$1\r\n1\r\n",

@@ -58,8 +58,8 @@ use crate::base::unpoisoned::Mutex;
 use crate::contract::events::{EventSender, StoreEvent};
 use crate::contract::interest::Interest;
 use crate::contract::{
-    Answer, Busy, Claim, Cursor, Doubt, Engine, Grant, Mode, Page, Record, Released, Renewed, Stake, View,
-    Wake, update,
+    AcquireRequest, Answer, Busy, Cursor, Engine, Grant, LockEntry, LossHints, Mode, Page, Record, Released,
+    Renewed, View, Wake, update,
 };
 use crate::engine_common::driver;
 
@@ -252,14 +252,14 @@ impl Redlock {
     }
 
     /// Bids for a key, and turns the outcome into the reply to an acquire request.
-    async fn acquire(&self, claim: &Claim, kind: BidKind) -> Result<Answer> {
-        if claim.mode != Mode::Exclusive {
+    async fn acquire(&self, request: &AcquireRequest, kind: BidKind) -> Result<Answer> {
+        if request.mode != Mode::Exclusive {
             let what = "Redlock supports exclusive locks only: a majority vote cannot safely count readers or permits";
             return Err(Error::new(ErrorKind::Unsupported, what));
         }
-        driver::check_value(claim)?;
-        let waits = claim.join && kind == BidKind::First;
-        let mut waiting = if waits { self.waiters.resume(&claim.key) } else { None };
+        driver::check_value(request)?;
+        let waits = request.join && kind == BidKind::First;
+        let mut waiting = if waits { self.waiters.resume(&request.key) } else { None };
         if let Some(deferral) = waiting.as_ref().and_then(Waiting::deferral)
             && let Some(waiting) = waiting.take()
         {
@@ -270,9 +270,9 @@ impl Redlock {
             Some(waiting) => Some(waiting.bid_delay().begin_bid()),
             None => waits.then_some(FIRST_STRAGGLER_TIMEOUT),
         };
-        let mut outcome = self.bid(claim, kind, straggler_timeout).await?;
+        let mut outcome = self.bid(request, kind, straggler_timeout).await?;
         if matches!(outcome, Outcome::Silent { .. }) && self.voters.shorten_silence().await {
-            outcome = self.bid(claim, kind, straggler_timeout).await?;
+            outcome = self.bid(request, kind, straggler_timeout).await?;
         }
         match outcome {
             Outcome::Granted { ballot, sent_at } => {
@@ -281,29 +281,32 @@ impl Redlock {
                 }
                 // A repeated request changes the ballot, but not the TTL.
                 if kind == BidKind::First {
-                    self.record_bid(claim.owner, LastBid { ballot, until: sent_at + claim.term, held: true });
-                } else if let Some(bid) = self.lock().get_mut(&claim.owner) {
+                    self.record_bid(
+                        request.owner,
+                        LastBid { ballot, until: sent_at + request.term, held: true },
+                    );
+                } else if let Some(bid) = self.lock().get_mut(&request.owner) {
                     bid.ballot = ballot;
                 }
-                Ok(Answer::Granted(Grant { raw: ballot, term: claim.term, made: kind == BidKind::First }))
+                Ok(Answer::Granted(Grant { raw: ballot, term: request.term, made: kind == BidKind::First }))
             }
             Outcome::Taken { other, was_split } => {
-                self.forget(claim.owner);
-                let waiting = waiting.or_else(|| waits.then(|| self.waiters.wait_for(&claim.key)));
+                self.forget(request.owner);
+                let waiting = waiting.or_else(|| waits.then(|| self.waiters.wait_for(&request.key)));
                 Ok(Answer::Busy(self.wait_for_release(waiting, other, was_split)))
             }
             Outcome::Silent { remaining } => {
-                self.forget(claim.owner);
-                self.wait_for_votes(claim, remaining)
+                self.forget(request.owner);
+                self.wait_for_votes(request, remaining)
             }
         }
     }
 
     /// Answers an acquire request while the servers are silent. They may have lost a grant, so a waiter treats the
     /// key as busy.
-    fn wait_for_votes(&self, claim: &Claim, remaining: Duration) -> Result<Answer> {
+    fn wait_for_votes(&self, request: &AcquireRequest, remaining: Duration) -> Result<Answer> {
         let error = silence_error(remaining);
-        if !claim.join {
+        if !request.join {
             return Err(error);
         }
         if !self.warned.swap(true, Ordering::Relaxed) {
@@ -341,19 +344,19 @@ impl Redlock {
     /// releases it. See [`VoteLimits`] for `straggler_timeout`.
     async fn bid(
         &self,
-        claim: &Claim,
+        request: &AcquireRequest,
         kind: BidKind,
         mut straggler_timeout: Option<Duration>,
     ) -> Result<Outcome> {
         let is_repeated = kind == BidKind::Repeated;
         // The greatest ballot that each voter is known to have seen for this key.
-        let mut last_seen = vec![self.held_ballot(claim.owner); self.voters.all.len()];
-        let mut previous_ballot = self.last_ballot(claim.owner).unwrap_or(0);
+        let mut last_seen = vec![self.held_ballot(request.owner); self.voters.all.len()];
+        let mut previous_ballot = self.last_ballot(request.owner).unwrap_or(0);
         // A grant that arrives after half of its TTL is not worth having.
-        let deadline = self.background.now() + (claim.term / 2).min(self.voters.timeout);
+        let deadline = self.background.now() + (request.term / 2).min(self.voters.timeout);
         for attempt in 0..MAX_BIDS {
             if attempt > 0 {
-                self.events.send(StoreEvent::StepAnswered(claim.owner));
+                self.events.send(StoreEvent::StepAnswered(request.owner));
                 let delay = self.background.jitter(REBID_DELAY);
                 self.background.sleep_until(self.background.now() + delay).await;
             }
@@ -363,16 +366,19 @@ impl Redlock {
             let ballot = self.voters.ballots.next(sent_at, &last_seen).max(previous_ballot + 1);
             previous_ballot = ballot;
             let bid = Bid {
-                key: claim.key.clone(),
-                owner: claim.owner,
+                key: request.key.clone(),
+                owner: request.owner,
                 ballot,
-                term: claim.term,
-                value: claim.value.clone(),
+                term: request.term,
+                value: request.value.clone(),
                 since_unix_ms: value::unix_ms(),
                 again: is_repeated,
             };
             if !is_repeated {
-                self.record_bid(claim.owner, LastBid { ballot, until: sent_at + claim.term, held: false });
+                self.record_bid(
+                    request.owner,
+                    LastBid { ballot, until: sent_at + request.term, held: false },
+                );
             }
             let tally = self.voters.vote(bid, VoteLimits { deadline, straggler_timeout }).await?;
             if tally.yes >= self.voters.majority() {
@@ -395,10 +401,10 @@ impl Redlock {
             if needs_undo {
                 // The undo goes to all voters, including those that did not reply, and continues in the background.
                 let held = Held {
-                    key: claim.key.clone(),
-                    owner: claim.owner,
+                    key: request.key.clone(),
+                    owner: request.owner,
                     ballot: Some(ballot),
-                    term: claim.term,
+                    term: request.term,
                 };
                 drop(self.voters.release_everywhere([Return { held, last: ballot }].into()));
             }
@@ -503,8 +509,8 @@ struct RenewalTally {
     missing: usize,
 }
 
-fn held(stake: &Stake, ballot: Option<u64>) -> Held {
-    Held { key: stake.key.clone(), owner: stake.owner, ballot, term: stake.term }
+fn held(entry: &LockEntry, ballot: Option<u64>) -> Held {
+    Held { key: entry.key.clone(), owner: entry.owner, ballot, term: entry.term }
 }
 
 fn silence_error(remaining: Duration) -> Error {
@@ -522,58 +528,58 @@ impl driver::Driver for Redlock {
         Guarantees { longest_term: self.max_ttl, wakes, ..guarantees() }
     }
 
-    fn on_doubt(&self, doubt: Doubt) {
-        self.events.register(doubt);
+    fn on_doubt(&self, hints: LossHints) {
+        self.events.register(hints);
     }
 
-    async fn claim(&self, claim: &Claim) -> Result<Answer> {
-        let kind = if self.held_ballot(claim.owner).is_some() { BidKind::Repeated } else { BidKind::First };
-        self.acquire(claim, kind).await
+    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
+        let kind = if self.held_ballot(request.owner).is_some() { BidKind::Repeated } else { BidKind::First };
+        self.acquire(request, kind).await
     }
 
     /// A voter accepts a repeated bid only if it has the owner's lock. The recorded bid cannot tell, because it may
     /// have expired while the reply to a renewal was late.
-    async fn update_lock(&self, stake: &Stake, value: &[u8]) -> Result<Grant> {
-        update::grant_of(self.acquire(&update::as_claim(stake, value), BidKind::Repeated).await?)
+    async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
+        update::grant_of(self.acquire(&update::as_request(entry, value), BidKind::Repeated).await?)
     }
 
-    async fn renew(&self, stakes: &[Stake]) -> Result<Vec<Renewed>> {
-        let holds = stakes
+    async fn renew(&self, entries: &[LockEntry]) -> Result<Vec<Renewed>> {
+        let holds = entries
             .iter()
-            .map(|stake| held(stake, stake.raw.or_else(|| self.held_ballot(stake.owner))))
+            .map(|entry| held(entry, entry.raw.or_else(|| self.held_ballot(entry.owner))))
             .collect();
         let sent_at = self.background.now();
         let renewed = self.renew_round(holds).await;
-        for (stake, renewed) in stakes.iter().zip(&renewed) {
+        for (entry, renewed) in entries.iter().zip(&renewed) {
             match renewed {
                 Renewed::Kept(ttl) => {
-                    if let Some(bid) = self.lock().get_mut(&stake.owner) {
+                    if let Some(bid) = self.lock().get_mut(&entry.owner) {
                         bid.until = bid.until.max(sent_at + *ttl);
                     }
                 }
-                Renewed::Lost => self.forget(stake.owner),
+                Renewed::Lost => self.forget(entry.owner),
                 Renewed::Waiting(_) | Renewed::Unknown(_) => {}
             }
         }
         Ok(renewed)
     }
 
-    async fn release(&self, stake: &Stake) -> Result<Released> {
-        if let Some(bid) = self.lock().get_mut(&stake.owner) {
+    async fn release(&self, entry: &LockEntry) -> Result<Released> {
+        if let Some(bid) = self.lock().get_mut(&entry.owner) {
             bid.held = false;
         }
-        let last = self.last_ballot(stake.owner).or(stake.raw).unwrap_or(0);
+        let last = self.last_ballot(entry.owner).or(entry.raw).unwrap_or(0);
         // The release matches any ballot, because the owner may have obtained a newer one since the grant.
-        let outcome = self.voters.release(held(stake, None), last).await?;
+        let outcome = self.voters.release(held(entry, None), last).await?;
         // After an error the entry is kept, because the release is retried.
-        self.forget(stake.owner);
+        self.forget(entry.owner);
         if outcome.waiters > 0 {
-            self.waiters.announced(&stake.key, outcome.waiters, outcome.reserved);
+            self.waiters.announced(&entry.key, outcome.waiters, outcome.reserved);
         }
         Ok(outcome.released)
     }
 
-    async fn note(&self, _: &Stake, _: &Record) -> Result<()> {
+    async fn note(&self, _: &LockEntry, _: &Record) -> Result<()> {
         let what = "Redlock does not support run records";
         Err(Error::new(ErrorKind::Unsupported, what))
     }

@@ -5,8 +5,8 @@ use super::*;
 const TOTAL: u32 = 100_000;
 
 impl Fixture {
-    fn permits(&self, take: u32) -> Claim {
-        Claim { mode: Mode::Permits { take, of: TOTAL }, ..self.claim() }
+    fn permits(&self, take: u32) -> AcquireRequest {
+        AcquireRequest { mode: Mode::Permits { take, of: TOTAL }, ..self.claim() }
     }
 
     /// Asserts that exactly `taken` permits are in use.
@@ -14,7 +14,7 @@ impl Fixture {
         assert!(is_busy(engine, &self.permits(TOTAL - taken + 1)).await, "fewer than {taken} are taken");
         let rest = self.permits(TOTAL - taken);
         granted(engine, &rest).await;
-        assert_eq!(engine.release(&rest.stake()).await.unwrap(), Released::Released);
+        assert_eq!(engine.release(&rest.lock_entry()).await.unwrap(), Released::Released);
     }
 }
 
@@ -23,20 +23,20 @@ async fn cost_of_a_cycle(holders: u32) -> i32 {
     let fixture = Fixture::without_time_limits();
     let engine = fixture.open().await;
     let takes = (0..holders).map(|index| index % 3 + 1);
-    let claims: Vec<Claim> = takes.clone().map(|take| fixture.permits(take)).collect();
-    try_join_all(claims.iter().map(|claim| engine.claim(claim))).await.unwrap();
-    granted(&engine, &Claim { term: LONG / 4, ..fixture.permits(5) }).await;
+    let requests: Vec<AcquireRequest> = takes.clone().map(|take| fixture.permits(take)).collect();
+    try_join_all(requests.iter().map(|request| engine.claim(request))).await.unwrap();
+    granted(&engine, &AcquireRequest { term: LONG / 4, ..fixture.permits(5) }).await;
     fixture.clock.sleep(LONG / 2);
 
     let holder = fixture.permits(TOTAL - takes.sum::<u32>());
-    let waiter = Claim { join: true, ..fixture.permits(1000) };
+    let waiter = AcquireRequest { join: true, ..fixture.permits(1000) };
     let cycle = move |transaction: &mut Transaction<'_>| {
         assert!(matches!(transaction.claim(&holder, || Ok(()))?.0, Answer::Granted(_)));
         assert!(matches!(transaction.claim(&waiter, || Ok(()))?.0, Answer::Busy(_)));
-        assert!(matches!(transaction.renew(&waiter.stake(), LONG)?.0, Renewed::Waiting(_)));
-        for claim in [&holder, &waiter] {
-            assert!(matches!(transaction.renew(&claim.stake(), LONG)?.0, Renewed::Kept(_)));
-            assert_eq!(transaction.release(&claim.stake())?, Released::Released);
+        assert!(matches!(transaction.renew(&waiter.lock_entry(), LONG)?.0, Renewed::Waiting(_)));
+        for request in [&holder, &waiter] {
+            assert!(matches!(transaction.renew(&request.lock_entry(), LONG)?.0, Renewed::Kept(_)));
+            assert_eq!(transaction.release(&request.lock_entry())?, Released::Released);
         }
         Ok(transaction.instructions.get())
     };
@@ -88,12 +88,12 @@ async fn a_file_of_an_earlier_version_keeps_its_permits() {
 async fn the_sum_follows_every_way_in_which_permits_return() {
     let fixture = Fixture::without_time_limits();
     let engine = fixture.open().await;
-    let claims = [1, 2, 3].map(|take| fixture.permits(take));
-    for claim in &claims {
-        granted(&engine, claim).await;
+    let requests = [1, 2, 3].map(|take| fixture.permits(take));
+    for request in &requests {
+        granted(&engine, request).await;
     }
     for take in [10, 4] {
-        granted(&engine, &Claim { owner: claims[0].owner, ..fixture.permits(take) }).await;
+        granted(&engine, &AcquireRequest { owner: requests[0].owner, ..fixture.permits(take) }).await;
         fixture.assert_taken(&engine, take + 5).await;
     }
 
@@ -106,14 +106,14 @@ async fn the_sum_follows_every_way_in_which_permits_return() {
     fixture.assert_taken(&engine, 9).await;
 
     let leaving = fixture.open().await;
-    let many: Vec<Claim> = (0..4000).map(|_| fixture.permits(2)).collect();
-    try_join_all(many.iter().map(|claim| leaving.claim(claim))).await.unwrap();
+    let many: Vec<AcquireRequest> = (0..4000).map(|_| fixture.permits(2)).collect();
+    try_join_all(many.iter().map(|request| leaving.claim(request))).await.unwrap();
     fixture.assert_taken(&engine, 8009).await;
     drop(leaving);
     fixture.assert_taken(&engine, 9).await;
 
-    for claim in &claims {
-        assert_eq!(engine.release(&claim.stake()).await.unwrap(), Released::Released);
+    for request in &requests {
+        assert_eq!(engine.release(&request.lock_entry()).await.unwrap(), Released::Released);
     }
     assert!(!fixture.after("").prepare("SELECT * FROM permit_sums").unwrap().exists([]).unwrap());
 }

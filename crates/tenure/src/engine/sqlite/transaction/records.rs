@@ -6,16 +6,16 @@ use super::Transaction;
 use super::inspect::PAGE_SIZE;
 use super::rows::{count, keys, number, owner_bytes};
 use crate::base::key::Key;
-use crate::contract::{Cursor, PrunePage, Record, RecordPage, Stake};
+use crate::contract::{Cursor, LockEntry, PrunePage, Record, RecordPage};
 use crate::engine::sqlite::clock::wall_micros;
 use crate::engine::sqlite::failure::Step;
 use crate::engine_common::driver::Waiters;
 
 impl Transaction<'_> {
-    pub(in crate::engine::sqlite) fn note(&mut self, stake: &Stake, record: &Record) -> Step<()> {
-        let key = stake.key.as_str();
+    pub(in crate::engine::sqlite) fn note(&mut self, entry: &LockEntry, record: &Record) -> Step<()> {
+        let key = entry.key.as_str();
         let sql = "SELECT until FROM holds WHERE key = ?1 AND owner = ?2";
-        if self.integer(sql, (key, owner_bytes(stake.owner)))?.is_none_or(|until| until <= self.now) {
+        if self.integer(sql, (key, owner_bytes(entry.owner)))?.is_none_or(|until| until <= self.now) {
             return Err(crate::contract::update::not_held().into());
         }
         let stored =

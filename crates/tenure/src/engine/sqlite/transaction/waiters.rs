@@ -9,7 +9,7 @@ use super::{Entry, Transaction};
 use crate::base::error::{Error, ErrorKind};
 use crate::base::key::{Key, Owner};
 use crate::base::time::refresh_interval;
-use crate::contract::Claim;
+use crate::contract::AcquireRequest;
 use crate::engine::sqlite::MAX_QUEUE_LENGTH;
 use crate::engine::sqlite::failure::Step;
 
@@ -19,20 +19,20 @@ const MAX_COUNTED_WAITERS: i64 = 32;
 impl Transaction<'_> {
     /// Refreshes the owner's queue entry, or adds one if the request joins the queue. Returns the number of waiters
     /// ahead.
-    pub(super) fn wait(&mut self, claim: &Claim, has_queue: bool) -> Step<Option<usize>> {
-        let key = &claim.key;
-        let owner = claim.owner;
-        if has_queue && let Some(seq) = self.refresh_waiter(key, owner, claim.term)? {
+    pub(super) fn wait(&mut self, request: &AcquireRequest, has_queue: bool) -> Step<Option<usize>> {
+        let key = &request.key;
+        let owner = request.owner;
+        if has_queue && let Some(seq) = self.refresh_waiter(key, owner, request.term)? {
             let sql = "UPDATE places SET value = ?3 WHERE owner = ?2 AND key = ?1";
-            self.run(sql, (key.as_str(), owner_bytes(owner), &claim.value))?;
+            self.run(sql, (key.as_str(), owner_bytes(owner), &request.value))?;
             return Ok(Some(self.ahead(key, seq)?));
         }
-        claim.join.then(|| self.join(claim)).transpose()
+        request.join.then(|| self.join(request)).transpose()
     }
 
-    fn join(&mut self, claim: &Claim) -> Step<usize> {
-        let key = &claim.key;
-        let owner = claim.owner;
+    fn join(&mut self, request: &AcquireRequest) -> Step<usize> {
+        let key = &request.key;
+        let owner = request.owner;
         if self.is_full(key)? {
             let what = format!("{MAX_QUEUE_LENGTH} clients are already waiting for the key");
             return Err(Error::new(ErrorKind::Full, what).advice("wait and try again").into());
@@ -40,7 +40,7 @@ impl Transaction<'_> {
         let (_, last) = self.queue(key)?;
         // An expired entry of this owner would violate the unique index.
         self.remove_waiter(key, owner)?;
-        let (mode, take, total) = mode_numbers(claim.mode);
+        let (mode, take, total) = mode_numbers(request.mode);
         let row = (
             key.as_str(),
             last + 1,
@@ -49,10 +49,10 @@ impl Transaction<'_> {
             take,
             total,
             self.me.id.0.to_be_bytes(),
-            nanos(claim.term),
-            self.deadline(claim.term),
+            nanos(request.term),
+            self.deadline(request.term),
             &self.me.host,
-            &claim.value,
+            &request.value,
         );
         self.run("INSERT INTO places VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11)", row)?;
         Ok(self.ahead(key, last + 1)?)

@@ -12,7 +12,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::time::{Moment, pushed_term, refresh_interval};
 use crate::contract::events::StoreEvent;
 use crate::contract::update::not_held;
-use crate::contract::{Answer, Busy, Claim, Grant, Wake, update};
+use crate::contract::{AcquireRequest, Answer, Busy, Grant, Wake, update};
 use crate::engine::zookeeper::MAX_WAITERS;
 use crate::engine::zookeeper::client::failure::malformed_reply;
 use crate::engine::zookeeper::client::proto::{CreateMode, Read, Write, WriteResult, code};
@@ -27,11 +27,14 @@ type RequestGuard = OwnedMutexGuard<()>;
 impl Store {
     /// Returns the owner's node, with a guard if the node is new. A new node is registered and locked before anything
     /// is sent, so that a release that follows waits for the acquire request.
-    pub(in crate::engine::zookeeper) fn node_for(&self, claim: &Claim) -> (Arc<Node>, Option<RequestGuard>) {
-        if let Some(node) = self.nodes.get(claim.owner) {
+    pub(in crate::engine::zookeeper) fn node_for(
+        &self,
+        request: &AcquireRequest,
+    ) -> (Arc<Node>, Option<RequestGuard>) {
+        if let Some(node) = self.nodes.get(request.owner) {
             return (node, None);
         }
-        let node = self.nodes.register(claim);
+        let node = self.nodes.register(request);
         let guard = node.request_lock.clone().try_lock_owned().ok();
         (node, guard)
     }
@@ -39,7 +42,7 @@ impl Store {
     /// Acquires a lock or joins its queue. `node` and `new_node_guard` come from [`node_for`](Store::node_for).
     pub(in crate::engine::zookeeper) async fn acquire(
         self: Arc<Self>,
-        claim: Claim,
+        request: AcquireRequest,
         mut node: Arc<Node>,
         mut new_node_guard: Option<RequestGuard>,
     ) -> Result<Answer> {
@@ -47,61 +50,64 @@ impl Store {
         // Without a guard, the owner already had an entry when the request began.
         while new_node_guard.is_none() {
             let _guard = node.request_lock.clone().lock_owned().await;
-            if let Some(answer) = self.acquire_with_entry(&claim, &node).await? {
+            if let Some(answer) = self.acquire_with_entry(&request, &node).await? {
                 return Ok(answer);
             }
             // The entry is gone. Its replacement gets a new record, so that it cannot inherit the `holds` flag.
             self.nodes.forget(&node);
-            (node, new_node_guard) = self.node_for(&claim);
+            (node, new_node_guard) = self.node_for(&request);
         }
-        let answer = self.join_queue(&claim, &node).await;
+        let answer = self.join_queue(&request, &node).await;
         match &answer {
             Ok(Answer::Busy(busy)) if busy.ahead.is_none() => self.nodes.forget(&node),
             Err(error) if !error.may_have_taken_effect() => self.nodes.forget(&node),
             // The caller must release the entry. If it does not, the entry still expires.
-            Err(_) => self.nodes.postpone_expiry(&node, self.now() + claim.term),
+            Err(_) => self.nodes.postpone_expiry(&node, self.now() + request.term),
             Ok(_) => {}
         }
         answer
     }
 
     /// Changes the value of an entry that holds the lock. It never creates an entry.
-    pub(in crate::engine::zookeeper) async fn update_lock(self: Arc<Self>, claim: Claim) -> Result<Grant> {
+    pub(in crate::engine::zookeeper) async fn update_lock(
+        self: Arc<Self>,
+        request: AcquireRequest,
+    ) -> Result<Grant> {
         self.delete_expired().await;
-        let node = self.nodes.get(claim.owner).ok_or_else(not_held)?;
+        let node = self.nodes.get(request.owner).ok_or_else(not_held)?;
         let _guard = node.request_lock.lock().await;
-        update::grant_of(self.acquire_with_entry(&claim, &node).await?.ok_or_else(not_held)?)
+        update::grant_of(self.acquire_with_entry(&request, &node).await?.ok_or_else(not_held)?)
     }
 
     /// Creates a new entry, and finds out whether it holds the lock.
-    async fn join_queue(self: &Arc<Self>, claim: &Claim, node: &Arc<Node>) -> Result<Answer> {
-        let directory = self.options().names.directory(&claim.key);
+    async fn join_queue(self: &Arc<Self>, request: &AcquireRequest, node: &Arc<Node>) -> Result<Answer> {
+        let directory = self.options().names.directory(&request.key);
         // No entry exists before `create_entry`, so all earlier errors are definite.
-        let reserving = self.sessions.reserve(claim.term, directory.len() + entry::MAX_NAME_BYTES);
-        let session = self.nodes.events.step(claim.owner, reserving).await.map_err(Error::surely)?;
+        let reserving = self.sessions.reserve(request.term, directory.len() + entry::MAX_NAME_BYTES);
+        let session = self.nodes.events.step(request.owner, reserving).await.map_err(Error::surely)?;
         // A non-blocking attempt creates no entry if the lock is busy.
-        if !claim.join && !self.would_admit(&session, &directory, claim).await.map_err(Error::surely)? {
-            return Ok(busy_without_entry(claim));
+        if !request.join && !self.would_admit(&session, &directory, request).await.map_err(Error::surely)? {
+            return Ok(busy_without_entry(request));
         }
         let sent = self.now();
         node.update(|state| state.pending_session = Some(session.clone()));
-        let mut queue = match self.create_entry(&session, &directory, claim, node).await {
+        let mut queue = match self.create_entry(&session, &directory, request, node).await {
             Ok(queue) => queue,
             Err(error) => return Err(self.undo(node, error).await),
         };
         loop {
-            let index = match admit(&queue, claim) {
+            let index = match admit(&queue, request) {
                 Ok(Admission::Waits { index }) => index,
                 Ok(Admission::Holds) => return Ok(Answer::Granted(self.record_grant(node, &session, sent))),
                 Err(error) => return Err(self.undo(node, error).await),
             };
-            if !claim.join {
+            if !request.join {
                 // If the deletion fails in any way, the entry may remain.
                 self.delete_node(node).await.map_err(Error::maybe)?;
-                return Ok(busy_without_entry(claim));
+                return Ok(busy_without_entry(request));
             }
-            self.nodes.postpone_expiry(node, self.now() + pushed_term(claim.term));
-            self.nodes.events.send(StoreEvent::StepAnswered(claim.owner));
+            self.nodes.postpone_expiry(node, self.now() + pushed_term(request.term));
+            self.nodes.events.send(StoreEvent::StepAnswered(request.owner));
             match self
                 .watch_blockers(&session, &directory, node, &queue, index)
                 .await
@@ -116,14 +122,19 @@ impl Store {
 
     /// Whether a new entry would hold the lock immediately. Only a negative answer needs a linearizable read, because
     /// an admitted request reads the queue again after it has created its entry.
-    async fn would_admit(&self, session: &Session, directory: &str, claim: &Claim) -> Result<bool> {
+    async fn would_admit(
+        &self,
+        session: &Session,
+        directory: &str,
+        request: &AcquireRequest,
+    ) -> Result<bool> {
         let read = Read::Children(directory.to_owned());
         let queue = self.parse_queue(Some(session.read_one(read.clone()).await?));
-        if queue.is_ok_and(|queue| queue.admits(claim.mode).unwrap_or(false)) {
+        if queue.is_ok_and(|queue| queue.admits(request.mode).unwrap_or(false)) {
             return Ok(true);
         }
         self.parse_queue(self.sessions.read_linearizable(session, vec![read]).await?.pop())?
-            .admits(claim.mode)
+            .admits(request.mode)
     }
 
     /// Creates the entry and reads its queue, in one round trip.
@@ -131,17 +142,17 @@ impl Store {
         &self,
         session: &Arc<Reservation>,
         directory: &str,
-        claim: &Claim,
+        request: &AcquireRequest,
         node: &Node,
     ) -> Result<Ordered<Entry>> {
-        let name = entry::name_before_sequence(claim.owner, claim.mode, self.options().layout);
-        let data = self.entry_data(claim, claim.term, None);
+        let name = entry::name_before_sequence(request.owner, request.mode, self.options().layout);
+        let data = self.entry_data(request, request.term, None);
         let create = Write::Create(format!("{directory}/{name}"), data, CreateMode::EphemeralSequential);
         let reads = vec![Read::Children(directory.to_owned())];
         let step = Step { dispatch: Dispatch::Batched, writes: vec![create], reads };
         let (result, token_offset) = tokio::join!(
             biased;
-            self.execute_in_directory(session, directory, claim.owner, step),
+            self.execute_in_directory(session, directory, request.owner, step),
             self.sessions.token_offset(session),
         );
         let mut result = result?;
@@ -158,9 +169,9 @@ impl Store {
         self.parse_queue(result.reads.pop())
     }
 
-    fn entry_data(&self, claim: &Claim, ttl: Duration, raw_token: Option<u64>) -> Vec<u8> {
+    fn entry_data(&self, request: &AcquireRequest, ttl: Duration, raw_token: Option<u64>) -> Vec<u8> {
         let content =
-            Content { host: self.host.clone(), ttl, raw_token, since_ms: None, value: claim.value.clone() };
+            Content { host: self.host.clone(), ttl, raw_token, since_ms: None, value: request.value.clone() };
         content.encode(self.options().layout)
     }
 
@@ -189,7 +200,11 @@ impl Store {
 
     /// Handles a request of an owner that already has an entry. The entry's value changes, but its position and token
     /// do not. Returns `None` if the entry is gone.
-    async fn acquire_with_entry(self: &Arc<Self>, claim: &Claim, node: &Arc<Node>) -> Result<Option<Answer>> {
+    async fn acquire_with_entry(
+        self: &Arc<Self>,
+        request: &AcquireRequest,
+        node: &Arc<Node>,
+    ) -> Result<Option<Answer>> {
         let state = node.state();
         if !self.nodes.is_current(node) {
             return Ok(None);
@@ -203,18 +218,18 @@ impl Store {
                 return Ok(None);
             }
         };
-        if claim.mode != node.mode {
+        if request.mode != node.mode {
             let what = "ZooKeeper cannot change the mode of a lock that is held";
             let error = Error::new(ErrorKind::Unsupported, what);
             return Err(error.advice("release it, and acquire it in the other mode"));
         }
-        if claim.value != state.value {
-            let data = self.entry_data(claim, state.ttl, Some(state.raw_token));
+        if request.value != state.value {
+            let data = self.entry_data(request, state.ttl, Some(state.raw_token));
             let write = Write::SetData(state.path.clone(), data);
             match session.write(Dispatch::Batched, vec![write]).await {
                 Err(failure) if failure.is(code::NO_NODE) => return Ok(None),
                 Err(failure) => return Err(failure.into()),
-                Ok(_) => node.update(|state| state.value.clone_from(&claim.value)),
+                Ok(_) => node.update(|state| state.value.clone_from(&request.value)),
             }
         }
         match self.read_status(node).await? {
@@ -238,12 +253,12 @@ enum Admission {
 }
 
 /// Finds a new entry in its queue. Fails if the entry is missing, its mode conflicts, or the queue is full.
-fn admit(queue: &Ordered<Entry>, claim: &Claim) -> Result<Admission> {
-    let Some(index) = entry::index_of(queue, claim.owner) else {
+fn admit(queue: &Ordered<Entry>, request: &AcquireRequest) -> Result<Admission> {
+    let Some(index) = entry::index_of(queue, request.owner) else {
         let what = "the lock entry was deleted as soon as it was created";
         return Err(Error::new(ErrorKind::Unavailable, what).inconclusive());
     };
-    queue.check_mode(claim.mode, Some(index))?;
+    queue.check_mode(request.mode, Some(index))?;
     match queue.position(Some(index)) {
         Position::Waits(MAX_WAITERS..) => {
             let what = format!("the queue is full: {MAX_WAITERS} clients are already waiting for this key");
@@ -256,7 +271,7 @@ fn admit(queue: &Ordered<Entry>, claim: &Claim) -> Result<Admission> {
 }
 
 /// The reply to a non-blocking attempt that found the lock busy, and has left no entry.
-fn busy_without_entry(claim: &Claim) -> Answer {
-    let ask_within = refresh_interval(claim.term);
+fn busy_without_entry(request: &AcquireRequest) -> Answer {
+    let ask_within = refresh_interval(request.term);
     Answer::Busy(Busy { ahead: None, wake: Wake::never(), ask_within, holder: None })
 }

@@ -70,7 +70,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::Guarantees;
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
-use crate::contract::Doubt;
+use crate::contract::LossHints;
 use crate::engine_common::ordered::Ordered;
 
 const LOG_TARGET: &str = module_path!();
@@ -127,7 +127,7 @@ impl Store {
     }
 
     /// Sets where loss hints are sent.
-    pub(super) fn set_loss_hints(&self, loss_hints: Doubt) {
+    pub(super) fn set_loss_hints(&self, loss_hints: LossHints) {
         self.nodes.events.register(loss_hints);
     }
 

@@ -8,7 +8,7 @@ use super::{MAX_READ_BATCH, Store};
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::contract::update::not_held;
-use crate::contract::{Cursor, Page, PrunePage, Record, RecordPage, Stake};
+use crate::contract::{Cursor, LockEntry, Page, PrunePage, Record, RecordPage};
 use crate::engine::zookeeper::client::failure::{Failure, malformed_reply, rejection};
 use crate::engine::zookeeper::client::proto::{CreateMode, Read, Stat, Write, code};
 use crate::engine::zookeeper::entry::is_entry;
@@ -32,17 +32,17 @@ impl Store {
     /// still the one that was found to be no newer.
     pub(in crate::engine::zookeeper) async fn write_record(
         self: Arc<Self>,
-        stake: Stake,
+        lock_entry: LockEntry,
         record: Record,
     ) -> Result<()> {
-        let node = self.nodes.get(stake.owner).ok_or_else(not_held)?;
+        let node = self.nodes.get(lock_entry.owner).ok_or_else(not_held)?;
         let state = node.state();
         if !state.holds {
             return Err(not_held());
         }
         let session = state.session.ok_or_else(not_held)?;
         let names = &self.options().names;
-        let path = names.record(&stake.key);
+        let path = names.record(&lock_entry.key);
         let check_entry = Write::Check(state.path);
         for _ in 0..MAX_ATTEMPTS {
             let write = match session.read_one(Read::Data(path.clone())).await?.data()? {

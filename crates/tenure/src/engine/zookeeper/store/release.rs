@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::Store;
 use crate::base::error::Result;
 use crate::base::key::{Key, Owner};
-use crate::contract::{Released, Stake};
+use crate::contract::{LockEntry, Released};
 use crate::engine::zookeeper::client::failure::{Failure, malformed_reply};
 use crate::engine::zookeeper::client::proto::{Read, Write, code};
 use crate::engine::zookeeper::entry;
@@ -14,16 +14,16 @@ use crate::engine::zookeeper::sessions::{Dispatch, Session};
 
 impl Store {
     /// Deletes an owner's entry, even one that another client created.
-    pub(in crate::engine::zookeeper) async fn release(self: Arc<Self>, stake: Stake) -> Result<Released> {
+    pub(in crate::engine::zookeeper) async fn release(self: Arc<Self>, entry: LockEntry) -> Result<Released> {
         // The core releases a lock as soon as it is lost. On an abandoned session, that would admit the next holder
         // before the work has stopped.
-        if self.nodes.must_stay(stake.owner, self.now()) {
+        if self.nodes.must_stay(entry.owner, self.now()) {
             return Ok(Released::WasLost);
         }
         self.delete_expired().await;
         let existed = loop {
-            let Some(node) = self.nodes.get(stake.owner) else {
-                break self.delete_by_owner(&*self.sessions.any().await?, &stake.key, stake.owner).await?;
+            let Some(node) = self.nodes.get(entry.owner) else {
+                break self.delete_by_owner(&*self.sessions.any().await?, &entry.key, entry.owner).await?;
             };
             let _guard = node.request_lock.lock().await;
             // The entry may have expired or been replaced while this task waited for the lock.

@@ -13,22 +13,22 @@ use super::wait::{OnDrop, Status};
 use super::{MAX_READ_BATCH, Store, run_detached};
 use crate::base::error::{ErrorKind, Result};
 use crate::base::time::{Moment, pushed_term};
-use crate::contract::{Renewed, Stake};
+use crate::contract::{LockEntry, Renewed};
 use crate::engine::zookeeper::client::failure::{Failure, malformed_reply};
 use crate::engine::zookeeper::client::proto::{Read, ReadResult, Write, code};
 use crate::engine::zookeeper::nodes::{Node, NodeState};
 use crate::engine::zookeeper::sessions::{Dispatch, Reservation, Step};
 
-/// A batch takes no more stakes once its paths have this size. The server accepts requests of up to a megabyte.
+/// A batch takes no more entries once its paths have this size. The server accepts requests of up to a megabyte.
 const MAX_BATCH_PATH_BYTES: usize = 256 << 10;
 /// The number of a waiter's blockers that one renewal checks.
 const MAX_CHECKED_BLOCKERS: usize = 8;
 
-/// A stake that is being renewed.
+/// An entry that is being renewed.
 struct Renewal<'a> {
-    /// The index of the stake in the request.
+    /// The index of the entry in the request.
     index: usize,
-    stake: &'a Stake,
+    lock_entry: &'a LockEntry,
     node: Arc<Node>,
     /// The node's state before the request was sent.
     state: NodeState,
@@ -36,7 +36,7 @@ struct Renewal<'a> {
     blockers: Vec<String>,
 }
 
-/// Stakes on one session that share a request.
+/// Entries on one session that share a request.
 struct Batch<'a> {
     session: Arc<Reservation>,
     renewals: Vec<Renewal<'a>>,
@@ -50,30 +50,34 @@ impl Batch<'_> {
 }
 
 impl Store {
-    /// Returns the ID of the session on which a stake is renewed.
-    pub(in crate::engine::zookeeper) fn session_of(&self, stake: &Stake) -> Option<i64> {
-        self.nodes.get(stake.owner)?.update(|state| state.session.as_ref().map(|session| session.id))
+    /// Returns the ID of the session on which an entry is renewed.
+    pub(in crate::engine::zookeeper) fn session_of(&self, lock_entry: &LockEntry) -> Option<i64> {
+        self.nodes.get(lock_entry.owner)?.update(|state| state.session.as_ref().map(|session| session.id))
     }
 
-    /// Returns one answer for each stake, in order.
-    pub(in crate::engine::zookeeper) async fn renew(self: &Arc<Self>, stakes: &[Stake]) -> Vec<Renewed> {
+    /// Returns one answer for each entry, in order.
+    pub(in crate::engine::zookeeper) async fn renew(
+        self: &Arc<Self>,
+        lock_entries: &[LockEntry],
+    ) -> Vec<Renewed> {
         let sent = self.now();
-        // A stake is lost unless it gets another answer below.
-        let mut answers: Vec<Renewed> = stakes.iter().map(|_| Renewed::Lost).collect();
+        // An entry is lost unless it gets another answer below.
+        let mut answers: Vec<Renewed> = lock_entries.iter().map(|_| Renewed::Lost).collect();
         let mut batches = Vec::<Batch<'_>>::new();
         let mut any_expired = false;
-        for (index, stake) in stakes.iter().enumerate() {
-            let Some(node) = self.nodes.get(stake.owner).filter(|node| node.key == stake.key) else {
+        for (index, lock_entry) in lock_entries.iter().enumerate() {
+            let Some(node) = self.nodes.get(lock_entry.owner).filter(|node| node.key == lock_entry.key)
+            else {
                 continue;
             };
-            if !self.nodes.is_live(stake.owner, sent) {
+            if !self.nodes.is_live(lock_entry.owner, sent) {
                 any_expired = true;
                 continue;
             }
             let state = node.state();
             if !state.holds {
                 // A waiter's expiry is postponed before the reply, so that an outage does not cost it its position.
-                self.nodes.postpone_expiry(&node, sent + pushed_term(stake.term));
+                self.nodes.postpone_expiry(&node, sent + pushed_term(lock_entry.term));
             }
             let Some(session) = state.session.clone() else {
                 answers[index] = Renewed::Unknown(request_in_progress());
@@ -81,7 +85,7 @@ impl Store {
             };
             let blockers = rotating_sample(&state.blockers, sent);
             let path_bytes = state.path.len() + blockers.iter().map(String::len).sum::<usize>();
-            let renewal = Renewal { index, stake, node, state, blockers };
+            let renewal = Renewal { index, lock_entry, node, state, blockers };
             match batches.iter_mut().find(|batch| batch.session.id == session.id && batch.has_room()) {
                 Some(batch) => {
                     batch.renewals.push(renewal);
@@ -112,7 +116,7 @@ impl Store {
         answers
     }
 
-    /// Renews stakes on one session. Returns the index and the answer of each.
+    /// Renews entries on one session. Returns the index and the answer of each.
     async fn renew_batch(self: &Arc<Self>, batch: Batch<'_>, sent: Moment) -> Vec<(usize, Renewed)> {
         let Batch { session, renewals, .. } = batch;
         let paths =
@@ -130,7 +134,7 @@ impl Store {
                 return renewals.iter().map(|renewal| (renewal.index, answer())).collect();
             }
         };
-        // A slow move must not delay the answers for the other stakes of the batch.
+        // A slow move must not delay the answers for the other entries of the batch.
         let timeout = self.options().timeout;
         let move_timeout = if renewals.len() == 1 { timeout * 3 } else { timeout / 4 };
         let answers = renewals.into_iter().map(|renewal| {
@@ -144,7 +148,7 @@ impl Store {
         join_all(answers).await
     }
 
-    /// Answers for one stake. `results` holds the read of its own entry, followed by those of its blockers.
+    /// Answers for one entry. `results` holds the read of its own entry, followed by those of its blockers.
     async fn renew_one(
         self: &Arc<Self>,
         renewal: Renewal<'_>,
@@ -152,7 +156,7 @@ impl Store {
         sent: Moment,
         move_timeout: Duration,
     ) -> Result<Renewed> {
-        let Renewal { stake, node, state, .. } = renewal;
+        let Renewal { lock_entry, node, state, .. } = renewal;
         let mut results = results.into_iter();
         if results.next().ok_or_else(malformed_reply)?.children()?.is_none() {
             self.nodes.forget(&node);
@@ -172,23 +176,23 @@ impl Store {
             state.holds || (blocker_is_gone && matches!(self.read_status(&node).await?, Status::Holds));
         if holds {
             let Some(session) = &state.session else { return Err(request_in_progress()) };
-            return self.renew_holder(stake, &node, session, sent, move_timeout).await;
+            return self.renew_holder(lock_entry, &node, session, sent, move_timeout).await;
         }
         self.move_waiter_to_short_session(&node, &state);
         Ok(Renewed::Waiting(self.busy_reply(&node, Vec::new(), OnDrop::StayQueued)))
     }
 
     /// Extends a holder whose node was found by a request that was sent on `session` at `sent`. If the session is too
-    /// short for the stake's TTL, the node moves to a longer one first.
+    /// short for the entry's TTL, the node moves to a longer one first.
     async fn renew_holder(
         self: &Arc<Self>,
-        stake: &Stake,
+        lock_entry: &LockEntry,
         node: &Arc<Node>,
         session: &Reservation,
         sent: Moment,
         move_timeout: Duration,
     ) -> Result<Renewed> {
-        let ttl = stake.term;
+        let ttl = lock_entry.term;
         let extended = if self.sessions.supports(session, ttl) {
             node.extend_validity(session, sent, ttl)
         } else {
@@ -224,7 +228,7 @@ impl Store {
                 }
             };
         self.nodes.postpone_expiry(node, self.now() + ttl);
-        // This can exceed the stake's TTL, because a longer validity that was granted earlier still applies.
+        // This can exceed the entry's TTL, because a longer validity that was granted earlier still applies.
         Ok(Renewed::Kept(valid_until.since(sent)))
     }
 }

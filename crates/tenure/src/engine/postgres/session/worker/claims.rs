@@ -8,15 +8,15 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::lock_state::{Held, PendingClaim, Waiter};
-use super::{ClaimSender, Command, Worker, queue_entry_ttl, session_gone, unusable};
+use super::lock_state::{Held, PendingAcquire, Waiter};
+use super::{AnswerSender, Command, Worker, queue_entry_ttl, session_gone, unusable};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Owner;
 use crate::contract::events::StoreEvent;
 use crate::contract::update::not_held;
-use crate::contract::{Answer, Busy, Claim, Grant, Wake, Woken};
+use crate::contract::{AcquireRequest, Answer, Busy, Grant, Wake, Woken};
 use crate::engine::postgres::failure::is_read_only;
-use crate::engine::postgres::session::backend::{Attempt, ClaimReply, Session, StakeKind};
+use crate::engine::postgres::session::backend::{AcquireReply, Attempt, EntryKind, Session};
 use crate::engine::postgres::session::reply_overdue;
 use crate::engine_common::batch::Blocker;
 
@@ -27,24 +27,24 @@ const MAX_RAISES: u8 = 3;
 
 impl Worker {
     /// Starts an acquire request. An owner that already holds the lock gets a new token but keeps its expiry.
-    pub(super) fn claim(&mut self, lock: i64, claim: Claim, done: ClaimSender) {
-        let owner = claim.owner;
+    pub(super) fn claim(&mut self, lock: i64, request: AcquireRequest, done: AnswerSender) {
+        let owner = request.owner;
         if self.hold(lock, owner).is_some() {
-            return self.update_lock(lock, claim, done);
+            return self.update_lock(lock, request, done);
         }
         if self.is_stalled() {
             let _ = done.send(Err(reply_overdue()));
             return;
         }
-        let attempt = if claim.join { Attempt::Join } else { Attempt::Try };
+        let attempt = if request.join { Attempt::Join } else { Attempt::Try };
         let entry = self.locks.entry(lock).or_default();
-        entry.claims.insert(owner, PendingClaim::new(claim, attempt, Some(done)));
+        entry.claims.insert(owner, PendingAcquire::new(request, attempt, Some(done)));
         self.send_claim(lock, owner);
     }
 
     /// Gives the holder a new value and a new token.
-    pub(super) fn update_lock(&mut self, lock: i64, claim: Claim, done: ClaimSender) {
-        let owner = claim.owner;
+    pub(super) fn update_lock(&mut self, lock: i64, request: AcquireRequest, done: AnswerSender) {
+        let owner = request.owner;
         if self.hold(lock, owner).is_none() {
             let _ = done.send(Err(not_held()));
             return;
@@ -53,7 +53,7 @@ impl Worker {
             let _ = done.send(Err(reply_overdue()));
             return;
         }
-        let reissue = |session: Arc<Session>| session.reissue_token(lock, claim);
+        let reissue = |session: Arc<Session>| session.reissue_token(lock, request);
         self.send(reissue, move |worker, reply| {
             let now = worker.now();
             let _ = done.send(match (reply, worker.hold(lock, owner)) {
@@ -74,7 +74,7 @@ impl Worker {
             return;
         }
         let Some(waiter) = entry.waiting.get(&owner) else { return };
-        entry.claims.insert(owner, PendingClaim::new(waiter.claim.clone(), Attempt::Retry, None));
+        entry.claims.insert(owner, PendingAcquire::new(waiter.request.clone(), Attempt::Retry, None));
         entry.cancel_head_retry(owner);
         self.send_claim(lock, owner);
     }
@@ -90,14 +90,14 @@ impl Worker {
         let Some(entry) = self.locks.get_mut(&lock) else { return };
         let Some(pending) = entry.claims.get_mut(&owner) else { return };
         pending.sent = self.shared.background.now();
-        let claim = pending.claim.clone();
+        let request = pending.request.clone();
         let attempt = pending.attempt;
         let ttl = pending.ttl();
         // The owner becomes the lock's taker, unless another owner of this client already is.
         let may_take = *entry.taker.get_or_insert(owner) == owner;
-        self.extend_idle_timeout(claim.term);
-        let claim = |session: Arc<Session>| session.claim(lock, claim, attempt, may_take, ttl);
-        self.send(claim, move |worker, reply| match reply {
+        self.extend_idle_timeout(request.term);
+        let request = |session: Arc<Session>| session.claim(lock, request, attempt, may_take, ttl);
+        self.send(request, move |worker, reply| match reply {
             Ok(reply) => {
                 worker.on_claim_reply(lock, owner, reply);
                 Ok(())
@@ -106,36 +106,36 @@ impl Worker {
         });
     }
 
-    fn on_claim_reply(&mut self, lock: i64, owner: Owner, reply: ClaimReply) {
+    fn on_claim_reply(&mut self, lock: i64, owner: Owner, reply: AcquireReply) {
         let now = self.now();
         let Some(entry) = self.locks.get_mut(&lock) else { return };
         let Some(pending) = entry.claims.get_mut(&owner) else { return };
         let answer = match reply {
             // The lock was released when its session ended.
-            ClaimReply::Granted { .. } if self.connection.is_none() => Err(session_gone()),
-            ClaimReply::Granted { raw } => {
+            AcquireReply::Granted { .. } if self.connection.is_none() => Err(session_gone()),
+            AcquireReply::Granted { raw } => {
                 let grant = Grant { raw, term: pending.ttl(), made: pending.reply.is_some() };
-                entry.held = Some(Held { owner, key: pending.claim.key.clone(), until: now + grant.term });
+                entry.held = Some(Held { owner, key: pending.request.key.clone(), until: now + grant.term });
                 let wake = entry.waiting.remove(&owner).and_then(|waiter| waiter.wake);
                 if !grant.made && wake.is_some_and(|wake| wake.send(Woken::Granted(grant)).is_err()) {
                     pending.undo();
                 }
                 Ok(Answer::Granted(grant))
             }
-            ClaimReply::Busy(blocker) if pending.attempt == Attempt::Try => {
+            AcquireReply::Busy(blocker) if pending.attempt == Attempt::Try => {
                 Ok(Answer::Busy(busy_not_queued(blocker)))
             }
-            ClaimReply::Busy(blocker) => return self.on_queued(lock, owner, blocker),
-            ClaimReply::Full => Err(Error::new(ErrorKind::Full, "the queue of this key is full")),
+            AcquireReply::Busy(blocker) => return self.on_queued(lock, owner, blocker),
+            AcquireReply::Full => Err(Error::new(ErrorKind::Full, "the queue of this key is full")),
             // The queue entry has expired, or another client removed it because this one appeared dead.
-            ClaimReply::EntryGone => {
+            AcquireReply::EntryGone => {
                 entry.dismiss(owner);
                 let wake = Wake::new(std::future::ready(Woken::Ask));
                 Ok(Answer::Busy(Busy { ahead: None, wake, ask_within: HEAD_RETRY_DELAY.start, holder: None }))
             }
             // Without a session the counter cannot be raised, and no later reply would complete the request.
-            ClaimReply::TokenTooLow if self.connection.is_none() => Err(session_gone()),
-            ClaimReply::TokenTooLow if pending.raises < MAX_RAISES => {
+            AcquireReply::TokenTooLow if self.connection.is_none() => Err(session_gone()),
+            AcquireReply::TokenTooLow if pending.raises < MAX_RAISES => {
                 pending.raises += 1;
                 return self.send(Session::raise, move |worker, reply| {
                     match reply {
@@ -145,7 +145,7 @@ impl Worker {
                     Ok(())
                 });
             }
-            ClaimReply::TokenTooLow => Err(tokens_went_back()),
+            AcquireReply::TokenTooLow => Err(tokens_went_back()),
         };
         self.finish_claim(lock, owner, answer);
     }
@@ -160,8 +160,8 @@ impl Worker {
         }
         let Some(pending) = entry.claims.get_mut(&owner) else { return };
         let joined = pending.attempt == Attempt::Join;
-        let expires_at = pending.sent + queue_entry_ttl(pending.claim.term);
-        let new = || Waiter { claim: pending.claim.clone(), wake: None, expires_at };
+        let expires_at = pending.sent + queue_entry_ttl(pending.request.term);
+        let new = || Waiter { request: pending.request.clone(), wake: None, expires_at };
         let waiter = entry.waiting.entry(owner).or_insert_with(new);
         if joined {
             waiter.expires_at = expires_at;
@@ -183,7 +183,8 @@ impl Worker {
     /// request for it is sent.
     fn on_claim_failure(&mut self, lock: i64, owner: Owner, error: Error) -> Result<()> {
         let entry = self.locks.get(&lock).filter(|entry| entry.taker == Some(owner));
-        let taken = entry.and_then(|entry| entry.claims.get(&owner)).map(|pending| pending.claim.key.clone());
+        let taken =
+            entry.and_then(|entry| entry.claims.get(&owner)).map(|pending| pending.request.key.clone());
         if error.kind() == ErrorKind::Unsupported {
             self.finish_claim(lock, owner, Err(error.clone()));
             return Err(error);
@@ -193,7 +194,7 @@ impl Worker {
         }
         match (&self.connection, taken) {
             (Some(_), Some(key)) => {
-                let release = |session: Arc<Session>| session.release(lock, key, owner, StakeKind::Held);
+                let release = |session: Arc<Session>| session.release(lock, key, owner, EntryKind::Held);
                 self.send(release, move |worker, reply| {
                     worker.finish_claim(lock, owner, Err(error));
                     reply.map(drop)
@@ -251,21 +252,22 @@ mod tests {
     use crate::engine::postgres::session::Shared;
 
     /// Returns the result of an acquire request whose reply is handled after the session has ended.
-    fn result_without_session(reply: ClaimReply) -> Result<Answer> {
+    fn result_without_session(reply: AcquireReply) -> Result<Answer> {
         let options = Options::from_config(tokio_postgres::Config::new());
         let shared = Shared::new(options, &Background::on_this_runtime(1), mpsc::unbounded_channel().0);
         let mut worker = Worker::new(Arc::new(shared), mpsc::unbounded_channel().1, None);
         let key = Key::new("k").unwrap();
         let owner = Owner::from_id(7);
         let ttl = Duration::from_secs(30);
-        let claim = Claim { key, owner, mode: Mode::Exclusive, term: ttl, value: Vec::new(), join: true };
+        let request =
+            AcquireRequest { key, owner, mode: Mode::Exclusive, term: ttl, value: Vec::new(), join: true };
         let (done, mut answer) = oneshot::channel();
         worker
             .locks
             .entry(1)
             .or_default()
             .claims
-            .insert(owner, PendingClaim::new(claim, Attempt::Join, Some(done)));
+            .insert(owner, PendingAcquire::new(request, Attempt::Join, Some(done)));
         worker.on_claim_reply(1, owner, reply);
         answer.try_recv().expect("the claim has ended")
     }
@@ -273,14 +275,14 @@ mod tests {
     #[tokio::test]
     async fn a_low_token_completes_its_request_after_the_session_has_ended() {
         assert_eq!(
-            result_without_session(ClaimReply::TokenTooLow).unwrap_err().kind(),
+            result_without_session(AcquireReply::TokenTooLow).unwrap_err().kind(),
             ErrorKind::Unavailable
         );
     }
 
     #[tokio::test]
     async fn a_claim_that_fails_after_it_has_joined_may_have_taken_effect() {
-        let busy = ClaimReply::Busy(Blocker { ahead: None, ends_in: None, holder: None });
+        let busy = AcquireReply::Busy(Blocker { ahead: None, ends_in: None, holder: None });
         assert!(result_without_session(busy).unwrap_err().may_have_taken_effect());
     }
 }

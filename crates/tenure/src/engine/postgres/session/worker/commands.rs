@@ -30,8 +30,8 @@ impl Worker {
             return;
         }
         match request {
-            Request::Claim(claim, done) => self.claim(lock, claim, done),
-            Request::Update(claim, done) => self.update_lock(lock, claim, done),
+            Request::Acquire(acquire, done) => self.claim(lock, acquire, done),
+            Request::Update(acquire, done) => self.update_lock(lock, acquire, done),
             Request::Release(done) => self.release(lock, owner, done),
             Request::Renew(ttl, done) => self.renew(lock, owner, ttl, done),
             Request::Note(record, done) => self.note(lock, owner, record, done),
@@ -79,7 +79,7 @@ impl Worker {
         while let Some(command) = self.deferred.pop_front().or_else(|| self.commands.try_recv().ok()) {
             let Some(Command::For(_, _, request)) = self.complete_without_session(command) else { continue };
             match request {
-                Request::Claim(_, done) => {
+                Request::Acquire(_, done) => {
                     let _ = done.send(Err(error.clone()));
                 }
                 Request::Release(Some(done)) => {

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use super::{ClaimSender, Request};
+use super::{AnswerSender, Request};
 use crate::base::key::{Key, Owner};
 use crate::base::time::{Moment, pushed_term, refresh_interval};
-use crate::contract::{Busy, Claim, Wake, Woken};
-use crate::engine::postgres::session::backend::{Attempt, StakeKind};
+use crate::contract::{AcquireRequest, Busy, Wake, Woken};
+use crate::engine::postgres::session::backend::{Attempt, EntryKind};
 use crate::engine_common::batch::Blocker;
 
 /// This client's state for one lock ID.
@@ -20,7 +20,7 @@ pub(super) struct LockState {
     pub(super) taker: Option<Owner>,
     pub(super) held: Option<Held>,
     /// The pending acquire requests, at most one per owner.
-    pub(super) claims: HashMap<Owner, PendingClaim>,
+    pub(super) claims: HashMap<Owner, PendingAcquire>,
     pub(super) waiting: HashMap<Owner, Waiter>,
     /// No queue entry expires before this time. There may be thousands of entries, so they are not scanned earlier.
     pub(super) earliest_expiry: Option<Moment>,
@@ -40,22 +40,22 @@ pub(super) struct Held {
 }
 
 /// An acquire request that has not completed.
-pub(super) struct PendingClaim {
-    pub(super) claim: Claim,
+pub(super) struct PendingAcquire {
+    pub(super) request: AcquireRequest,
     pub(super) attempt: Attempt,
     /// When the latest attempt was sent.
     pub(super) sent: Moment,
     /// How many times the token counter has been raised for this request.
     pub(super) raises: u8,
     /// The caller's channel. It is `None` for a waiter's retry, whose grant is delivered through its wakeup.
-    pub(super) reply: Option<ClaimSender>,
+    pub(super) reply: Option<AnswerSender>,
     /// The requests that arrived for this owner in the meantime.
     pub(super) deferred: VecDeque<Request>,
 }
 
 /// A queue entry of this client.
 pub(super) struct Waiter {
-    pub(super) claim: Claim,
+    pub(super) request: AcquireRequest,
     pub(super) wake: Option<oneshot::Sender<Woken>>,
     /// When the entry expires, unless it is refreshed first.
     pub(super) expires_at: Moment,
@@ -67,14 +67,14 @@ impl LockState {
     }
 
     /// Forgets an owner's lock or queue entry, and returns its key and which of the two it was.
-    pub(super) fn remove(&mut self, owner: Owner) -> Option<(Key, StakeKind)> {
+    pub(super) fn remove(&mut self, owner: Owner) -> Option<(Key, EntryKind)> {
         let waiter = self.waiting.remove(&owner);
         let Some(held) = self.held.take_if(|held| held.owner == owner) else {
-            return waiter.map(|waiter| (waiter.claim.key, StakeKind::Queued));
+            return waiter.map(|waiter| (waiter.request.key, EntryKind::Queued));
         };
         // Another owner may now try to acquire the lock, because its request will be written after the release.
         self.taker = None;
-        Some((held.key, StakeKind::Held))
+        Some((held.key, EntryKind::Held))
     }
 
     /// Forgets a queue entry that the server no longer has, and wakes its waiter.
@@ -131,20 +131,31 @@ impl Waiter {
     }
 
     pub(super) fn busy(&self, blocker: Blocker, wake: Wake) -> Busy {
-        let ask_within = refresh_interval(self.claim.term);
+        let ask_within = refresh_interval(self.request.term);
         Busy { ahead: Some(blocker.ahead.unwrap_or_default()), wake, ask_within, holder: blocker.holder }
     }
 }
 
-impl PendingClaim {
-    pub(super) fn new(claim: Claim, attempt: Attempt, reply: Option<ClaimSender>) -> PendingClaim {
-        PendingClaim { claim, attempt, sent: Moment::default(), raises: 0, reply, deferred: VecDeque::new() }
+impl PendingAcquire {
+    pub(super) fn new(
+        request: AcquireRequest,
+        attempt: Attempt,
+        reply: Option<AnswerSender>,
+    ) -> PendingAcquire {
+        PendingAcquire {
+            request,
+            attempt,
+            sent: Moment::default(),
+            raises: 0,
+            reply,
+            deferred: VecDeque::new(),
+        }
     }
 
     /// Returns the TTL to request. A grant that no caller is waiting for is a handoff, which gets a short TTL so that a
     /// dead waiter cannot block the queue for long.
     pub(super) fn ttl(&self) -> Duration {
-        if self.reply.is_some() { self.claim.term } else { pushed_term(self.claim.term) }
+        if self.reply.is_some() { self.request.term } else { pushed_term(self.request.term) }
     }
 
     /// Schedules the release of whatever this request obtained.

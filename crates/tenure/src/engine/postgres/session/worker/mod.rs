@@ -67,7 +67,7 @@ use super::{Shared, reply_overdue};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::{Key, Owner};
 use crate::base::time::{Moment, refresh_interval};
-use crate::contract::{Answer, Claim, Record, Released, Renewed};
+use crate::contract::{AcquireRequest, Answer, Record, Released, Renewed};
 use crate::engine::postgres::connection::drive;
 use crate::engine::postgres::failure::{failure, is_read_only};
 use crate::engine_common::sql::errors::unavailable;
@@ -90,9 +90,9 @@ pub(super) enum Command {
 
 /// An operation on behalf of one owner.
 pub(super) enum Request {
-    Claim(Claim, ClaimSender),
+    Acquire(AcquireRequest, AnswerSender),
     /// An acquire request that only the holder may make.
-    Update(Claim, ClaimSender),
+    Update(AcquireRequest, AnswerSender),
     Release(ReleaseSender),
     Renew(Duration, oneshot::Sender<Renewed>),
     Note(Record, oneshot::Sender<Result<bool>>),
@@ -106,7 +106,7 @@ pub(super) enum Request {
 /// the owner.
 type ReleaseSender = Option<oneshot::Sender<Result<Option<Released>>>>;
 
-type ClaimSender = oneshot::Sender<Result<Answer>>;
+type AnswerSender = oneshot::Sender<Result<Answer>>;
 
 /// The renewal of a lock, or the refresh of a queue entry.
 pub(super) struct Renewal {

@@ -6,7 +6,7 @@ use super::{ReleaseSender, Worker};
 use crate::base::error::Error;
 use crate::base::key::Owner;
 use crate::contract::Released;
-use crate::engine::postgres::session::backend::{Session, StakeKind};
+use crate::engine::postgres::session::backend::{EntryKind, Session};
 use crate::engine::postgres::session::report_missing_lock;
 
 impl Worker {
@@ -21,7 +21,7 @@ impl Worker {
         };
         let release = |session: Arc<Session>| session.release(lock, key, owner, kind);
         self.send(release, move |_, reply| {
-            let held = kind == StakeKind::Held;
+            let held = kind == EntryKind::Held;
             let failed = if held { reply.as_ref().err().cloned() } else { None };
             if held && matches!(reply, Ok(false)) {
                 report_missing_lock();

@@ -33,10 +33,10 @@ impl Worker {
             let _ = done.send(Renewed::Lost);
             return;
         };
-        let ttl = queue_entry_ttl(waiter.claim.term);
+        let ttl = queue_entry_ttl(waiter.request.term);
         // The server may refresh the entry, so keep it until the reply says otherwise.
         waiter.expires_at = waiter.expires_at.max(self.shared.background.now() + ttl);
-        self.refreshes.push(Renewal { lock, key: waiter.claim.key.clone(), owner, ttl, done });
+        self.refreshes.push(Renewal { lock, key: waiter.request.key.clone(), owner, ttl, done });
     }
 
     /// Sends the pending renewals as one batch, and the pending refreshes as another.

@@ -12,6 +12,7 @@ pub(crate) mod observe;
 pub(crate) mod platform;
 pub(crate) mod process;
 pub(crate) mod request_slots;
+pub(crate) mod shared_outage;
 pub(crate) mod shutdown;
 pub(crate) mod text_file;
 pub(crate) mod time;

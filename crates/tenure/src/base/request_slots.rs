@@ -1,25 +1,22 @@
 //! Limits the concurrent requests of one kind (bounded requests, R23 in `DESIGN.md`).
 //!
-//! Further requests wait in order. Their wait has no timeout, because a long queue says nothing about the store. If a
-//! request times out and the store has answered no other meanwhile, all waiting requests fail with its error. Otherwise
-//! the last of a thousand callers would learn of an outage only after hundreds of timeouts.
+//! Further requests wait in order. Their wait has no timeout, because a long queue says nothing about the store. They
+//! fail together in a [shared outage](super::shared_outage).
 //!
 //! The module needs no timer, so it works on any runtime. The mutex is never held across an `await`. Dropping a future
 //! frees its slot or its position.
 
 use std::sync::MutexGuard;
-use std::time::Duration;
 
 use tokio::sync::Semaphore;
 
 use super::background::Background;
 use super::error::{Error, ErrorKind, Result};
+use super::shared_outage::Replies;
 use super::unpoisoned::Mutex;
 
 /// The maximum number of requests that wait or run.
 pub(crate) const MAX_REQUESTS: usize = 100_000;
-/// A failure that comes sooner is not shared. It may concern one connection, and it does not delay the queue.
-pub(crate) const MIN_SHARED_FAILURE_TIME: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub(crate) struct RequestSlots {
@@ -31,7 +28,7 @@ pub(crate) struct RequestSlots {
 
 #[derive(Debug, Default)]
 struct Outcomes {
-    replies: u64,
+    replies: Replies,
     outages: u64,
     last_outage: Option<Error>,
 }
@@ -55,24 +52,17 @@ impl RequestSlots {
         let _position = self.positions.try_acquire().map_err(|_| too_many_requests())?;
         let earlier_outages = self.outcomes().outages;
         let _slot = self.slots.acquire().await;
-        let earlier_replies = match &*self.outcomes() {
+        let sent = match &*self.outcomes() {
             Outcomes { outages, last_outage: Some(error), .. } if *outages > earlier_outages => {
-                return Err(not_sent(error));
+                return Err(error.clone());
             }
-            outcomes => outcomes.replies,
+            outcomes => outcomes.replies.begin(self.background.now()),
         };
-        let began = self.background.now();
         let result = request.await;
         let mut outcomes = self.outcomes();
-        match &result {
-            Err(error) if error.is_outage() => {
-                let was_slow = self.background.now().since(began) >= MIN_SHARED_FAILURE_TIME;
-                if was_slow && outcomes.replies == earlier_replies {
-                    outcomes.outages += 1;
-                    outcomes.last_outage = Some(error.clone());
-                }
-            }
-            _ => outcomes.replies += 1,
+        if let Some(error) = outcomes.replies.finish(sent, &result, self.background.now()) {
+            outcomes.outages += 1;
+            outcomes.last_outage = Some(error);
         }
         result
     }
@@ -81,9 +71,4 @@ impl RequestSlots {
 pub(crate) fn too_many_requests() -> Error {
     let what = format!("{MAX_REQUESTS} requests are already queued for the store");
     Error::new(ErrorKind::Full, what).advice("wait and try again")
-}
-
-/// Returns the error for a request that was queued behind one which has revealed an outage.
-pub(crate) fn not_sent(outage: &Error) -> Error {
-    outage.clone().surely().prefixed("the request was not sent, because an earlier one failed: ")
 }

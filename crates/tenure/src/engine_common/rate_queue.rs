@@ -6,7 +6,7 @@
 //! **Seven of eight turns go to the newest request, and the eighth to the oldest.** In order of arrival, an
 //! overloaded server would work only for callers that are about to give up. With the eighth, nobody waits forever.
 //!
-//! If a call times out and the server has answered no other meanwhile, all waiting requests fail with its error.
+//! The waiting requests fail together in a [shared outage](crate::base::shared_outage).
 //!
 //! # Threads, locks and cancellation
 //!
@@ -20,7 +20,8 @@ use tokio::sync::oneshot;
 
 use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::request_slots::{MAX_REQUESTS, MIN_SHARED_FAILURE_TIME, not_sent, too_many_requests};
+use crate::base::request_slots::{MAX_REQUESTS, too_many_requests};
+use crate::base::shared_outage::Replies;
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
 use crate::contract::RateRequest;
@@ -48,8 +49,7 @@ struct State<T> {
     /// The oldest comes first, so those that were passed over precede all others.
     waiting: VecDeque<Entry<T>>,
     turns: u64,
-    replies: u64,
-    last_reply: Moment,
+    replies: Replies,
 }
 
 struct Entry<T> {
@@ -102,7 +102,7 @@ impl<T> State<T> {
         for entry in self
             .waiting
             .range_mut(first..)
-            .take_while(|entry| self.last_reply.since(entry.queued) >= MIN_BACKLOG_TIME)
+            .take_while(|entry| self.replies.last().since(entry.queued) >= MIN_BACKLOG_TIME)
         {
             entry.is_passed_over = true;
             entry.demand.passed_over();
@@ -112,13 +112,8 @@ impl<T> State<T> {
 
 impl<T> RateQueue<T> {
     pub(crate) fn new(slots: usize, names_per_call: usize, background: &Background) -> RateQueue<T> {
-        let state = State {
-            free_slots: slots,
-            waiting: VecDeque::new(),
-            turns: 0,
-            replies: 0,
-            last_reply: Moment::default(),
-        };
+        let state =
+            State { free_slots: slots, waiting: VecDeque::new(), turns: 0, replies: Replies::default() };
         RateQueue { names_per_call, state: Mutex::new(state), background: background.clone() }
     }
 
@@ -215,23 +210,12 @@ impl<T> RateQueue<T> {
 
     /// Runs a call, and fails the waiting requests if it reveals an outage.
     async fn watch(&self, call: impl Future<Output = Result<Vec<T>>>) -> Result<Vec<T>> {
-        let earlier_replies = self.state.lock().replies;
-        let began = self.background.now();
+        let sent = self.state.lock().replies.begin(self.background.now());
         let result = call.await;
         let mut state = self.state.lock();
-        match &result {
-            Err(error) if error.is_outage() => {
-                if state.replies == earlier_replies
-                    && self.background.now().since(began) >= MIN_SHARED_FAILURE_TIME
-                {
-                    for entry in state.waiting.drain(..) {
-                        entry.finish(Err(not_sent(error)));
-                    }
-                }
-            }
-            _ => {
-                state.replies += 1;
-                state.last_reply = self.background.now();
+        if let Some(error) = state.replies.finish(sent, &result, self.background.now()) {
+            for entry in state.waiting.drain(..) {
+                entry.finish(Err(error.clone()));
             }
         }
         result

@@ -19,7 +19,7 @@ use tokio::sync::{Notify, oneshot};
 use super::batch::{Batch, Reservation, Stage, Ticket, Try, Waiter};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
-use crate::base::request_slots::{MIN_SHARED_FAILURE_TIME, not_sent};
+use crate::base::shared_outage::{is_slow_outage, not_sent};
 use crate::base::time::Moment;
 use crate::contract::{RateReply, RateRequest, RateTake};
 
@@ -296,7 +296,7 @@ impl Queue {
             self.wait_out(&error, now, retry_at);
         }
         batch.fail(&error);
-        if error.is_outage() && now.since(sent) >= MIN_SHARED_FAILURE_TIME {
+        if is_slow_outage(&error, sent, now) {
             let queued = Batch {
                 resets: std::mem::take(&mut self.resets),
                 tries: std::mem::take(&mut self.tries).into(),

@@ -25,7 +25,7 @@ fn lints(_: &Workspace) -> Vec<Group<'_>> {
     // The check of semver has its own target folder, so it can run alongside the others.
     let checks: [&[&str]; 2] = [
         &["check", "semver", "licenses", "format", "python", "node", "macos"],
-        &["check", "determinism", "cloud", "tidy", "dependencies", "docs"],
+        &["check", "determinism", "cloud", "minimal", "tidy", "dependencies", "docs"],
     ];
     vec![Group::new(2, checks.map(Job::xtask))]
 }

@@ -19,6 +19,9 @@ pub(crate) const PERMITS: &[Guise] = &[Guise::OnePermit, Guise::AllPermits];
 const ALL: &[&str] = &[""];
 /// The lock protocol. The nightly run repeats the other groups on every engine.
 const PROTOCOL: &[&str] = &["admission", "claims", "queues", "renewals", "owners", "startup::r25_an_account"];
+/// For one engine that batches its requests, because a cancelled request may have joined a batch.
+const PROTOCOL_AND_CANCEL: &[&str] =
+    &["admission", "cancel", "claims", "queues", "renewals", "owners", "startup::r25_an_account"];
 /// One case for another transport to the same store. It shows that requests and notifications both arrive.
 const SMOKE_TEST: &[&str] = &["queues::r7_a_handoff_notifies_the_waiter"];
 
@@ -40,7 +43,8 @@ const WITHOUT_EXPIRY: &[&str] = &[
 /// Returns the prefixes of a contender's cases that run in the quick tests.
 pub(crate) fn quick(contender: &Contender) -> &'static [&'static str] {
     match contender.name {
-        "cluster" | "redlock" | "postgres" | "postgres-session" | "etcd" | "mysql" | "zookeeper" => PROTOCOL,
+        "cluster" | "redlock" | "postgres-session" | "etcd" | "mysql" | "zookeeper" => PROTOCOL,
+        "postgres" => PROTOCOL_AND_CANCEL,
         "cas" => WITHOUT_EXPIRY,
         _ if contender.skips.is_empty() => ALL,
         _ => SMOKE_TEST,

@@ -12,9 +12,9 @@ Usage: cargo xtask check [NAME...]
 
 By default, run the checks of CI:
   clippy        Lint the code and its tests, with the features of the quick tests
-  minimal       Lint the two builds that the README starts with: the command without features, and the library for Redis
   tidy          Check links, layers, comment widths and the other rules that clippy does not cover
   dependencies  Check the Rust version that the dependencies require, and their number
+  minimal       Lint the README's builds: the command without features, and the library with only Redis
   format        Check the formatting of the Rust code
   python        Lint and type-check the Python code
   node          Lint the Node example
@@ -77,7 +77,7 @@ pub(crate) fn run(root: &Path, names: &[&str]) -> Result<(), String> {
     // Cargo locks its target folder, but the other tools can run alongside it.
     std::thread::scope(|scope| {
         let others = scope.spawn(|| run(root, &["format", "python", "node"]));
-        let with_cargo = run(root, &["clippy", "minimal", "tidy", "dependencies"]);
+        let with_cargo = run(root, &["clippy", "tidy", "dependencies", "minimal"]);
         merge_errors([with_cargo, others.join().expect("checks do not panic")])
     })
 }
@@ -90,7 +90,7 @@ fn run_one(root: &Path, name: &str) -> Result<(), String> {
     }
     match name {
         "clippy" => run_steps(root, &lint_workspace(&WITHOUT_CLOUD, &TARGETS_WITHOUT_CLOUD)),
-        "minimal" => run_steps(root, &[lint_command(), lint_library("redis")]),
+        "minimal" => run_steps(root, &lint_minimal_builds(root)),
         "cloud" => run_steps(root, &lint_workspace(&ALL_FEATURES, &["--test=*"])),
         "determinism" => run_steps(root, &[lint_determinism(root)]),
         "tidy" => require_none(tidy::violations(root)?),
@@ -131,10 +131,14 @@ fn lint_determinism(root: &Path) -> Step {
     lint.args(&DENY_WARNINGS).env("CLIPPY_CONF_DIR", &root.join("xtask/determinism").to_string_lossy())
 }
 
-/// Lints what `cargo tenure` builds. The lint of the workspace cannot, because it enables the feature `lab`.
-fn lint_command() -> Step {
-    Step::cargo(&["clippy", "--package", "tenure-cli", "--locked", "--no-default-features"])
-        .args(&DENY_WARNINGS)
+/// Lints what the README tells users to build. The lint of the workspace cannot, because it enables all features.
+fn lint_minimal_builds(root: &Path) -> [Step; 2] {
+    let command =
+        Step::cargo(&["clippy", "--package=tenure-cli", "--locked", "--no-default-features", "--no-deps"]);
+    // Cargo locks its target folder, and CI runs this check alongside the build of the tests.
+    let folder = root.join("target/minimal");
+    [command.args(&DENY_WARNINGS), lint_library("redis")]
+        .map(|step| step.env("CARGO_TARGET_DIR", &folder.to_string_lossy()))
 }
 
 fn lint_library(features: &str) -> Step {

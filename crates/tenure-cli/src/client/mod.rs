@@ -3,6 +3,8 @@
 pub(crate) mod acquire;
 pub(crate) mod ancestors;
 pub(crate) mod database;
+pub(crate) mod election;
 pub(crate) mod held;
 pub(crate) mod retry;
+pub(crate) mod seen_errors;
 pub(crate) mod session;

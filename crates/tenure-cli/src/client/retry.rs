@@ -7,12 +7,15 @@ use tenure::Moment;
 use tokio::time;
 
 use crate::args::lock::LockArgs;
+use crate::client::seen_errors::SeenErrors;
 use crate::errors;
 use crate::output::duration;
 use crate::output::log;
 
 /// The delay between retries while the store is unavailable.
-const OUTAGE_RETRY_DELAY: Duration = Duration::from_millis(500);
+pub(crate) const OUTAGE_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// An attempt that lasts this long has probably waited for the lock, so its error belongs to a new outage.
+const LONG_ATTEMPT: Duration = Duration::from_secs(10);
 /// The bounds of the exponential backoff while the server is at its connection limit.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(15);
@@ -51,13 +54,15 @@ impl RetryBudget {
     /// Like [`retry`](RetryBudget::retry), but `is_outage` selects the errors that can pass.
     pub(crate) async fn retry_if<T, F: Future<Output = tenure::Result<T>>>(
         &mut self,
-        is_outage: fn(&tenure::Error) -> bool,
+        is_outage: impl Fn(&tenure::Error) -> bool,
         attempt: impl Fn(Duration) -> F,
     ) -> tenure::Result<T> {
         let outage_deadline = Moment::now() + self.outage;
         let mut backoff = INITIAL_BACKOFF;
         let mut was_announced = false;
+        let mut seen = SeenErrors::default();
         loop {
+            let began = Moment::now();
             let error = match attempt(self.wait).await {
                 Ok(value) => return Ok(value),
                 Err(error) => error,
@@ -69,7 +74,12 @@ impl RetryBudget {
             } else {
                 return Err(error);
             };
-            if !was_announced {
+            if Moment::now().since(began) >= LONG_ATTEMPT {
+                seen.clear();
+            }
+            // Limited retries end with their last error, but in endless ones only the log shows a new cause.
+            let is_new = seen.insert(&error);
+            if !was_announced || (is_new && limit == FOREVER) {
                 was_announced = true;
                 announce(&error, limit);
             }
@@ -98,7 +108,8 @@ impl RetryBudget {
     }
 }
 
-fn announce(error: &tenure::Error, limit: Duration) {
+/// Logs an error that is about to be retried for `limit`.
+pub(crate) fn announce(error: &tenure::Error, limit: Duration) {
     let error = errors::describe(error);
     if limit == FOREVER {
         log::notice(&format!("{error}; retrying until the store responds"));

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use clap::Args;
-use tenure::Policy;
+use tenure::{Election, Leadership, Policy, Tenure};
 
 use crate::args::engine_url::EngineArgs;
 use crate::args::lock::check_ancestors;
 use crate::args::{duration, heading};
+use crate::client::election::is_final;
 use crate::client::held::Held;
 use crate::client::retry::RetryBudget;
 use crate::client::session::Session;
@@ -97,19 +98,33 @@ async fn campaign_and_run(args: &Elect, session: &mut Session) -> Result<Exit, F
     job.after = args.on_loss.as_deref().map(|script| Hook { option: "--on-loss", script });
     check_ancestors(&session.tenure, std::iter::once(&args.key), |_| true).await?;
     let election = session.tenure.election(&args.key).ttl(ttl).class("elect").policy(Policy::new());
+    let mut first_try = session.signals.interrupt(try_at_startup(&election, &args.value)).await??;
     loop {
-        // An outage that ended the leadership must not end the candidacy, too.
-        let mut retries = RetryBudget::UNLIMITED;
-        // The tables existed at startup, so a store that has lost them is about to get them back.
-        let is_outage = |error: &tenure::Error| error.is_unavailable() || error.is_schema_missing();
-        let campaign = retries.retry_if(is_outage, |_| election.campaign(&args.value));
-        let campaign = waiting::reporting(&session.tenure, &args.key, None, campaign);
-        // Dropping the campaign ends the candidacy.
-        let leadership = session.signals.interrupt(campaign).await??;
+        let leadership = match first_try.take() {
+            Some(leadership) => leadership,
+            // Dropping the campaign ends the candidacy.
+            None => session.signals.interrupt(campaign(&session.tenure, &election, args)).await??,
+        };
         match job.run(Held::Leadership(leadership), Standby::default(), session).await {
             End::Exit(exit) => return Ok(exit),
             End::LostAndInterrupted(signal) => return Err(signal.into()),
             End::LostBeforeStart | End::Lost => {}
         }
     }
+}
+
+/// Makes one attempt, which rejects a wrong request. The campaign of a standby never returns, so it could not show
+/// that the store has accepted it.
+async fn try_at_startup(election: &Election, value: &str) -> tenure::Result<Option<Leadership>> {
+    let mut retries = RetryBudget::UNLIMITED;
+    // The tables existed when the client connected, so a store that has lost them is about to get them back.
+    let is_outage = |error: &tenure::Error| error.is_unavailable() || error.is_schema_missing();
+    retries.retry_if(is_outage, |_| election.try_campaign(value)).await
+}
+
+async fn campaign(tenure: &Tenure, election: &Election, args: &Elect) -> tenure::Result<Leadership> {
+    let mut retries = RetryBudget::UNLIMITED;
+    let can_pass = |error: &tenure::Error| !is_final(error, tenure.guarantees());
+    let campaign = retries.retry_if(can_pass, |_| election.campaign(&args.value));
+    waiting::reporting(tenure, &args.key, None, campaign).await
 }

@@ -5,10 +5,12 @@ use std::pin::pin;
 use clap::Args;
 use futures_util::StreamExt as _;
 use serde::Serialize;
-use tenure::{Leader, Tenure};
+use tenure::{ErrorKind, Leader, Tenure};
 
 use crate::args::engine_url::EngineArgs;
-use crate::client::retry::RetryBudget;
+use crate::client::election::is_final;
+use crate::client::retry::{FOREVER, OUTAGE_RETRY_DELAY, RetryBudget, announce};
+use crate::client::seen_errors::SeenErrors;
 use crate::client::session::Session;
 use crate::errors;
 use crate::exit::{Exit, Failure};
@@ -88,29 +90,54 @@ pub(crate) async fn observe(args: Observe) -> Result<Exit, Failure> {
 
 /// Writes a line for each change, until an error occurs that retrying cannot fix.
 async fn print_changes(tenure: &Tenure, key: &str) -> Result<Exit, Failure> {
-    let engine = tenure.guarantees().engine;
-    let mut changes = pin!(tenure.election(key).observe());
-    let mut last = Ok(None);
     let mut has_read = false;
-    while let Some(observed) = changes.next().await {
-        // A full pipe must not block the handling of signals.
-        streams::writable().await;
-        let header = EventHeader { id: None, at: json::now(), key: key.to_owned(), engine };
-        streams::print(&json::line(&Event::of(&observed, header)))?;
-        last = observed;
-        has_read |= last.is_ok();
-        // The stream would wait for the tables, but scripts rely on the exit at startup.
-        if !has_read && last.as_ref().is_err_and(tenure::Error::is_schema_missing) {
-            break;
+    let mut is_unknown = false;
+    let mut seen = SeenErrors::default();
+    loop {
+        // The library's stream ends after some errors and hides others, so each error gets a new stream.
+        let mut changes = pin!(tenure.election(key).observe());
+        let error = loop {
+            match changes.next().await {
+                Some(Ok(leader)) => print_event(tenure, key, &Ok(leader)).await?,
+                Some(Err(error)) => break error,
+                None => return Ok(Exit::Internal),
+            }
+            has_read = true;
+            is_unknown = false;
+            seen.clear();
+        };
+        let is_outage = matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Internal);
+        let must_exit = if has_read { is_final(&error, tenure.guarantees()) } else { !is_outage };
+        let is_new = seen.insert(&error);
+        // An outage is one event, however its symptoms change. Any other error is a reply of the store.
+        if must_exit || !is_unknown || (is_new && !is_outage) {
+            print_event(tenure, key, &Err(error.clone())).await?;
+            is_unknown = true;
+        } else if is_new {
+            announce(&error, FOREVER);
         }
+        if must_exit {
+            return Err(error.into());
+        }
+        tokio::time::sleep(OUTAGE_RETRY_DELAY).await;
     }
-    last?;
-    Ok(Exit::Internal)
+}
+
+async fn print_event(
+    tenure: &Tenure,
+    key: &str,
+    observed: &tenure::Result<Option<Leader>>,
+) -> Result<(), Failure> {
+    // A full pipe must not block the handling of signals.
+    streams::writable().await;
+    let engine = tenure.guarantees().engine;
+    let header = EventHeader { id: None, at: json::now(), key: key.to_owned(), engine };
+    streams::print(&json::line(&Event::of(observed, header)))
 }
 
 #[cfg(test)]
 mod tests {
-    use tenure::{Error, ErrorKind, Owner};
+    use tenure::{Error, Owner};
 
     use super::*;
 

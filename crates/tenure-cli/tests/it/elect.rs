@@ -1,10 +1,13 @@
 //! `tenure elect`, whose command runs only on the leader, and `tenure observe`, which shows the leader.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use rustix::process::Signal;
 
-use tenure_testkit::server::{Data, can_run};
+use tenure_testkit::patience::HANG;
+use tenure_testkit::raw::Raw;
+use tenure_testkit::server::{Data, PRIMARY, Sentinel, can_run};
 
 use crate::piped::Piped;
 use crate::support::{Launch, Running, Setup, runs, tenure, until, until_queued};
@@ -230,7 +233,64 @@ fn an_outage_stops_the_command_but_keeps_the_candidacy() {
     setup.server.resume().unwrap();
     until_leaders(&setup, "one one ");
     let end = run.end_by(Signal::TERM).exits(143);
-    assert_eq!(end.err.matches("retrying until the store responds").count(), 1, "{end:?}");
+    let retries: Vec<_> =
+        end.err.lines().filter(|line| line.ends_with("retrying until the store responds")).collect();
+    assert!(!retries.is_empty(), "{end:?}");
+    assert_eq!(HashSet::<_>::from_iter(&retries).len(), retries.len(), "an error was logged twice: {end:?}");
+}
+
+#[test]
+fn a_leader_a_standby_and_an_observer_outlast_a_sentinel_that_has_forgotten_its_primary() {
+    let setup = Setup::new();
+    let sentinel = Sentinel::start(setup.server.address()).unwrap();
+    let tell_sentinel = |words: &[&str]| {
+        Raw::connect(sentinel.address(), None, 0, HANG)
+            .unwrap()
+            .demand(&[&["SENTINEL"], words].concat())
+            .unwrap();
+    };
+    let url = format!("redis+sentinel://{}?master={PRIMARY}", sentinel.address());
+    let leader = candidate(&setup, &url, &["--ttl", "3s"], "any");
+    until_leaders(&setup, "any ");
+    let standby = candidate(&setup, &url, &["--ttl", "3s"], "any");
+    until_queued(&url, "k");
+    let mut observer = Piped::tenure(&["observe", "--engine", &url, "k"]);
+    observer.event("leader");
+
+    tell_sentinel(&["REMOVE", PRIMARY]);
+    setup.server.restart(Data::Dropped).unwrap();
+    for candidate in [&leader, &standby] {
+        candidate.until_stderr_has("set master=NAME to the name that the Sentinels use; retrying");
+    }
+    while !observer.event("unknown")["error"].as_str().unwrap().contains("set master=NAME") {}
+
+    tell_sentinel(&["MONITOR", PRIMARY, "127.0.0.1", &setup.server.address().port().to_string(), "1"]);
+    until_leaders(&setup, "any any ");
+    observer.until_event("leader");
+    for candidate in [leader, standby] {
+        candidate.end_by(Signal::TERM).exits(143);
+    }
+}
+
+#[test]
+fn a_wrong_request_ends_a_candidate_at_startup() {
+    let setup = Setup::new();
+    let _permit = Piped::holding(&setup.url(), &["--permits", "1", "--of", "2", "permits"]);
+    let value = "x".repeat(65_537);
+    elect(&setup, &setup.url(), &["permits", "--", "true"]).exits(64).says("as a semaphore");
+    elect(&setup, &setup.url(), &["--value", &value, "k", "--", "true"]).exits(64).says("campaign");
+}
+
+#[test]
+fn a_key_that_has_become_a_semaphore_ends_a_running_candidate() {
+    let setup = Setup::new();
+    let run = candidate(&setup, &setup.url(), &["--ttl", "3s"], "one");
+    until_leaders(&setup, "one ");
+    run.signal(Signal::STOP);
+    tenure(&["release", "--engine", &setup.url(), "--force", "--yes", "k"]).finish().exits(0);
+    let _permit = Piped::holding(&setup.url(), &["--permits", "1", "--of", "2", "k"]);
+    run.signal(Signal::CONT);
+    run.exits(64).says("as a semaphore");
 }
 
 /// A service may start before its store does.

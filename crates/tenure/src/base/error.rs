@@ -95,6 +95,7 @@ struct Inner {
     contended: bool,
     inconclusive: bool,
     schema_missing: bool,
+    mode_conflict: bool,
     what: String,
     advice: Option<String>,
     context: Context,
@@ -122,6 +123,7 @@ impl Error {
             contended: false,
             inconclusive: false,
             schema_missing: false,
+            mode_conflict: false,
             what: what.into(),
             advice: None,
             context: Context::default(),
@@ -187,6 +189,18 @@ impl Error {
     #[cfg(any(feature = "mysql", feature = "postgres"))]
     pub(crate) fn schema_missing(self) -> Error {
         self.with(|inner| inner.schema_missing = true)
+    }
+
+    /// Marks that the key is in use as another kind of lock.
+    pub(crate) fn mode_conflict(self) -> Error {
+        self.with(|inner| inner.mode_conflict = true)
+    }
+
+    /// Returns whether the key is in use as another kind of lock.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_mode_conflict(&self) -> bool {
+        self.0.mode_conflict
     }
 
     /// Sets the advice, which tells the reader what to do.

@@ -54,7 +54,7 @@ pub(crate) fn admitted(
 
 /// Rejects a mode that is incompatible with the mode in which the key is in use.
 pub(crate) fn check(mode: Mode, in_use: Option<Mode>) -> Result<()> {
-    let reject = |what: String| Err(Error::new(ErrorKind::Invalid, what));
+    let reject = |what: String| Err(Error::new(ErrorKind::Invalid, what).mode_conflict());
     match (mode, in_use) {
         (Mode::Permits { of, .. }, Some(Mode::Permits { of: stored, .. })) if of != stored => {
             Err(other_total(stored, of))

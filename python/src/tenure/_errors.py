@@ -13,6 +13,8 @@ log.addHandler(logging.NullHandler())
 class Error(Exception):
     """The base class of this package's exceptions."""
 
+    #: The kind of failure that the helper has reported, such as ``"denied"``, or ``None`` for the package's own errors.
+    kind: str | None = None
     #: The key that the failed operation was about, if it is known.
     key: str | None = None
     #: Whether the failed request may have reached the store and taken effect.
@@ -74,6 +76,7 @@ _CLASSES: dict[str, type[Error]] = {
 def error_of(problem: dict[str, Any]) -> Error:
     """Returns the exception for a failure that the helper has reported."""
     error = _CLASSES.get(problem["kind"], Error)(problem["message"])
+    error.kind = problem["kind"]
     error.key = problem.get("key")
     error.may_have_taken_effect = problem.get("may_have_taken_effect", False)
     return error

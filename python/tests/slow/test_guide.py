@@ -21,6 +21,17 @@ def test_the_lifespan_leads_and_resigns():
                 await asyncio.sleep(0.01)
     asyncio.run(serve())
     assert election.leader() is None
+
+def test_the_leader_loop_outlasts_missing_tables_but_not_a_rejected_login(monkeypatch, caplog):
+    from tenure._errors import error_of
+    kinds = ["unavailable", "unsupported", "invalid", "internal", "denied"]
+    class Failing:
+        def campaign(self, value):
+            raise error_of({"kind": kinds.pop(0), "message": "the cause"})
+    monkeypatch.setitem(globals(), "election", Failing())
+    with pytest.raises(tenure.Unavailable):
+        asyncio.run(lead())
+    assert (kinds, caplog.text.count("the cause")) == ([], 5)
 """
 
 HANDLER_TEST = """
@@ -41,4 +52,4 @@ class Guide(unittest.TestCase):
             Path(folder, "test_examples.py").write_text(source)
             line = [sys.executable, "-m", "pytest", "-W", "error", "-p", "no:tenure", "-p", "tenure.pytest_plugin"]
             ended = subprocess.run(line, cwd=folder, capture_output=True, text=True, timeout=HANG, check=False)
-        self.assertTrue("5 passed" in ended.stdout, ended.stdout)
+        self.assertTrue("6 passed" in ended.stdout, ended.stdout)

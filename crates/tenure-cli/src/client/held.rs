@@ -70,6 +70,10 @@ impl Held {
         self.leases().iter().find_map(Lease::renewal_error)
     }
 
+    pub(crate) fn has_renewal_timed_out(&self) -> bool {
+        self.leases().iter().any(Lease::has_renewal_timed_out)
+    }
+
     /// Adds the last renewal error to the reason for a loss.
     pub(crate) fn explain_loss(&self, reason: &str) -> String {
         match self.renewal_error() {

@@ -243,6 +243,9 @@ impl<'a> Monitor<'a> {
 
     /// Names a cause that is easy to miss, because the database is healthy and the command itself may be to blame.
     fn explain_expiry(&self) {
+        if !self.held.has_renewal_timed_out() {
+            return;
+        }
         let example = match self.engine {
             "mysql" => "that of mysqldump without --single-transaction",
             "postgres" => "that of VACUUM FULL or LOCK TABLE",

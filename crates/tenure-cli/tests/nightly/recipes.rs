@@ -5,7 +5,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use tenure_testkit::server::{Data, MariadbServer};
+use tenure_testkit::proxy::{Opaque, Proxy};
+use tenure_testkit::server::{Data, MariadbServer, PostgresServer};
 
 use crate::support::{Launch, Running, Setup, due_now, init, kill, runs, until_queued};
 
@@ -127,4 +128,27 @@ fn clearing_a_cache_does_not_repeat_the_nightly_job() {
         }
         assert_eq!(setup.read("runs"), "\n");
     }
+}
+
+#[test]
+fn a_lost_lock_is_blamed_on_a_table_lock_only_after_a_timeout() {
+    let setup = Setup::new();
+    let server = PostgresServer::start(Default::default()).unwrap();
+    init(&server.url());
+    let proxy = Proxy::start(server.address(), Opaque).unwrap();
+    let hold = |key: &str| {
+        let script = format!("echo > {key}; sleep 600");
+        let run = setup.sh_on(&server.url_at(proxy.address()), &["--ttl", "4s", key], &script);
+        setup.until_written(key);
+        run
+    };
+    let blocked = hold("blocked");
+    server.sql("begin; lock table tenure.keys");
+    blocked.exits(76).says("VACUUM FULL");
+    server.sql("rollback");
+
+    let refused = hold("refused");
+    proxy.refuse(true);
+    proxy.cut();
+    refused.exits(76).says("last renewal error").omits("VACUUM FULL");
 }

@@ -96,6 +96,7 @@ struct Inner {
     inconclusive: bool,
     schema_missing: bool,
     mode_conflict: bool,
+    request_timeout: bool,
     what: String,
     advice: Option<String>,
     context: Context,
@@ -124,6 +125,7 @@ impl Error {
             inconclusive: false,
             schema_missing: false,
             mode_conflict: false,
+            request_timeout: false,
             what: what.into(),
             advice: None,
             context: Context::default(),
@@ -189,6 +191,15 @@ impl Error {
     #[cfg(any(feature = "mysql", feature = "postgres"))]
     pub(crate) fn schema_missing(self) -> Error {
         self.with(|inner| inner.schema_missing = true)
+    }
+
+    /// Marks that the client or the server gave up waiting for a request.
+    pub(crate) fn request_timeout(self) -> Error {
+        self.with(|inner| inner.request_timeout = true)
+    }
+
+    pub(crate) fn is_request_timeout(&self) -> bool {
+        self.0.request_timeout
     }
 
     /// Marks that the key is in use as another kind of lock.

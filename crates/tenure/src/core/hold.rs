@@ -245,6 +245,10 @@ impl Hold {
         })
     }
 
+    pub(crate) fn has_renewal_timed_out(&self) -> bool {
+        self.lock_renewal_error().as_ref().is_some_and(Error::is_request_timeout)
+    }
+
     /// Returns when the holder must be notified of expiry unless the hold is renewed first. This is shortly before its
     /// validity ends.
     pub(crate) fn notify_at(&self) -> Moment {

@@ -426,6 +426,13 @@ impl Lease {
         self.turn().hold.renewal_error()
     }
 
+    /// Returns whether that renewal failed because it took too long.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_renewal_timed_out(&self) -> bool {
+        self.turn().hold.has_renewal_timed_out()
+    }
+
     /// Returns why the lease is lost, if it is. The loss then counts as reported to the holder.
     pub(crate) fn loss(&self) -> Option<LossCause> {
         let hold = &self.turn().hold;

@@ -102,6 +102,7 @@ impl Entry {
 
 fn no_reply(waited: Duration) -> Error {
     Error::new(ErrorKind::Unavailable, format!("the store has not replied for more than {waited:.1?}"))
+        .request_timeout()
 }
 
 /// What an entry of the schedule keeps alive.

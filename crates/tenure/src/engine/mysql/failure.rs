@@ -91,6 +91,9 @@ fn server_error(number: u16, message: &str) -> Error {
     if diagnosis.advice != NO_ADVICE {
         error = error.advice(diagnosis.advice);
     }
+    if [1205, 1969, 3024].contains(&number) {
+        error = error.request_timeout();
+    }
     if [1040, 1203, 1226].contains(&number) {
         error = error.crowded();
     }

@@ -92,6 +92,9 @@ fn server_error(db_error: &DbError) -> Error {
     if *code == SqlState::TOO_MANY_CONNECTIONS {
         error = error.crowded();
     }
+    if [SqlState::LOCK_NOT_AVAILABLE, SqlState::QUERY_CANCELED].contains(code) {
+        error = error.request_timeout();
+    }
     if CONFLICT.contains(&code.code()) {
         error = error.inconclusive();
     }

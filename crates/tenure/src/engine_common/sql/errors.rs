@@ -48,11 +48,13 @@ pub(crate) fn all_in_use(timeout: Duration) -> Error {
     unavailable(format!(
         "the request was queued for more than {timeout:?}, because no connection became free"
     ))
+    .request_timeout()
     .advice("check that the server responds, and that no other session has locked Tenure's tables")
 }
 
 pub(crate) fn request_timed_out(timeout: Duration) -> Error {
     unavailable(format!("no reply within {timeout:?}"))
+        .request_timeout()
         .advice("check that the server responds, and that no other session has locked Tenure's tables")
 }
 

@@ -10,8 +10,17 @@ client = tenure.Client()
 
 
 def observe() -> None:
-    for _ in client.election("service").observe():
-        print("ok observe")
+    while True:
+        has_read = False
+        try:
+            for _ in client.election("service").observe():
+                has_read = True
+                print("ok observe")
+        except tenure.Unsupported as error:
+            # A missing database ends the iteration, as the reference says. Tables that vanish must not.
+            if has_read and "tenure init" in str(error):
+                raise
+            time.sleep(0.4)
 
 
 observer = threading.Thread(target=observe)

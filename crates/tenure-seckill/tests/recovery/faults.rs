@@ -30,6 +30,8 @@ pub(crate) struct Fault {
     pub(crate) is_also_at_start: bool,
     /// The status with which `elect` and `observe` must then exit.
     pub(crate) exit_at_start: Option<i32>,
+    /// Whether the store needs TLS.
+    pub(crate) has_tls: bool,
     pub(crate) begin: fn(&Fleet),
     pub(crate) end: fn(&Fleet),
 }
@@ -40,6 +42,7 @@ const OUTAGE: Fault = Fault {
     applies_to: |_| true,
     is_also_at_start: false,
     exit_at_start: None,
+    has_tls: false,
     begin: |fleet| fleet.store.disconnect(),
     end: |fleet| fleet.store.proxy.heal(),
 };
@@ -95,6 +98,28 @@ pub(crate) static FAULTS: &[Fault] = &[
             fleet.store.erase();
             fleet.store.init();
         },
+        ..OUTAGE
+    },
+    Fault {
+        name: "the_store_returns_in_two_steps",
+        applies_to: Kind::is_sql,
+        begin: |fleet| fleet.store.drop_database(),
+        end: |fleet| fleet.store.create_database(),
+        ..OUTAGE
+    },
+    Fault {
+        name: "the_store_is_restored",
+        effect: Effect::Degraded,
+        applies_to: Kind::is_sql,
+        begin: |fleet| fleet.store.begin_restore(),
+        end: |fleet| fleet.store.finish_restore(),
+        ..OUTAGE
+    },
+    Fault {
+        name: "the_certificates_are_renewed",
+        effect: Effect::Harmless,
+        has_tls: true,
+        begin: |fleet| fleet.store.renew_certificate(),
         ..OUTAGE
     },
     Fault {

@@ -59,7 +59,7 @@ fn main() -> ExitCode {
 }
 
 fn run(kind: Kind, fault: &Fault) {
-    let store = Store::start(kind);
+    let store = Store::start(kind, fault.has_tls);
     if fault.is_also_at_start {
         store.disconnect();
     }

@@ -1,5 +1,7 @@
 //! A store behind a proxy, and what an operator or an accident can do to it.
 
+mod maintenance;
+
 use std::cell::Cell;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -9,10 +11,13 @@ use serde_json::json;
 use tempfile::TempDir;
 use tenure_seckill::books::{Books, Guard};
 use tenure_testkit::proxy::{Opaque, Proxy};
-use tenure_testkit::server::{Data, EtcdOptions, EtcdServer, MariadbServer, PostgresServer, RedisServer};
+use tenure_testkit::server::{
+    Data, EtcdOptions, EtcdServer, MariadbOptions, MariadbServer, PostgresOptions, PostgresServer,
+    RedisOptions, RedisServer,
+};
 
 use crate::programs::tenure_program;
-use crate::support::{redis, with_long_timeout};
+use crate::support::with_long_timeout;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
@@ -47,24 +52,47 @@ macro_rules! any {
     };
 }
 
+impl Server {
+    /// Returns the address for clients. Redis has a port of its own for TLS.
+    fn address(&self) -> SocketAddr {
+        match self {
+            Server::Redis(server) => server.tls_address().unwrap_or(server.address()),
+            other => any!(other, server => server.address()),
+        }
+    }
+
+    fn certificate(&self) -> PathBuf {
+        any!(self, server => server.certificate())
+    }
+}
+
 pub(crate) struct Store {
     pub(crate) kind: Kind,
     pub(crate) proxy: Proxy,
     pub(crate) folder: TempDir,
     server: Server,
+    has_tls: bool,
     rotations: Cell<u32>,
 }
 
 impl Store {
-    pub(crate) fn start(kind: Kind) -> Store {
-        let etcd = EtcdOptions { password: Some("secret".to_owned()), ..EtcdOptions::default() };
+    pub(crate) fn start(kind: Kind, tls: bool) -> Store {
+        let etcd = EtcdOptions { password: Some("secret".to_owned()), tls, ..EtcdOptions::default() };
         let server = match kind {
-            Kind::Redis => Server::Redis(redis().into()),
+            Kind::Redis => {
+                Server::Redis(RedisServer::start(RedisOptions { tls, ..Default::default() }).unwrap().into())
+            }
             Kind::Postgres => Server::Postgres(
-                PostgresServer::start(Default::default()).inspect(PostgresServer::spoil).unwrap().into(),
+                PostgresServer::start(PostgresOptions { tls, ..Default::default() })
+                    .inspect(PostgresServer::spoil)
+                    .unwrap()
+                    .into(),
             ),
             Kind::Mysql => Server::Mysql(
-                MariadbServer::start(Default::default()).inspect(MariadbServer::spoil).unwrap().into(),
+                MariadbServer::start(MariadbOptions { tls, ..Default::default() })
+                    .inspect(MariadbServer::spoil)
+                    .unwrap()
+                    .into(),
             ),
             Kind::Etcd => Server::Etcd(
                 EtcdServer::start(EtcdOptions { extra: vec!["--bcrypt-cost=4".to_owned()], ..etcd })
@@ -72,8 +100,15 @@ impl Store {
                     .into(),
             ),
         };
-        let proxy = Proxy::start(any!(&server, server => server.address()), Opaque).unwrap();
-        let store = Store { kind, proxy, folder: TempDir::new().unwrap(), server, rotations: Cell::new(0) };
+        let proxy = Proxy::start(server.address(), Opaque).unwrap();
+        let store = Store {
+            kind,
+            proxy,
+            folder: TempDir::new().unwrap(),
+            server,
+            has_tls: tls,
+            rotations: Cell::new(0),
+        };
         store.create_account();
         store.init();
         store
@@ -81,12 +116,14 @@ impl Store {
 
     /// Returns the URL of an account whose password never changes.
     pub(crate) fn url_at(&self, address: SocketAddr) -> String {
-        match &self.server {
-            Server::Redis(_) => format!("redis://{address}"),
+        let tls = if self.has_tls { "s" } else { "" };
+        let url = match &self.server {
+            Server::Redis(_) => format!("redis{tls}://{address}"),
             Server::Postgres(server) => server.url_at(address),
             Server::Mysql(server) => server.url_at(address),
-            Server::Etcd(_) => format!("etcd://root:root@{address}"),
-        }
+            Server::Etcd(_) => format!("etcd{tls}://root:root@{address}"),
+        };
+        if self.has_tls { format!("{url}?ca={}", self.server.certificate().display()) } else { url }
     }
 
     /// Returns the file with the URL of the account `rotating`.
@@ -147,7 +184,7 @@ impl Store {
 
     /// Creates the tables of the locks and of the sale.
     pub(crate) fn init(&self) {
-        let url = with_long_timeout(self.url_at(any!(&self.server, server => server.address())));
+        let url = with_long_timeout(self.url_at(self.server.address()));
         let output = Command::new(tenure_program()).args(["init", &url]).output().unwrap();
         assert!(output.status.success(), "{output:?}");
         if self.kind.is_sql() {

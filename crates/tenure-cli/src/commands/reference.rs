@@ -329,7 +329,11 @@ fn capabilities_page() -> String {
         ["Engine", "Wakeup", "An unreleased lock ends", "Minimum TTL", "Maximum TTL", "Queue limit"];
     write_table(&mut page, &headings, engines.iter().map(limits_row));
 
-    page.push_str("\n## Guarantees\n");
+    page.push_str(
+        "\n## Guarantees\n\n[`tenure doctor`](../operations/checking-a-store.md) checks several of these conditions.\n\
+         All of them assume current clients and SQL routines, because older ones lack the safety fixes that the\n\
+         [changelog](../../CHANGELOG.md) lists.\n",
+    );
     for Known { urls, promises: guarantees } in &engines {
         let urls: Vec<String> = urls.iter().map(|url| format!("`{url}`")).collect();
         let _ = writeln!(page, "\n### {}\n\nThe URL is {}.", guarantees.engine, urls.join(" or "));

@@ -101,9 +101,10 @@ pub(crate) fn guarantees() -> Guarantees {
         notes: false,
         ends: Ends::Term,
         token: "the clocks of a majority of the servers agree to within 10 s, and do not step; no server evicts \
-                keys (a restart without data does no harm); no majority of the servers is replaced within \
-                twice `max_ttl`; the clock of a replacement lags that of its predecessor by less than the \
-                downtime, and by less than a third of `max_ttl`",
+                keys (a restart without data does no harm, unless `tenure init` follows it); no majority of \
+                the servers is replaced within twice `max_ttl` (a replacement is a server that was already \
+                running before it took over, unlike a recreated container); the clock of a replacement lags \
+                that of its predecessor by less than the downtime, and by less than a third of `max_ttl`",
         exclusion: "server clocks that step forward; eviction or DEL of a held key on a server that granted \
                     it; a loss of data whose quarantine is cut short, by `tenure init` or by a client with a \
                     smaller `max_ttl`; the replacement of a majority of the servers within one TTL",

@@ -246,3 +246,42 @@ async fn a_batch_can_mix_all_kinds_of_request() {
         assert_eq!(look(to, key).await, (vec![2], vec![]));
     }
 }
+
+/// The first rows of two partitions have the same address.
+#[tokio::test]
+async fn a_request_changes_only_its_own_key_in_partitioned_tables() {
+    let (mut to, server) = prepared().await;
+    for (table, primary_key) in [("keys", "key"), ("places", "key, seq")] {
+        server.sql(&format!(
+            "alter table tenure.{table} rename to plain_{table};
+             create table tenure.{table} (like tenure.plain_{table} including defaults, primary key ({primary_key}))
+                partition by list (key);
+             create table tenure.{table}_a partition of tenure.{table} for values in ('a');
+             create table tenure.{table}_b partition of tenure.{table} for values in ('b');
+             drop table tenure.plain_{table} cascade"
+        ));
+    }
+    server.sql("alter table tenure.places add unique (key, owner)");
+    server.sql(&script());
+    let to = &mut to;
+    assert_eq!(verdicts(to, &[claim("a", 1), claim("b", 2)]).await, [GRANTED; 2]);
+    assert_eq!(verdicts(to, &[claim("a", 3)]).await, [BUSY]);
+    assert_eq!(verdicts(to, &[release("a", 1)]).await, [RELEASED]);
+    assert_eq!(look(to, "b").await.0, [2]);
+
+    assert_eq!(verdicts(to, &[claim("a", 1)]).await, [GRANTED]);
+    assert_eq!(verdicts(to, &[join("a", 3), join("b", 4)]).await, [BUSY; 2]);
+    keep_queue_entries(&server);
+    assert_eq!(verdicts(to, &[release("a", 3)]).await, [RELEASED]);
+    assert_eq!(look(to, "b").await, (vec![2], vec![4]));
+}
+
+#[tokio::test]
+async fn contended_requests_do_not_depend_on_array_nulls() {
+    let (mut to, _server) = prepared().await;
+    execute(&mut to, "set array_nulls = off").await;
+    assert_eq!(alone(&mut to, claim("a", 1)).await.verdict, GRANTED);
+    for waiter in [2, 3] {
+        assert_eq!(alone(&mut to, join("a", waiter)).await.verdict, BUSY);
+    }
+}

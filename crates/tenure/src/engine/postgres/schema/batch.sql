@@ -120,6 +120,7 @@ declare
     min_token bigint;
     token_floor bigint;
     -- For each request: the address of its locked row, which is valid until this transaction changes that row.
+    -- It is unique only within a partition, so it is always compared together with the key.
     addresses tid[];
     -- For each request: its verdict, or NEW_KEY, or null if it is left to step 4.
     verdicts int2[];
@@ -151,7 +152,7 @@ begin
     -- Step 1: lock the existing rows, and decide the requests that the row alone decides.
     if uses_queue then
         -- The query below would decide nothing, and would delay every handoff.
-        verdicts := '{null}';
+        verdicts := array[null::int2];
     else
         select array_agg(decided.ctid), array_agg(decided.verdict) into addresses, verdicts from (
             select key_row.ctid, case
@@ -182,25 +183,28 @@ begin
     -- Step 2: execute those requests. Each statement has a startup cost, so it runs only if a request needs it.
     if @RELEASED@ = any(verdicts) then
         update @SCHEMA@.keys key_row set owner = null, until = now, host = null, since = null, value = null
-            where key_row.ctid = any(array(select addresses[unnest(array_positions(verdicts, @RELEASED@::int2))]));
+            where key_row.ctid = any(array(select addresses[unnest(array_positions(verdicts, @RELEASED@::int2))]))
+                and key_row.key = any(array(select keys[unnest(array_positions(verdicts, @RELEASED@::int2))]));
     end if;
     if @GRANTED@ = any(verdicts) then
         return query update @SCHEMA@.keys key_row
             set raw = greatest(key_row.raw + 1, min_token), owner = owners[i], until = now + terms[i],
                 host = fly.host, since = now / 1000, value = vals[i]
-            from unnest(array_positions(verdicts, @GRANTED@::int2)) i where key_row.ctid = addresses[i]
+            from unnest(array_positions(verdicts, @GRANTED@::int2)) i
+            where key_row.ctid = addresses[i] and key_row.key = keys[i]
             returning i, verdicts[i], key_row.raw, terms[i], null::int4, null::text, null::text;
     end if;
     if @ALREADY_HELD@ = any(verdicts) then
         return query update @SCHEMA@.keys key_row
             set raw = greatest(key_row.raw + 1, min_token), host = fly.host, value = vals[i]
-            from unnest(array_positions(verdicts, @ALREADY_HELD@::int2)) i where key_row.ctid = addresses[i]
+            from unnest(array_positions(verdicts, @ALREADY_HELD@::int2)) i
+            where key_row.ctid = addresses[i] and key_row.key = keys[i]
             returning i, verdicts[i], key_row.raw, key_row.until - now, null::int4, null::text, null::text;
     end if;
     if @BUSY@ = any(verdicts) then
         return query select i, verdicts[i], null::int8, key_row.until - now, null::int4, key_row.host, null::text
             from unnest(array_positions(verdicts, @BUSY@::int2)) i
-            join @SCHEMA@.keys key_row on key_row.ctid = addresses[i];
+            join @SCHEMA@.keys key_row on key_row.ctid = addresses[i] and key_row.key = keys[i];
     end if;
     foreach verdict in array array[@RELEASED@, @NOTHING_TO_RELEASE@, @RETRY_ALONE@, @TOKENS_EXHAUSTED@]::int2[] loop
         foreach at in array array_positions(verdicts, verdict) loop

@@ -39,7 +39,8 @@ create or replace function @SCHEMA@.next(raw bigint, clock bigint) returns bigin
 $$;
 
 -- Returns the address of an owner's queue entry. The planner rates both indexes of `places` alike while queues are
--- short, and the wrong one reads the whole queue. Only the right one gives this order.
+-- short, and the wrong one reads the whole queue. Only the right one gives this order. An address is unique
+-- only within a partition, so callers also compare the key.
 create or replace function @SCHEMA@.entry_of(key text, owner bytea) returns tid language plpgsql stable as $$
 #variable_conflict use_column
 begin
@@ -59,7 +60,8 @@ begin
             where entry.key = set_full_until.key order by entry.seq limit 2
     )
     update @SCHEMA@.places entry set seq = coalesce(-full_until, (select front.seq - 1 from front offset 1), 0)
-        where entry.ctid = (select front.ctid from front limit 1) and (full_until is not null or entry.seq < 0);
+        where entry.ctid = (select front.ctid from front limit 1) and entry.key = set_full_until.key
+            and (full_until is not null or entry.seq < 0);
 end
 $$;
 
@@ -127,7 +129,7 @@ begin
                 end if;
             end if;
         end if;
-        delete from @SCHEMA@.places entry where entry.ctid = head.ctid;
+        delete from @SCHEMA@.places entry where entry.ctid = head.ctid and entry.key = k.key;
         queued := false;
     end loop;
     k.crowd := queued or many > 0;
@@ -268,7 +270,8 @@ begin
     if own.owner is null and settled.queued then
         update @SCHEMA@.places entry set deadline = clock + @SCHEMA@.short(enter.term), value = enter.val,
             client = enter.client
-            where entry.ctid = @SCHEMA@.entry_of(enter.key, enter.owner) and entry.deadline > clock
+            where entry.ctid = @SCHEMA@.entry_of(enter.key, enter.owner) and entry.key = enter.key
+                and entry.deadline > clock
             returning entry.seq into own_seq;
     end if;
 
@@ -333,7 +336,8 @@ begin
         end if;
         -- An expired queue entry of this owner would conflict with the new one.
         if first_seq is not null then
-            delete from @SCHEMA@.places entry where entry.ctid = @SCHEMA@.entry_of(enter.key, enter.owner);
+            delete from @SCHEMA@.places entry
+                where entry.ctid = @SCHEMA@.entry_of(enter.key, enter.owner) and entry.key = enter.key;
         end if;
         insert into @SCHEMA@.places values (enter.key, own_seq, enter.owner, enter.mode, enter.take,
             enter.total, enter.client, enter.term, clock + @SCHEMA@.short(enter.term), enter.host, enter.val);
@@ -366,7 +370,8 @@ begin
         delete from @SCHEMA@.holds hold where hold.key = leave.key and hold.owner = leave.owner
             returning hold.until into expiry;
         if expiry is null then
-            delete from @SCHEMA@.places entry where entry.ctid = @SCHEMA@.entry_of(leave.key, leave.owner)
+            delete from @SCHEMA@.places entry
+                where entry.ctid = @SCHEMA@.entry_of(leave.key, leave.owner) and entry.key = leave.key
                 returning entry.deadline into expiry;
             if found then
                 perform @SCHEMA@.set_full_until(leave.key, null);
@@ -410,7 +415,8 @@ begin
 
     -- The owner does not hold the key, but may wait for it.
     update @SCHEMA@.places entry set deadline = clock + @SCHEMA@.short(refresh.term), client = refresh.client
-        where entry.ctid = @SCHEMA@.entry_of(refresh.key, refresh.owner) and entry.deadline > clock
+        where entry.ctid = @SCHEMA@.entry_of(refresh.key, refresh.owner) and entry.key = refresh.key
+            and entry.deadline > clock
         returning entry.seq into own_seq;
     if own_seq is null then
         verdict := @LOST@;

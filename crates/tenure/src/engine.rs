@@ -51,6 +51,9 @@ pub use crate::registry::{Connect, Known, known, register};
 #[cfg(any(feature = "postgres", feature = "redis-plain"))]
 #[doc(hidden)]
 pub use crate::engine_common::simulated_network;
+#[cfg(any(feature = "mysql", feature = "postgres"))]
+#[doc(hidden)]
+pub use crate::engine_common::sql::unique_keys::{KeyScope, MissingKeys};
 #[cfg(feature = "_tls")]
 #[doc(hidden)]
 pub use crate::engine_common::tls::{refused as tls_refused, tls_settings};

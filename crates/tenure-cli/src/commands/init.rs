@@ -2,6 +2,7 @@
 
 use clap::{Args, ValueEnum};
 use serde::Serialize;
+use tenure::engine::KeyScope;
 use tenure::engine::redis::redlock::Redlock;
 use tenure::{Background, ErrorKind, Ready};
 
@@ -28,7 +29,8 @@ initialization, which is not a failure. Server settings that can lose locks are 
 
 Exit statuses:
   0      success, or no initialization is needed
-  64     invalid usage or input, or the schema is from a newer version
+  64     invalid usage or input, the schema is from a newer version, or a
+         table lacks a unique key
   69     the database is unavailable or rejected the request";
 
 /// `tenure init`.
@@ -141,6 +143,10 @@ async fn initialize(args: &Init, url: &EngineUrl) -> tenure::Result<Outcome> {
 /// Creates the table of high-water marks.
 async fn create_marks(args: &Init, url: &EngineUrl) -> tenure::Result<Outcome> {
     let mut connection = Database::from_url(url.secret())?.open().await?;
+    // Otherwise the library's `init` has checked this table too.
+    if args.is_fence_only() {
+        connection.missing_keys(KeyScope::Fence).await?.require_none()?;
+    }
     let mut purpose = if args.is_fence_only() { "fences" } else { "locks and fences" };
     // A user may have permission to use the table but not to create it. Locks also work without the table.
     if let Err(error) = connection.create().await

@@ -5,6 +5,7 @@ mod durability;
 mod maintenance;
 mod mysql;
 mod revisions;
+mod unique_keys;
 
 use tenure_testkit::patience::HANG;
 use tenure_testkit::server::{MariadbOptions, MariadbServer, PostgresOptions, PostgresServer};

@@ -336,8 +336,8 @@ impl Error {
         self.0.kind == ErrorKind::Unavailable
     }
 
-    /// Returns whether the database lacks Tenure's tables, which [`init`](crate::init()) creates. The kind is
-    /// `Unsupported`, but the same call can succeed later.
+    /// Returns whether the database lacks Tenure's tables, which [`init`](crate::init()) creates, or one of their
+    /// unique keys, as during a restore. The kind is `Unsupported`, but the same call can succeed later.
     #[must_use]
     pub fn is_schema_missing(&self) -> bool {
         self.0.schema_missing

@@ -31,7 +31,8 @@ pub enum Ready {
 ///
 /// # Errors
 /// As for [`connect`](crate::connect()). `Denied` if the user lacks the privilege. `Unsupported` if the database has a
-/// newer version of the schema.
+/// newer version of the schema, or if an existing table lacks a unique key. Nothing is changed then, and the error's
+/// advice has the SQL that repairs the table.
 ///
 /// # Cancel safety
 /// A request that was sent is executed as a whole or not at all.

@@ -6,10 +6,12 @@ use std::time::Duration;
 use futures_util::TryFutureExt as _;
 use sqlx::sqlite::SqliteConnectOptions;
 use sqlx::{
-    AssertSqlSafe, ConnectOptions, Connection, MySql, MySqlConnection, PgConnection, Sqlite, SqliteConnection,
+    AssertSqlSafe, ConnectOptions, Connection, MySql, MySqlConnection, PgConnection, Row as _, Sqlite,
+    SqliteConnection,
 };
 use tenure::engine::mysql::{self, Mysql};
-use tenure::engine::{Url, tls_refused};
+use tenure::engine::postgres::missing_keys_query;
+use tenure::engine::{KeyScope, MissingKeys, Url, tls_refused};
 use tenure::fence::sql::{Dialect, Fence, Shown, script};
 use tenure::{Error, ErrorKind, Result};
 
@@ -35,7 +37,6 @@ pub(crate) enum Database {
 /// An open connection, with the fence that accesses its high-water marks.
 pub(crate) enum DatabaseConnection {
     /// The string is the name of the schema.
-    #[cfg_attr(not(lab), allow(dead_code, reason = "only `delete_keys` reads the schema"))]
     Postgres(PgConnection, String, Fence<sqlx::Postgres>),
     Mysql(MySqlConnection, Fence<MySql>),
     Sqlite(SqliteConnection, Fence<Sqlite>),
@@ -143,6 +144,25 @@ impl DatabaseConnection {
     pub(crate) async fn create(&mut self) -> Result<()> {
         self.check_writable().await?;
         dispatch!(self, connection, fence => with_timeout(fence.create(connection)).await)
+    }
+
+    /// Finds the unique keys that existing tables lack.
+    pub(crate) async fn missing_keys(&mut self, scope: KeyScope) -> Result<MissingKeys> {
+        match self {
+            DatabaseConnection::Postgres(connection, schema, _) => {
+                let query = sqlx::raw_sql(AssertSqlSafe(missing_keys_query(schema, scope)));
+                let mut missing = MissingKeys::default();
+                for row in with_timeout(query.fetch_all(connection).map_err(connect_error)).await? {
+                    missing.add(row.get(0), row.get(1));
+                }
+                Ok(missing)
+            }
+            DatabaseConnection::Mysql(connection, _) => {
+                with_timeout(mysql::missing_keys(connection, scope)).await
+            }
+            // A table without row IDs is stored in its primary key, so it cannot exist without it.
+            DatabaseConnection::Sqlite(..) => Ok(MissingKeys::default()),
+        }
     }
 
     /// Executes statements without parameters.

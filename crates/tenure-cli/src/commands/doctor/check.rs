@@ -66,6 +66,8 @@ pub(super) enum Check {
     Timeouts,
     #[serde(rename = "term")]
     Ttl,
+    #[serde(rename = "keys")]
+    UniqueKeys,
     Version,
     Voters,
     Writes,
@@ -119,6 +121,7 @@ impl Check {
             Check::Switchover => "switchover",
             Check::Timeouts => "timeouts",
             Check::Ttl => "TTL",
+            Check::UniqueKeys => "unique keys",
             Check::Version => "version",
             Check::Voters => "voters",
             Check::Writes => "writes",

@@ -31,7 +31,7 @@ impl Level {
         why: &'static str,
         advice: &'static str,
     ) -> Finding {
-        Finding { level: self, check, found: found.to_string(), why, advice }
+        Finding { level: self, check, found: found.to_string(), why, advice, repair: None }
     }
 }
 
@@ -48,6 +48,9 @@ pub(super) struct Finding {
     pub(super) why: &'static str,
     #[serde(skip_serializing_if = "str::is_empty")]
     pub(super) advice: &'static str,
+    /// The SQL that the advice refers to.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) repair: Option<String>,
 }
 
 impl Finding {

@@ -43,6 +43,12 @@ pub(super) async fn measure(
                 findings.push(missing_permission(&error));
                 break;
             }
+            // The finding about the missing key explains this failure.
+            Err(error)
+                if error.is_schema_missing() && findings.iter().any(|found| found.repair.is_some()) =>
+            {
+                break;
+            }
             Err(error) if rejects_only_writes(tenure, key, &error).await => {
                 findings.push(Level::Error.finding(
                     Check::Locking,

@@ -97,8 +97,12 @@ pub(crate) async fn doctor(args: Doctor) -> Result<Exit, Failure> {
 }
 
 async fn examine(url: &EngineUrl, ttl: Option<Duration>) -> Result<Report, Error> {
-    let tenure = tenure::connect(url.secret()).await?;
+    let tenure = match tenure::connect(url.secret()).await {
+        Err(error) if error.is_schema_missing() => return report_missing_keys(url, ttl, error).await,
+        connected => connected?,
+    };
     let mut findings = check_store(url.secret(), &tenure).await;
+    findings.extend(sql::unique_keys(url.secret()).await);
     if tenure::engine::Url::read(url.secret()).is_ok_and(|url| url.parameter("verify") == Some("no")) {
         let why =
             "An attacker on the network can impersonate the server, read the password and grant any lock.";
@@ -133,6 +137,24 @@ async fn examine(url: &EngineUrl, ttl: Option<Duration>) -> Result<Report, Error
         roundtrip_max_us: latency.max.as_micros(),
         ttl_ms: json::millis(ttl),
         shortest_safe_ttl_ms: json::millis(latency.shortest_ttl),
+    })
+}
+
+/// Reports the missing keys that may have kept the client from connecting. If there are none, fails with `error`.
+async fn report_missing_keys(url: &EngineUrl, ttl: Option<Duration>, error: Error) -> Result<Report, Error> {
+    let Some(finding) = sql::unique_keys(url.secret()).await.filter(|finding| finding.level == Level::Error)
+    else {
+        return Err(error);
+    };
+    Ok(Report {
+        url: url.to_string(),
+        engine: error.context().engine.unwrap_or_default(),
+        findings: vec![finding],
+        roundtrip_p50_us: 0,
+        roundtrip_p99_us: 0,
+        roundtrip_max_us: 0,
+        ttl_ms: json::millis(ttl.unwrap_or(tenure::DEFAULT_TTL)),
+        shortest_safe_ttl_ms: 0,
     })
 }
 

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use sqlx::{AssertSqlSafe, MySqlConnection, PgConnection, Row};
+use tenure::engine::KeyScope;
 use tenure::engine::mysql::Installation;
 use tenure::engine::postgres::is_current_query;
 use tenure::{Guarantees, Wakes};
@@ -58,6 +59,27 @@ pub(super) async fn examine(url: &str, guarantees: &Guarantees) -> Result<Vec<Fi
         found
     };
     tokio::time::timeout(REQUEST_TIMEOUT * 3, checking).await?
+}
+
+/// Checks that the tables have their unique keys. Returns `None` for other stores, and if the catalog cannot be read.
+pub(super) async fn unique_keys(url: &str) -> Option<Finding> {
+    let database =
+        Database::from_url(url).ok().filter(|database| !matches!(database, Database::Sqlite(_)))?;
+    let mut open = database.open().await.ok()?;
+    let missing = open.missing_keys(KeyScope::All).await;
+    open.close().await;
+    let missing = missing.ok()?;
+    if missing.is_empty() {
+        return Some(Finding::ok(Check::UniqueKeys, "no visible table lacks a unique key"));
+    }
+    let finding = Level::Error.finding(
+        Check::UniqueKeys,
+        missing.describe(),
+        "Writes that depend on a missing key fail. With outdated procedures, several clients can hold one lock.",
+        "If a restore is running, wait until it has ended. Otherwise stop all clients, wait for the longest TTL, run \
+         this SQL as the owner of the tables, and then run `tenure init`:",
+    );
+    Some(Finding { repair: Some(missing.repair()), ..finding })
 }
 
 async fn check_database(

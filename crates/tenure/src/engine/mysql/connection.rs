@@ -255,7 +255,7 @@ pub(super) async fn check_server(connection: &mut MySqlConnection) -> Result<Ser
 
 /// Checks the reply of `tenure_version`, and rejects tables with a different version.
 pub(super) fn check_version(rows: &[MySqlRow]) -> Result<()> {
-    let found = codec::single_number(rows)?;
+    let found = codec::version(rows)?;
     if found == VERSION {
         return Ok(());
     }

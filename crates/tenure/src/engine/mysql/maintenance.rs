@@ -11,12 +11,14 @@ use super::options::{DEFAULT_REQUEST_LIMIT, Options};
 use super::retry::MissingProcedureRetry;
 use super::revision::{Installation, procedures_to_keep};
 use super::schema::{self, INIT_LOCK, OLD_INIT_LOCK, Replacement};
+use super::unique_keys::missing_keys;
 use super::writable::check_writable;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::contract::PrunePage;
 use crate::engine_common::batch::optional;
 use crate::engine_common::sql::errors::{request_timed_out, unavailable};
 use crate::engine_common::sql::prune::{BATCH_ROWS, idle_micros, page};
+use crate::engine_common::sql::unique_keys::{KeyScope, MissingKeys};
 
 /// The minimum timeout of `init`. Creating tables takes longer than the default request timeout allows.
 const MIN_INIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -24,20 +26,21 @@ const MIN_INIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often a prune is repeated after a deadlock. A request can cause one by inserting a name that is being deleted.
 const MAX_PRUNE_CONFLICTS: u8 = 3;
 
-/// Creates or updates the schema on a dedicated connection. Sends no DDL if the schema is current.
-pub(super) async fn init(options: Options) -> Result<()> {
+/// Creates or updates the schema on a dedicated connection. Sends no DDL if the schema is current, or if
+/// unique keys are missing. Returns those keys.
+pub(super) async fn init(options: Options) -> Result<MissingKeys> {
     let timeout = options.timeout.max(MIN_INIT_TIMEOUT);
     let installing = async {
         let mut connection = open_session(&options).await?;
-        install(&mut connection, timeout).await.map_err(|error| options.add_address(error))?;
+        let missing = install(&mut connection, timeout).await.map_err(|error| options.add_address(error))?;
         // The server releases the user-level locks when the connection ends, even if the close fails.
         let _ = connection.close().await;
-        Ok(())
+        Ok(missing)
     };
     tokio::time::timeout(timeout, installing).await.map_err(|_| request_timed_out(timeout))?
 }
 
-async fn install(connection: &mut MySqlConnection, timeout: Duration) -> Result<()> {
+async fn install(connection: &mut MySqlConnection, timeout: Duration) -> Result<MissingKeys> {
     let replacement = check_server(connection).await?.replacement;
     for setting in schema::SETTINGS {
         execute(connection, setting.to_owned()).await?;
@@ -45,6 +48,14 @@ async fn install(connection: &mut MySqlConnection, timeout: Duration) -> Result<
     // The first lock excludes older versions of `init`. A server that cannot compute its name cannot run them either.
     let _ = lock(connection, OLD_INIT_LOCK, timeout).await;
     lock(connection, INIT_LOCK, timeout).await?;
+    let missing = missing_keys(connection, KeyScope::All).await?;
+    if missing.is_empty() {
+        update_schema(connection, replacement).await?;
+    }
+    Ok(missing)
+}
+
+async fn update_schema(connection: &mut MySqlConnection, replacement: Replacement) -> Result<()> {
     if Installation::read(connection).await?.is_current {
         match connection.fetch_all("call tenure_version()").await {
             Ok(rows) if !rows.is_empty() => return check_version(&rows),

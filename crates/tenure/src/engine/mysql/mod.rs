@@ -16,6 +16,7 @@ mod revision;
 mod schema;
 mod tables;
 mod tunnel;
+mod unique_keys;
 mod writable;
 
 use std::sync::Arc;
@@ -30,6 +31,8 @@ pub use self::options::{DEFAULT_REQUEST_LIMIT, Options};
 #[doc(hidden)]
 pub use self::revision::Installation;
 use self::tables::{BATCH, RENEW, RENEW_ALONE, Tables};
+#[doc(hidden)]
+pub use self::unique_keys::missing_keys;
 #[doc(hidden)]
 pub use self::writable::check_writable;
 use crate::base::background::Background;
@@ -84,7 +87,7 @@ pub(crate) async fn init_with(url: &str, settings: &Settings) -> Result<()> {
         {
             Ok(())
         }
-        done => done,
+        done => done?.require_none().map_err(with_context("init")),
     }
 }
 

@@ -1,5 +1,6 @@
 //! The SQL that creates the tables and the procedures that execute batches.
 
+use super::unique_keys::{has_key, missing_keys_expression};
 use crate::engine_common::sql::constants::expand_constants;
 
 /// The version of the tables. Released clients reject any other.
@@ -10,7 +11,7 @@ pub(super) const VERSION: i64 = 1;
 ///
 /// Each procedure stores the revision in its comment. An older `tenure init` replaces the comment together with the
 /// procedure, whereas it would keep a table row. Procedures of revision 1 have no comment.
-pub(super) const REVISION: u32 = 10;
+pub(super) const REVISION: u32 = 11;
 pub(super) const REVISION_PREFIX: &str = "tenure revision ";
 
 /// The names of the tables and views. Released clients compare their number, so `tenure_rates` is reported apart.
@@ -19,8 +20,9 @@ pub(super) const RELATIONS: [&str; 6] =
 
 /// The parts of the script, in order. A line that contains only `//` ends each statement. Every procedure comes after
 /// those that it calls, so that clients can keep working with a mix of old and new procedures during an upgrade.
-const PARTS: [&str; 12] = [
+const PARTS: [&str; 13] = [
     include_str!("schema/tables.sql"),
+    include_str!("schema/unique_keys.sql"),
     include_str!("schema/queue.sql"),
     include_str!("schema/uncontended.sql"),
     include_str!("schema/batch.sql"),
@@ -120,9 +122,17 @@ pub(super) fn foreign_object_query() -> String {
 /// Returns the statements that create or update the schema, in order. The caller must first apply [`SETTINGS`] and take
 /// [`INIT_LOCK`].
 pub(super) fn statements(replacement: Replacement, kept_procedures: &[String]) -> Vec<String> {
+    let fragments = [
+        ("@RELATIONS@", literals(RELATIONS)),
+        ("@HAS_NAME_KEY@", has_key("p_table", &["name"])),
+        ("@HAS_META_KEY@", has_key("'tenure_meta'", &["one"])),
+        ("@MISSING_KEYS@", missing_keys_expression()),
+    ];
     let mut statements = Vec::new();
     for template in templates() {
-        let statement = expand_constants(template, OFFSETS).replace("@RELATIONS@", &literals(RELATIONS));
+        let statement = fragments
+            .iter()
+            .fold(expand_constants(template, OFFSETS), |text, (name, sql)| text.replace(name, sql));
         let Some(name) = created_procedure(template) else {
             statements.push(statement);
             continue;

@@ -6,6 +6,7 @@ use std::io;
 
 use tokio_postgres::error::{DbError, SqlState};
 
+use super::schema::key_of_upsert;
 use crate::base::error::{Error, ErrorKind};
 use crate::engine_common::sql::errors::{
     Diagnosis, NO_ADVICE, connection_failed, definite, single_line, tls_not_supported, unavailable, uncertain,
@@ -22,6 +23,8 @@ const TLS_ADVICE: &str = "the server may require TLS: add sslmode=verify-full to
 const INIT_ADVICE: &str = "run: tenure init URL";
 /// The codes for a missing schema, table, function or column.
 const MISSING_OBJECT: [&str; 4] = ["3F000", "42P01", "42883", "42703"];
+/// The codes with which `on conflict` rejects columns whose unique key is missing or deferrable.
+const UNUSABLE_CONFLICT_TARGET: [&str; 2] = ["42P10", "55000"];
 
 /// The codes for a serialization failure, a deadlock and a lock timeout.
 pub(super) const CONFLICT: [&str; 3] = ["40001", "40P01", "55P03"];
@@ -73,6 +76,12 @@ pub(super) fn login_failure(error: tokio_postgres::Error) -> Error {
 
 fn server_error(db_error: &DbError) -> Error {
     let code = db_error.code();
+    if UNUSABLE_CONFLICT_TARGET.contains(&code.code())
+        && let Some(key) = db_error.where_().and_then(key_of_upsert)
+    {
+        let what = format!("the unique key of {} is missing ({})", key.name(), code.code());
+        return Error::new(ErrorKind::Unsupported, what).advice(INIT_ADVICE).schema_missing();
+    }
     let what =
         format!("the server rejected the request: {} ({})", single_line(db_error.message()), code.code());
     let diagnosis = match db_error.message() {

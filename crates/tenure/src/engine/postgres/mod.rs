@@ -47,6 +47,7 @@ use crate::engine_common::settings::Settings;
 use crate::engine_common::sql::options as common;
 use crate::engine_common::sql::pool::{self, Pools, Role, Sharing};
 use crate::engine_common::sql::rate_limits::RateLimits;
+use crate::engine_common::sql::unique_keys::KeyScope;
 
 const ENGINE: &str = "postgres";
 
@@ -101,6 +102,13 @@ pub fn script(url: &str) -> Result<String> {
 #[doc(hidden)]
 pub fn is_current_query(url: &str) -> Result<String> {
     Ok(schema::is_current_query(&Postgres::options(url)?.schema))
+}
+
+/// Returns a query for the name and the repair of each unique key that the tables in `schema` lack.
+#[doc(hidden)]
+#[must_use]
+pub fn missing_keys_query(schema: &str, scope: KeyScope) -> String {
+    schema::missing_keys_query(schema, scope)
 }
 
 /// The entry point for connecting with settings that a URL cannot express. See [`Options`] for an example.

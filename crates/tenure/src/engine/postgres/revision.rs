@@ -11,6 +11,7 @@ use super::schema::{self, VERSION};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine_common::sql::codec::{self, Columns};
 use crate::engine_common::sql::errors::{unavailable, warn_of_outdated_routines};
+use crate::engine_common::sql::unique_keys::{KeyScope, MissingKeys};
 
 /// The timeout of `init`. Creating tables takes longer than the request timeout allows.
 const INIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -28,6 +29,11 @@ async fn install(client: &Client, options: &Options) -> Result<()> {
     let begin = format!("begin isolation level read committed; {}", schema::LOCK);
     client.batch_execute(&begin).await.map_err(failure)?;
     let query = async |text: String| client.query_typed(&text, &[]).await.map_err(failure);
+    let mut missing = MissingKeys::default();
+    for row in query(schema::missing_keys_query(&options.schema, KeyScope::All)).await? {
+        missing.add(row.text(0)?.unwrap_or_default(), row.text(1)?.unwrap_or_default());
+    }
+    missing.require_none()?;
     let is_current = codec::single_number(&query(schema::is_current_query(&options.schema)).await?)? != 0
         && check_version(&query(options.sql("select version from @.meta")).await?).is_ok();
     // The script commits the transaction. It also rejects a different version, and restores a missing version row.
@@ -37,7 +43,7 @@ async fn install(client: &Client, options: &Options) -> Result<()> {
 
 /// Rejects a schema whose table `meta` has a different version.
 pub(super) fn check_version(rows: &[impl Columns]) -> Result<()> {
-    let found = codec::single_number(rows)?;
+    let found = codec::version(rows)?;
     if found == VERSION {
         return Ok(());
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::errors::bad_reply;
+use super::errors::{bad_reply, version_row_missing};
 use super::pool::CallError;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::{Key, Owner, Token};
@@ -298,6 +298,14 @@ fn listed_name(row: &impl Columns, prefix: &str) -> Result<String> {
 pub(crate) fn single_number(rows: &[impl Columns]) -> Result<i64> {
     let number = rows.first().map(|row| row.number(0)).transpose()?.flatten();
     number.ok_or_else(|| bad_reply("a reply without the expected number"))
+}
+
+/// Reads the version of the tables. The row is missing while a restore has not loaded it yet.
+pub(crate) fn version(rows: &[impl Columns]) -> Result<i64> {
+    if rows.is_empty() {
+        return Err(version_row_missing());
+    }
+    single_number(rows)
 }
 
 /// Reads the decisions of a rate limit, whose columns are the delay and the remaining units.

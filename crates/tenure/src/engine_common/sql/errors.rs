@@ -81,6 +81,12 @@ pub(crate) fn connection_failed(error: &io::Error) -> Error {
     }
 }
 
+pub(crate) fn version_row_missing() -> Error {
+    Error::new(ErrorKind::Unsupported, "the table with the schema's version is empty")
+        .advice("wait until a running restore has ended, and then run: tenure init URL")
+        .schema_missing()
+}
+
 pub(crate) fn warn_of_outdated_routines() {
     tracing::warn!(
         // Log filters select this target, so it does not follow the module path.

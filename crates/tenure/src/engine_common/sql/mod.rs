@@ -9,3 +9,4 @@ pub(crate) mod pool;
 pub(crate) mod prune;
 pub(crate) mod rate_limits;
 pub(crate) mod timeouts;
+pub(crate) mod unique_keys;

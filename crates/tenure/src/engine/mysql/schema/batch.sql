@@ -31,6 +31,7 @@
 -- * A key is read and changed only while its row is locked.
 -- * A batch does not wait for a locked row, so one stuck key delays no other.
 -- * The tokens of a key keep increasing, even if it was pruned in between.
+-- * No key is inserted while tenure_keys lacks its unique key, and a key that has several rows is not granted.
 create procedure tenure_fly_rows(in p_alone int, in p_host varbinary(512), in p_asks longblob,
     out p_said longtext)
 begin
@@ -51,6 +52,8 @@ begin
     -- Statements on sets are faster from about four requests, unless they must copy large values. They need
     -- json_table, which is not tested on every supported version of MySQL.
     declare v_uses_sets int default length(p_asks) between 320 and 200000 and version() like '%MariaDB%';
+    -- tenure_fly_new_names sets this too. A further parameter would break its callers during an update.
+    set @tenure_has_inserted = false;
     requests: while v_pos <= length(p_asks) do
         -- Step 1: execute the uncontended requests together, 64 at a time.
         if v_uses_sets then
@@ -96,7 +99,9 @@ begin
         end if;
         set v_now = timestampdiff(microsecond, timestamp'1970-01-01 00:00:00', utc_timestamp(6));
         set v_verdict = null;
-        if v_found = 0 then
+        if v_found > 1 then
+            call tenure_require_key('tenure_keys');
+        elseif v_found = 0 then
             select count(*) into v_exists from tenure_keys where name = v_name;
             if v_exists then
                 set v_verdict = @RETRY_ALONE@;
@@ -105,8 +110,12 @@ begin
             else
                 -- A prune locks this row exclusively while it commits, so the floor covers every deleted key.
                 select max(floor_raw) into v_floor from tenure_meta where one = 1 lock in share mode;
+                if v_floor is null then
+                    signal sqlstate '42S02' set mysql_errno = 1146, message_text = 'the table tenure_meta is empty';
+                end if;
                 insert into tenure_keys (name, raw, used_us) values (v_name, v_floor, v_now);
-                set v_last_token = v_floor, v_uses_queue = 0, v_current_owner = null, v_expiry = 0;
+                set v_last_token = v_floor, v_uses_queue = 0, v_current_owner = null, v_expiry = 0,
+                    @tenure_has_inserted = true;
             end if;
         end if;
 
@@ -137,12 +146,18 @@ begin
                         set raw = v_token, used_us = v_now, owner = v_owner, until_us = v_now + v_ttl,
                         host = p_host, since_ms = v_now div 1000, value = v_value where name = v_name;
                 end if;
+                -- Step 2 has skipped a duplicate row if another transaction had locked it.
+                if row_count() > 1 then
+                    call tenure_require_key('tenure_keys');
+                end if;
             elseif not v_joins and v_mode <> @PERMITS@ and v_current_owner <> v_owner
                 and v_expiry > v_now then
                 set v_verdict = @BUSY@, v_remaining = v_expiry - v_now, v_holder = v_host;
             else
                 -- The request needs the queue or shares the key, so the holder moves to tenure_holds.
                 if v_expiry > v_now then
+                    -- A restore replaces one table at a time, and can leave earlier holders there.
+                    delete from tenure_holds where name = v_name;
                     insert into tenure_holds select name, owner, @EXCLUSIVE@, 0, 0, raw, until_us, host,
                         since_ms, value
                         from tenure_keys where name = v_name and owner is not null;
@@ -175,6 +190,9 @@ begin
             coalesce(v_remaining, ''), ',', coalesce(v_ahead, ''), ',', coalesce(hex(v_holder), ''), ',',
             coalesce(v_detail, ''), '\n');
     end while;
+    if @tenure_has_inserted then
+        call tenure_require_key('tenure_keys');
+    end if;
     set p_said = v_reply;
 end
 //

@@ -22,7 +22,7 @@ begin
     declare v_token, v_used, v_entries bigint;
     declare v_name varbinary(1280);
     -- Unlike `not exists`, a count never becomes a join, which could make every chunk read and sort the whole table.
-    declare candidates cursor for select key_row.name from tenure_keys key_row force index (primary)
+    declare candidates cursor for select key_row.name from tenure_keys key_row
         where key_row.name > v_start and key_row.used_us <= v_cutoff
             and (key_row.owner is null or key_row.until_us <= v_cutoff)
             and (select count(*) from tenure_holds holder
@@ -58,6 +58,9 @@ begin
     -- A transaction that inserts a key keeps a shared lock on the floor that it has read, so no deletion can
     -- commit between that read and the insert. New keys wait from here until the commit, so this comes last.
     if p_pruned > 0 then
+        if not exists (select 1 from tenure_meta) then
+            signal sqlstate '42S02' set mysql_errno = 1146, message_text = 'the table tenure_meta is empty';
+        end if;
         update tenure_meta set floor_raw = greatest(floor_raw, v_max_token) where one = 1;
     end if;
 end
@@ -74,7 +77,7 @@ begin
     declare expired cursor for select run.name, run.stored_us from (
             select name, stored_us,
                 convert(substring_index(substring_index(record, ' ', 4), ' ', -1) using latin1) as word
-            from tenure_notes force index (primary) where name > v_start and left(record, 5) = 'run1 '
+            from tenure_notes where name > v_start and left(record, 5) = 'run1 '
         ) run
         where if(run.word regexp ';keep=[0-9]{1,13}$',
                 run.stored_us + 1000 * cast(substring_index(run.word, '=', -1) as signed) <= v_now, false)

@@ -19,6 +19,9 @@ begin
     else
         set p_raw = greatest(p_raw + 1, if(p_now < @CLOCK_LIMIT@, p_now, 0));
         update tenure_keys set raw = p_raw, used_us = p_now where name = p_name;
+        if row_count() > 1 then
+            call tenure_require_key('tenure_keys');
+        end if;
     end if;
 end
 //
@@ -57,6 +60,10 @@ begin
                     p_now + 3 * least(term_us div 3, @MAX_REFRESH_INTERVAL@), host,
                     p_now div 1000, value
                 from tenure_places where name = p_name and seq = v_seq;
+            if row_count() > 1 then
+                signal sqlstate '42S02'
+                    set mysql_errno = 1146, message_text = 'the unique key of tenure_places (name, seq) is missing';
+            end if;
         end if;
         delete from tenure_places where name = p_name and seq = v_seq;
         -- An exclusive holder leaves no room for the next waiter.

@@ -12,9 +12,10 @@ create table if not exists tenure_rates (
 -- Inputs: the name, whether to reset it first, and four numbers of 16 digits for each take: the interval in
 -- nanoseconds, the burst, the cost, and the longest delay in microseconds.
 -- Reply: a line for each take, with the delay and the remaining units. The delay is negated for a denial.
+-- p_has_inserted is set if the row may be new, and the caller must then check the unique key.
 -- Invariant: the clock is read after the row has been locked, because an earlier time would deny units that are free.
-create procedure tenure_rate_limit_rows(in p_name varbinary(1280), in p_reset int, in p_takes longblob,
-    out p_reply longtext)
+create procedure tenure_rate_decide(in p_name varbinary(1280), in p_reset int, in p_takes longblob,
+    out p_reply longtext, inout p_has_inserted int)
 begin
     declare v_at, v_used, v_carry, v_empty, v_now bigint;
     declare v_interval, v_burst, v_cost, v_earned, v_missing, v_due, v_time, v_in_use bigint;
@@ -24,10 +25,11 @@ begin
     insert into tenure_rates (name) values (p_name)
         on duplicate key update at_us = if(p_reset, 0, at_us), used = if(p_reset, 0, used),
             carry_ns = if(p_reset, 0, carry_ns), empty_us = if(p_reset, 0, empty_us);
-    select at_us, used, carry_ns, empty_us into v_at, v_used, v_carry, v_empty
+    -- The row count cannot tell a new row from an unchanged one. Without the unique key, there can be several.
+    select min(at_us), min(used), min(carry_ns), min(empty_us) into v_at, v_used, v_carry, v_empty
         from tenure_rates where name = p_name for update;
     set v_now = timestampdiff(microsecond, timestamp'1970-01-01 00:00:00', utc_timestamp(6));
-    set p_reply = '';
+    set p_reply = '', p_has_inserted = p_has_inserted or v_at = 0;
 
     while v_position < length(p_takes) do
         set v_interval = cast(substring(p_takes, v_position, 16) as signed),
@@ -63,6 +65,17 @@ begin
     end if;
 end
 //
+-- Like tenure_rate_decide, including the check of the unique key.
+create procedure tenure_rate_limit_rows(in p_name varbinary(1280), in p_reset int, in p_takes longblob,
+    out p_reply longtext)
+begin
+    declare v_has_inserted int default false;
+    call tenure_rate_decide(p_name, p_reset, p_takes, p_reply, v_has_inserted);
+    if v_has_inserted then
+        call tenure_require_key('tenure_rates');
+    end if;
+end
+//
 -- As in tenure_fly, the commit has the privileges of the caller.
 create procedure tenure_rate_limit(in p_name varbinary(1280), in p_reset int, in p_takes longblob)
 sql security invoker
@@ -85,12 +98,13 @@ end
 --
 -- Input, for each limit: one digit that says whether to reset it, the lengths of its name and of its takes in 4 and 10
 -- digits, the name, and the takes.
--- Reply, for each limit: a line with 1 and then the reply of tenure_rate_limit_rows, or a line with 0.
+-- Reply, for each limit: a line with 1 and then the reply of tenure_rate_decide, or a line with 0.
 -- Invariant: the names are sorted, so two batches that insert the same names cannot deadlock.
 create procedure tenure_rate_batch_rows(in p_requests longblob, out p_reply longtext)
 begin
     declare v_position int default 1;
     declare v_name_length, v_takes_length, v_found, v_is_skipped int;
+    declare v_has_inserted int default false;
     declare v_name varbinary(1280);
     declare v_reply longtext;
     set p_reply = '';
@@ -113,12 +127,15 @@ begin
         if v_is_skipped then
             set p_reply = concat(p_reply, '0\n');
         else
-            call tenure_rate_limit_rows(v_name, cast(substring(p_requests, v_position, 1) as signed),
-                substring(p_requests, v_position + 15 + v_name_length, v_takes_length), v_reply);
+            call tenure_rate_decide(v_name, cast(substring(p_requests, v_position, 1) as signed),
+                substring(p_requests, v_position + 15 + v_name_length, v_takes_length), v_reply, v_has_inserted);
             set p_reply = concat(p_reply, '1\n', v_reply);
         end if;
         set v_position = v_position + 15 + v_name_length + v_takes_length;
     end while;
+    if v_has_inserted then
+        call tenure_require_key('tenure_rates');
+    end if;
 end
 //
 create procedure tenure_rate_batch(in p_requests longblob)

@@ -23,7 +23,10 @@ begin
     declare v_pos int default 1;
     declare v_name_length int;
     declare v_reply longtext default '';
-    declare v_index, v_verdict int;
+    declare v_index, v_verdict, v_mode int;
+    declare v_total, v_taken bigint;
+    -- The semaphore whose holders are known to fit its total.
+    declare v_counted_name varbinary(1280);
     declare v_attempt int default 0;
     declare v_uses_queue int;
     declare v_found, v_exists, v_ttl, v_now, v_expiry, v_own_seq, v_remaining, v_ahead, v_free_in bigint;
@@ -71,6 +74,10 @@ begin
             if v_current_owner = v_owner and v_expiry > v_now then
                 set v_remaining = greatest(v_expiry - v_now, v_ttl), v_verdict = @HOLDS@;
                 update tenure_keys set until_us = v_now + v_remaining where name = v_name;
+                -- The unique key is missing, and each row of this key may have a holder.
+                if row_count() > 1 then
+                    set v_remaining = null, v_verdict = @LOST@;
+                end if;
             end if;
         end if;
 
@@ -91,8 +98,22 @@ begin
                         where name = v_name and owner = v_owner and until_us > v_now;
                 end if;
             else
-                select max(until_us), max(raw) into v_expiry, v_token from tenure_holds
-                    where name = v_name and owner = v_owner and until_us > v_now;
+                select max(until_us), max(raw), max(mode), max(total) into v_expiry, v_token, v_mode, v_total
+                    from tenure_holds where name = v_name and owner = v_owner and until_us > v_now;
+                -- A restore can load a holder after the key was granted from the empty table.
+                if v_mode = @EXCLUSIVE@ then
+                    select if(count(*) = 0, v_expiry, null), if(count(*) = 0, v_token, null) into v_expiry, v_token
+                        from tenure_holds where name = v_name and owner <> v_owner and until_us > v_now;
+                elseif v_mode = @PERMITS@ and not (v_counted_name <=> v_name) then
+                    select sum(take) into v_taken from tenure_holds where name = v_name and until_us > v_now;
+                    if v_taken <= v_total then
+                        set v_counted_name = v_name;
+                    -- The newest holders that fit keep their permits.
+                    elseif v_total < (select sum(take) from tenure_holds
+                            where name = v_name and until_us > v_now and raw >= v_token) then
+                        set v_expiry = null, v_token = null;
+                    end if;
+                end if;
                 set v_verdict = if(v_expiry is null, @LOST@, null);
             end if;
             if v_expiry is not null then

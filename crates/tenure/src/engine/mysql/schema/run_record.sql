@@ -21,6 +21,10 @@ begin
     if v_found and not v_later then
         insert into tenure_notes (name, record, stored_us) values (p_name, p_record, v_now)
             on duplicate key update record = p_record, stored_us = v_now;
+        -- An insert counts once, and an update twice.
+        if row_count() = 1 then
+            call tenure_require_key('tenure_notes');
+        end if;
     end if;
     set p_stored = v_found;
 end

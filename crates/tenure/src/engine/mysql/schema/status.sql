@@ -1,5 +1,5 @@
--- Reports what a client's user may not be allowed to see: how many of the tables and views exist, and whether the
--- definer can write despite read_only.
+-- Reports what a client's user may not be allowed to see: how many of the tables and views exist, whether the
+-- definer can write despite read_only, and which unique keys are missing.
 create procedure tenure_status()
 begin
     select (select count(*) from information_schema.tables
@@ -8,7 +8,8 @@ begin
             where table_schema = database() and table_name = 'tenure_rates') as has_rates,
         (select count(*) from information_schema.user_privileges
             where cast(replace(grantee, char(39), space(0)) as binary) = cast(current_user() as binary)
-            and privilege_type in ('SUPER', 'READ_ONLY ADMIN', 'CONNECTION_ADMIN')) as ignores_read_only;
+            and privilege_type in ('SUPER', 'READ_ONLY ADMIN', 'CONNECTION_ADMIN')) as ignores_read_only,
+        @MISSING_KEYS@ as missing_keys;
 end
 //
 -- Created last: if this procedure exists, so do the others.

@@ -9,10 +9,12 @@ create table if not exists tenure_meta (
     floor_raw bigint not null
 ) engine = innodb
 //
-insert ignore into tenure_meta (one, version, floor_raw) values (1, 1, 0)
-//
 create procedure tenure_begin_init()
 begin
+    if not @HAS_META_KEY@ then
+        signal sqlstate '42S02' set mysql_errno = 1146, message_text = 'the unique key of tenure_meta (one) is missing';
+    end if;
+    insert ignore into tenure_meta (one, version, floor_raw) values (1, 1, 0);
     if (select version from tenure_meta where one = 1) <> 1 then
         signal sqlstate '45000' set message_text = 'the tables have another version: use the release that created them, or a newer one';
     end if;

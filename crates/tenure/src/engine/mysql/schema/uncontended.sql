@@ -39,7 +39,7 @@ new_names: begin
                 p_now + cast(substr(p_asks, request.pos + @TTL_AT@, 19) as signed), p_host, p_now div 1000, ''
             from json_table(p_positions, '$[*]' columns (ordinal for ordinality, pos int path '$')) request
             where v_new >> (request.ordinal - 1) & 1;
-        set p_done = p_done | v_new;
+        set p_done = p_done | v_new, @tenure_has_inserted = true;
     end if;
 end
 //
@@ -52,6 +52,8 @@ begin
     declare v_count int default 0;
     declare v_name, v_previous varbinary(1280);
     declare v_positions varchar(1024) default '';
+    -- The unique key is not the primary key. The caller then executes the requests one at a time.
+    declare exit handler for 1176 set p_done = 0;
     while v_count < 64 and v_pos <= length(p_asks) do
         -- A further request for the same key gets no position.
         set v_count = v_count + 1,
@@ -94,6 +96,10 @@ begin
                 since_ms = if(owner is null, p_now div 1000, null),
                 value = if(owner is null, '', null),
                 owner = if(owner is null, substr(p_asks, request.pos + @OWNER_AT@, 16), null);
+        -- An update counts twice. Without the unique key, the statement has inserted rows instead.
+        if row_count() < 2 * bit_count(p_done) then
+            set @tenure_has_inserted = true;
+        end if;
     end if;
     if bit_count(p_done) < v_count then
         call tenure_fly_new_names(p_host, p_asks, v_positions, p_now, p_done);

@@ -94,6 +94,7 @@ $$;
 -- * A batch can wait briefly for a key that another batch is inserting. Both insert in the order of the keys, so
 --   their inserts cannot deadlock. The lock timeout also ends a wait for a row that has appeared since step 1.
 -- * The tokens of a key keep increasing, even if it was pruned in between.
+-- * No row is inserted into a table that lacks its unique key, and a key that has several rows is not granted.
 -- * The commit is flushed, unless the whole transaction has only joined and left queues.
 --
 -- The settings keep the plans on the indexes, however few rows the tables had when they were made.
@@ -126,6 +127,11 @@ declare
     verdicts int2[];
     new_indexes int4[];
     queue_indexes int4[];
+    granted_rows int;
+    -- Whether the batch relies on the unique keys of these tables.
+    guards_keys boolean := false;
+    guards_holds boolean := false;
+    guards_places boolean := false;
 begin
     if current_setting('transaction_isolation') <> 'read committed' then
         raise exception 'Tenure needs the isolation level read committed, not %',
@@ -177,6 +183,10 @@ begin
             ) key_row on true
             order by i
         ) decided;
+        -- A key has several rows, so the arrays do not match the requests.
+        if cardinality(verdicts) > request_count then
+            raise undefined_table using message = 'the unique key of keys (key) is missing';
+        end if;
     end if;
     queue_indexes := array_positions(verdicts, null);
 
@@ -187,12 +197,16 @@ begin
                 and key_row.key = any(array(select keys[unnest(array_positions(verdicts, @RELEASED@::int2))]));
     end if;
     if @GRANTED@ = any(verdicts) then
+        -- Step 1 has skipped a duplicate row if another transaction had locked it. A search by key finds that too.
         return query update @SCHEMA@.keys key_row
             set raw = greatest(key_row.raw + 1, min_token), owner = owners[i], until = now + terms[i],
                 host = fly.host, since = now / 1000, value = vals[i]
-            from unnest(array_positions(verdicts, @GRANTED@::int2)) i
-            where key_row.ctid = addresses[i] and key_row.key = keys[i]
+            from unnest(array_positions(verdicts, @GRANTED@::int2)) i where key_row.key = keys[i]
             returning i, verdicts[i], key_row.raw, terms[i], null::int4, null::text, null::text;
+        get diagnostics granted_rows = row_count;
+        if granted_rows > cardinality(array_positions(verdicts, @GRANTED@::int2)) then
+            raise undefined_table using message = 'the unique key of keys (key) is missing';
+        end if;
     end if;
     if @ALREADY_HELD@ = any(verdicts) then
         return query update @SCHEMA@.keys key_row
@@ -219,6 +233,9 @@ begin
         perform set_config('lock_timeout', case when alone then '1500ms' else '100ms' end, true);
         perform pg_advisory_xact_lock_shared(@NEW_KEYS_LOCK@);
         select meta.floor into token_floor from @SCHEMA@.meta meta;
+        if not found then
+            raise undefined_table using message = 'the table meta is empty';
+        end if;
         now := @SCHEMA@.clock();
         min_token := greatest(token_floor + 1, case when now < @CLOCK_LIMIT@ then now end);
         -- `on conflict` would search the index twice, and write a further WAL record for each key.
@@ -234,6 +251,7 @@ begin
             from unnest(new_indexes) i;
             verdict := @GRANTED@;
             raw := min_token;
+            guards_keys := true;
         exception when unique_violation then
             -- This has rolled back all new keys, and nothing else. Clients repeat a lone request only after an error.
             if alone then
@@ -268,8 +286,23 @@ begin
         ahead := executed.ahead;
         holder := executed.holder;
         detail := executed.detail;
+        if verdict = @GRANTED@ or (verdict = @ALREADY_HELD@ and modes[at] <> @EXCLUSIVE@) then
+            -- An exclusive grant inserts no holder, but `holds` may not have been loaded while it lacks its key.
+            guards_holds := true;
+        elsif ahead is not null then
+            guards_places := true;
+        end if;
         return next;
     end loop;
+    if guards_keys then
+        perform @SCHEMA@.tenure_require_key('@SCHEMA@.keys', '{key}');
+    end if;
+    if guards_holds then
+        perform @SCHEMA@.tenure_require_key('@SCHEMA@.holds', '{key, owner}');
+    end if;
+    if guards_places then
+        perform @SCHEMA@.tenure_require_key('@SCHEMA@.places', '{key, seq}');
+    end if;
     -- A crash can then lose only changes of queue entries, whose waiters join again.
     if skips_flush then
         perform set_config('synchronous_commit', 'off', true);

@@ -1,7 +1,10 @@
 //! The SQL that creates the tables and the functions that execute batches.
 
+mod unique_keys;
+
 use std::collections::BTreeSet;
 
+pub(super) use self::unique_keys::{key_of_upsert, missing_keys_query};
 use crate::engine_common::sql::constants::expand_constants;
 
 /// The version of the tables. Released clients reject any other.
@@ -21,7 +24,7 @@ pub(super) const LOCK: &str = "select pg_advisory_xact_lock(7310586371929040741)
 const CREATE_FUNCTION: &str = "create or replace function ";
 
 /// The parts of the script, in order. They run as one transaction.
-const PARTS: [&str; 15] = [
+const PARTS: [&str; 16] = [
     include_str!("tables.sql"),
     include_str!("queue.sql"),
     include_str!("batch.sql"),
@@ -35,6 +38,7 @@ const PARTS: [&str; 15] = [
     include_str!("inspect.sql"),
     include_str!("prune.sql"),
     include_str!("rate.sql"),
+    include_str!("unique_keys.sql"),
     include_str!("grants.sql"),
     "commit;\n",
 ];
@@ -69,6 +73,8 @@ pub(super) fn script(name: &str) -> String {
     let script = with_revisions(&expand_constants(&PARTS.join("\n"), CONSTANTS));
     let script = script.replace("@FUNCTIONS@", &literals(&functions()));
     let script = script.replace("@RELATIONS@", &literals(&relations()));
+    let script = script.replace("@MATCHING_INDEXES@", &unique_keys::matching_indexes("p_table", "p_columns"));
+    let script = script.replace("@REQUIRE_ALL_KEYS@", &unique_keys::require_all_keys());
     script.replace("@NAME@", &literal(name)).replace("@SCHEMA@", &quoted(name))
 }
 

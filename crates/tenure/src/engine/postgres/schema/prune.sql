@@ -52,6 +52,9 @@ begin
     -- No key is inserted from here until the commit, and later keys start from the new floor.
     perform pg_advisory_xact_lock(@NEW_KEYS_LOCK@);
     update @SCHEMA@.meta meta set floor = greatest(meta.floor, max_token);
+    if not found then
+        raise undefined_table using message = 'the table meta is empty';
+    end if;
     delete from @SCHEMA@.keys key_row where key_row.key = any(idle_keys);
     return cardinality(idle_keys);
 end

@@ -144,12 +144,18 @@ $$;
 -- Writes the row of a key.
 create or replace function @SCHEMA@.save(k @SCHEMA@.keys) returns void language plpgsql as $$
 #variable_conflict use_column
+declare
+    saved_rows int;
 begin
     update @SCHEMA@.keys key_row set raw = k.raw, crowd = k.crowd, owner = k.owner, until = k.until,
         host = case when k.owner is not null then k.host end,
         since = case when k.owner is not null then k.since end,
         value = case when k.owner is not null then k.value end
         where key_row.key = k.key;
+    get diagnostics saved_rows = row_count;
+    if saved_rows > 1 then
+        raise undefined_table using message = 'the unique key of keys (key) is missing';
+    end if;
 end
 $$;
 
@@ -405,6 +411,8 @@ begin
     else
         update @SCHEMA@.holds hold set until = greatest(hold.until, clock + term)
             where hold.key = refresh.key and hold.owner = refresh.owner and hold.until > clock
+                -- A parallel restore can load a holder after the key was handed to a waiter.
+                and (k.owner is null or k.until <= clock)
                 returning hold.until into expiry;
     end if;
     if expiry is not null then

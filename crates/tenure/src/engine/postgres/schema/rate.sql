@@ -45,7 +45,7 @@ begin
     loop
         select at_us, used, carry_ns, empty_us into state from @SCHEMA@.tenure_rates where name = p_name for update;
         exit when found;
-        insert into @SCHEMA@.tenure_rates (name) values (p_name) on conflict do nothing;
+        insert into @SCHEMA@.tenure_rates (name) values (p_name) on conflict (name) do nothing;
     end loop;
     now := @SCHEMA@.clock();
 
@@ -117,12 +117,12 @@ begin
     if cardinality(missing) > 0 then
         begin
             perform set_config('lock_timeout', '20ms', true);
-            insert into @SCHEMA@.tenure_rates (name) select unnest(missing) on conflict do nothing;
+            insert into @SCHEMA@.tenure_rates (name) select unnest(missing) on conflict (name) do nothing;
         exception when lock_not_available then
             perform set_config('lock_timeout', '1ms', true);
             foreach new_name in array missing loop
                 begin
-                    insert into @SCHEMA@.tenure_rates (name) values (new_name) on conflict do nothing;
+                    insert into @SCHEMA@.tenure_rates (name) values (new_name) on conflict (name) do nothing;
                 exception when lock_not_available then
                     null;
                 end;

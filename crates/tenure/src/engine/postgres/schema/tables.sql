@@ -48,13 +48,13 @@ create table if not exists @SCHEMA@.meta (
     -- No pruned key had a greater token, so the tokens of a new key start above it.
     floor bigint not null default 0
 );
-insert into @SCHEMA@.meta (version) values (1) on conflict do nothing;
+insert into @SCHEMA@.meta (version) select 1 where not exists (select from @SCHEMA@.meta);
 
 do $$
 begin
-    if (select version from @SCHEMA@.meta) <> 1 then
+    if (select max(version) from @SCHEMA@.meta) <> 1 then
         raise exception 'the schema of Tenure in this database has version %, and this Tenure knows version 1',
-            (select version from @SCHEMA@.meta)
+            (select max(version) from @SCHEMA@.meta)
             using hint = 'use the release that created the schema, or a newer one';
     end if;
     if current_setting('server_encoding') <> 'UTF8' then

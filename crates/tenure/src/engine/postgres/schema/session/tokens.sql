@@ -65,7 +65,7 @@ begin
     end if;
     if not has_marker then
         insert into @SCHEMA@.session_places (lock, owner, life, channel, deadline)
-            values (@CRASH_MARKER@, '', 0, '', 0);
+            values (@CRASH_MARKER@, '', 0, '', 0) on conflict (lock, owner) do nothing;
     end if;
     insert into @SCHEMA@.session_server as saved (server) values (this_server)
         on conflict (only_one) do update set server = excluded.server where saved.server <> excluded.server;

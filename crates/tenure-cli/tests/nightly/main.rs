@@ -9,6 +9,7 @@ mod examples;
 mod recipes;
 #[path = "../../../tenure-testkit/tests/support/releases.rs"]
 mod releases;
+mod restore;
 #[path = "../support/mod.rs"]
 mod support;
 mod suspend;

@@ -4,7 +4,7 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use sqlx::Connection as _;
 use tenure::engine::Mode;
-use tenure::fence::sql::{TokenColumn, script};
+use tenure::fence::sql::{Dialect, TokenColumn, script};
 use tenure::fence::{FenceError, Mark, Stamp};
 use tenure::{ErrorKind, Key, Token};
 
@@ -29,6 +29,7 @@ on_each_database!(
     a_rollback_restores_the_high_water_mark,
     entering_requires_a_transaction,
     a_missing_table_is_reported_with_a_remedy,
+    no_holder_is_admitted_without_the_unique_key,
     marks_are_listed_shown_and_reset,
     names_are_compared_byte_by_byte,
     random_entries_match_the_model,
@@ -177,6 +178,39 @@ async fn a_missing_table_is_reported_with_a_remedy<DB: Kind>() {
     enter(&db, "a", writer(5)).await.unwrap();
 }
 
+async fn no_holder_is_admitted_without_the_unique_key<DB: Kind>() {
+    let db = TestDb::<DB>::without_table().await;
+    let table = if DB::DIALECT == Dialect::Postgres { "tenure.marks" } else { "tenure_marks" };
+    let keyless = script(DB::DIALECT, None).unwrap().replace(" primary key", "").replace(" PRIMARY KEY", "");
+    db.run(&Vec::from_iter(keyless.replace(", without rowid", "").split_terminator(";\n"))).await;
+    db.run(&[
+        &format!("insert into {table} values ('a', 'memory', '', 'account/7', 5, 0)"),
+        &format!("create index not_unique on {table} (name)"),
+        &format!("create unique index too_wide on {table} (name, writers)"),
+    ])
+    .await;
+    // The same connection must notice that another one has created the key.
+    let mut connection = dedicated_connection(&db).await;
+    let mut enter = async |name: &str, stamp: Stamp| {
+        let mut transaction = connection.begin().await.unwrap();
+        let entered = db.fence.enter(&mut *transaction, name, stamp).await;
+        transaction.rollback().await.unwrap();
+        entered
+    };
+    let reader = stamp_of("memory", "account/7", Mode::Shared, 4);
+    for (name, stamp) in [("a", writer(4)), ("a", writer(6)), ("a", reader), ("new", writer(1))] {
+        let error = enter(name, stamp).await.unwrap_err();
+        let FenceError::Store(error) = error else { panic!("{error:?}") };
+        assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
+        assert!(error.to_string().contains("lacks its unique key on (name)"), "{error}");
+    }
+
+    db.run(&[&format!("create unique index any_name on {table} (name)")]).await;
+    assert!(enter("a", writer(4)).await.unwrap_err().is_stale());
+    enter("a", writer(6)).await.unwrap();
+    enter("new", writer(1)).await.unwrap();
+}
+
 async fn marks_are_listed_shown_and_reset<DB: Kind>() {
     let db = TestDb::<DB>::new().await;
     for name in ["b/2", "a", "b/1", "b/3", "c", "b", "b0"] {
@@ -262,7 +296,7 @@ async fn a_token_column_fences_its_row<DB: Kind>() {
         let sql = format!("update orders set {} where id = 42 and {}", fragment.set(), fragment.guard());
         // MySQL has no numbered placeholders, so the token is bound once for each use.
         let twice = [fragment.value(); 2];
-        let values = if DB::DIALECT == tenure::fence::sql::Dialect::MySql { &twice[..] } else { &twice[..1] };
+        let values = if DB::DIALECT == Dialect::MySql { &twice[..] } else { &twice[..1] };
         let rows = DB::run_with(&mut *connection, &sql, values).await.unwrap();
         let entered = fragment.check(rows);
         match model.enter(mode, stamp.token()) {
@@ -278,7 +312,7 @@ async fn a_token_column_fences_its_row<DB: Kind>() {
 
     // A token can be bound and read without a conversion.
     let largest = Token::try_from(i64::MAX).unwrap();
-    let placeholder = if DB::DIALECT == tenure::fence::sql::Dialect::MySql { "?" } else { "$1" };
+    let placeholder = if DB::DIALECT == Dialect::MySql { "?" } else { "$1" };
     let update = format!("update orders set readers = -1, token = {placeholder}");
     assert_eq!(DB::token(&mut *connection, &update, Some(largest)).await.unwrap(), None);
     assert_eq!(DB::query_integer(&mut *connection, "select token from orders").await, i64::MAX);

@@ -152,7 +152,9 @@ async fn statements_sent<DB: Kind>() {
         let _ = db.fence.enter(&mut *transaction, "a", stamp).await;
         sent.push(counter.load(Ordering::SeqCst) - before);
     }
-    assert_eq!(sent, [1, 1, 1, 1, 1, 2]);
+    // MySQL checks the table's key when it inserts a mark.
+    let first = if DB::DIALECT == tenure::fence::sql::Dialect::MySql { 2 } else { 1 };
+    assert_eq!(sent, [first, 1, 1, 1, 1, 2]);
 }
 
 #[tokio::test]

@@ -20,9 +20,9 @@
 //! ```
 //!
 //! Each high-water mark is a row of the table `tenure.marks` (PostgreSQL) or `tenure_marks` (MySQL, MariaDB and
-//! SQLite). `Fence::enter` is a single statement that locks this row until the transaction ends. Another holder that
-//! enters in the meantime waits, and is then checked against the committed mark. The check and the write are therefore
-//! atomic at every isolation level.
+//! SQLite). `Fence::enter` checks and raises this row in one statement, which locks it until the transaction ends.
+//! Another holder that enters in the meantime waits, and is then checked against the committed mark. The check and the
+//! write are therefore atomic at every isolation level.
 //!
 //! - **Enter first**, before you read anything that the write depends on.
 //! - **Enter in every transaction.** Enter again after a rollback to a savepoint that precedes the check.

@@ -18,6 +18,18 @@ pub enum Value<'a> {
     Number(i64),
 }
 
+/// What a statement did.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// It admitted the holder, or changed a row.
+    Passed,
+    /// It rejected the holder, or changed no row.
+    Rejected,
+    /// MySQL found no duplicate and inserted a row, which it always does if the table lacks its key.
+    #[cfg_attr(not(feature = "sqlx-mysql"), allow(dead_code))]
+    Inserted,
+}
+
 /// An sqlx database that can store high-water marks. This trait is sealed.
 #[async_trait]
 pub trait Database: sqlx::Database + private::Sealed {
@@ -32,13 +44,13 @@ pub trait Database: sqlx::Database + private::Sealed {
     #[doc(hidden)]
     async fn script(connection: &mut Self::Connection, text: &Arc<str>) -> sqlx::Result<()>;
 
-    /// Runs one statement, and returns whether it admitted the holder or changed a row.
+    /// Runs one statement that writes.
     #[doc(hidden)]
     async fn pass(
         connection: &mut Self::Connection,
         text: &Arc<str>,
         values: &[Value<'_>],
-    ) -> sqlx::Result<bool>;
+    ) -> sqlx::Result<Outcome>;
 
     /// Runs a query that returns high-water marks.
     #[doc(hidden)]
@@ -65,10 +77,10 @@ where
     })
 }
 
-/// Implements [`Database`] for one driver. `$name` is the Rust type of text columns, and `$passed` tells from a query
-/// result whether the holder was admitted.
+/// Implements [`Database`] for one driver. `$name` is the Rust type of text columns, and `$outcome` converts a query
+/// result.
 macro_rules! database {
-    ($database:ty, $dialect:expr, $name:ty, $passed:expr) => {
+    ($database:ty, $dialect:expr, $name:ty, $outcome:expr) => {
         impl private::Sealed for $database {}
 
         #[async_trait]
@@ -87,14 +99,14 @@ macro_rules! database {
                 connection: &mut Self::Connection,
                 text: &Arc<str>,
                 values: &[Value<'_>],
-            ) -> sqlx::Result<bool> {
+            ) -> sqlx::Result<Outcome> {
                 // Behind a PostgreSQL pooler, the name of a cached statement would clash with another client's.
                 let is_cached = Self::DIALECT != Dialect::Postgres;
                 bound::<Self, $name>(text, values)
                     .persistent(is_cached)
                     .execute(connection)
                     .await
-                    .map($passed)
+                    .map($outcome)
             }
 
             async fn marks(
@@ -118,12 +130,21 @@ macro_rules! database {
     };
 }
 
+#[cfg(any(feature = "sqlx-postgres", feature = "sqlx-sqlite"))]
+fn outcome_of(rows_affected: u64) -> Outcome {
+    if rows_affected == 1 { Outcome::Passed } else { Outcome::Rejected }
+}
+
 #[cfg(feature = "sqlx-postgres")]
-database!(sqlx::Postgres, Dialect::Postgres, String, |done| done.rows_affected() == 1);
+database!(sqlx::Postgres, Dialect::Postgres, String, |done| outcome_of(done.rows_affected()));
 
 #[cfg(feature = "sqlx-sqlite")]
-database!(sqlx::Sqlite, Dialect::Sqlite, String, |done| done.rows_affected() == 1);
+database!(sqlx::Sqlite, Dialect::Sqlite, String, |done| outcome_of(done.rows_affected()));
 
 // MySQL stores names as bytes, so that no collation affects comparisons.
 #[cfg(feature = "sqlx-mysql")]
-database!(sqlx::MySql, Dialect::MySql, Vec<u8>, |done| done.last_insert_id() == super::statements::ADMITTED);
+database!(sqlx::MySql, Dialect::MySql, Vec<u8>, |done| match done.last_insert_id() {
+    super::statements::ADMITTED => Outcome::Passed,
+    super::statements::INSERTED => Outcome::Inserted,
+    _ => Outcome::Rejected,
+});

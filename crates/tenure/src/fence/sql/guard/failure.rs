@@ -17,6 +17,9 @@ const OUTAGE: [&str; 16] = [
 
 /// Converts a database error into a fence error with a cause and a remedy.
 pub(super) fn failure(operation: &'static str, table: &str, error: sqlx::Error) -> FenceError {
+    if is_key_missing(&error) {
+        return missing_key(table).source_error(error).into();
+    }
     let code = error.as_database_error().and_then(code_of).unwrap_or_default();
     let message = error.as_database_error().map_or("", |error| error.message());
     let contended = CONTENTION.contains(&code.as_str());
@@ -80,6 +83,22 @@ pub(super) fn failure(operation: &'static str, table: &str, error: sqlx::Error) 
     let failure = Error::new(kind, what).advice(advice).operation(operation).source_error(error);
     let failure = if is_outcome_unknown { failure.maybe() } else { failure };
     if contended { FenceError::Contended(failure) } else { FenceError::Store(failure) }
+}
+
+/// The error for a table whose names are not unique. Its kind is that of a missing table.
+pub(super) fn missing_key(table: &str) -> Error {
+    Error::new(ErrorKind::Invalid, format!("the table {table} lacks its unique key on (name)"))
+        .operation(ENTER)
+        .advice("roll back; unless a restore is running, get the repair from: tenure init URL --only fence")
+}
+
+/// Returns whether `on conflict` found no usable index. Only the message tells on SQLite, and for a deferrable key.
+pub(super) fn is_key_missing(error: &sqlx::Error) -> bool {
+    error.as_database_error().is_some_and(|error| match code_of(error).as_deref() {
+        Some("42P10") => true,
+        Some("55000" | "1") => error.message().contains("ON CONFLICT"),
+        _ => false,
+    })
 }
 
 /// Returns whether the transaction conflicted with another one and can be retried.

@@ -10,9 +10,9 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 pub use self::database::Database;
-use self::database::Value;
-use self::failure::failure;
+use self::database::{Outcome, Value};
 pub(crate) use self::failure::is_contention;
+use self::failure::{failure, is_key_missing, missing_key};
 pub use self::gate::Gate;
 use self::statements::Statements;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -115,8 +115,9 @@ impl<DB: Database> Fence<DB> {
     /// `stamp` is either `&lease` or a [`Stamp`], for example from an HTTP header. Call this method before you read
     /// anything that the write depends on.
     ///
-    /// The check takes one statement. If the token is rejected, a second statement finds the reason. While another open
-    /// transaction has entered the same name, the call waits for up to the database's own lock timeout.
+    /// The check takes one statement. If the token is rejected, a second statement finds the reason. On MySQL, the
+    /// first entry of a name takes a second statement too, which checks the table's key. While another open transaction
+    /// has entered the same name, the call waits for up to the database's own lock timeout.
     ///
     /// # Examples
     ///
@@ -139,7 +140,8 @@ impl<DB: Database> Fence<DB> {
     ///   [`Degraded`](FenceError::Degraded) if the stamp is rejected.
     /// - [`Contended`](FenceError::Contended) after a deadlock, a serialization failure or a lock timeout.
     /// - [`Store`](FenceError::Store) for other failures. Its kind is `Invalid` if `name` is not a valid [`Key`], if
-    ///   sqlx has not started a transaction, if an earlier error aborted the transaction, or if the table is missing.
+    ///   sqlx has not started a transaction, if an earlier error aborted the transaction, or if the table or its unique
+    ///   key is missing.
     ///
     /// # Cancel safety
     /// If the future is dropped, the mark may or may not have been raised in this transaction. Roll back.
@@ -172,12 +174,27 @@ impl<DB: Database> Fence<DB> {
         }
         let text =
             if stamp.mode() == Mode::Exclusive { &self.statements.write } else { &self.statements.read };
-        let result = DB::pass(transaction, text, &values).await;
-        let is_admitted = result.map_err(|error| failure(ENTER, &self.statements.table, error))?;
-        if is_admitted {
-            Ok(())
-        } else {
-            Err(self.explain_rejection(transaction, name, &stamp).await.at(name))
+        let failed = |error| failure(ENTER, &self.statements.table, error);
+        let mut result = DB::pass(transaction, text, &values).await;
+        if DB::DIALECT == Dialect::Sqlite && result.as_ref().is_err_and(is_key_missing) {
+            // SQLite reports this from its cached schema, which only a statement that runs refreshes.
+            DB::marks(transaction, &self.statements.show, &[Value::Text(name)]).await.map_err(failed)?;
+            result = DB::pass(transaction, text, &values).await;
+        }
+        match result.map_err(failed)? {
+            Outcome::Passed => Ok(()),
+            Outcome::Rejected => Err(self.explain_rejection(transaction, name, &stamp).await.at(name)),
+            Outcome::Inserted => self.require_key(transaction, name).await,
+        }
+    }
+
+    /// Fails unless the mark that MySQL has just inserted is the only one that its name can have.
+    async fn require_key(&self, transaction: &mut DB::Connection, name: &str) -> Result<(), FenceError> {
+        let probed = DB::pass(transaction, &self.statements.probe_key, &[Value::Text(name)]).await;
+        match probed.map_err(|error| failure(ENTER, &self.statements.table, error))? {
+            Outcome::Passed => Ok(()),
+            Outcome::Inserted => Err(missing_key(&self.statements.table).into()),
+            Outcome::Rejected => Err(unconfirmed().into()),
         }
     }
 

@@ -15,6 +15,9 @@ const MYSQL_TEXT: &str = "COALESCE(?, x'')";
 /// The value of `LAST_INSERT_ID` with which MySQL reports that a holder was admitted.
 #[cfg(feature = "sqlx-mysql")]
 pub(super) const ADMITTED: u64 = 1;
+/// The value of `LAST_INSERT_ID` with which MySQL reports that it found no duplicate, and inserted the row.
+#[cfg(feature = "sqlx-mysql")]
+pub(super) const INSERTED: u64 = 3;
 
 /// The statements of one fence, prepared for its table.
 pub(super) struct Statements {
@@ -24,6 +27,8 @@ pub(super) struct Statements {
     pub(super) write: Arc<str>,
     /// Checks the token of a shared holder and raises the mark.
     pub(super) read: Arc<str>,
+    /// On MySQL, inserts the name of a new mark again. That changes nothing if the name is a unique key.
+    pub(super) probe_key: Arc<str>,
     /// Reads the mark that has just rejected a holder.
     pub(super) explain: Arc<str>,
     pub(super) show: Arc<str>,
@@ -52,6 +57,13 @@ impl Statements {
             create: create.into(),
             write: write.into(),
             read: read.into(),
+            // All other columns differ from the mark's, so that no wider key passes. `information_schema` is several
+            // times slower, and reading it would start the transaction's snapshot before its other fences are entered.
+            probe_key: format!(
+                "INSERT INTO {table} ({COLUMNS}) VALUES (?, x'00', x'00', x'00', -1, -LAST_INSERT_ID(3)) \
+                 ON DUPLICATE KEY UPDATE writers = IF(LAST_INSERT_ID(1) = 1, writers, 0)"
+            )
+            .into(),
             explain: explain.into(),
             list: format!(
                 "select {COLUMNS} from {table} where name >= {one} and name > {two} order by name limit {three}"
@@ -78,16 +90,16 @@ impl EnterStatements {
         if dialect == Dialect::MySql {
             // MySQL's upsert has neither RETURNING nor WHERE, and its row count cannot distinguish an insert from a
             // rejection. The result is therefore passed through LAST_INSERT_ID, whose argument the server sends back: 1
-            // means admitted and 2 means rejected. For a duplicate key, the update is evaluated after the values, so
-            // its result takes precedence.
+            // means admitted, 2 means rejected and 3 means inserted. For a duplicate key, the update is evaluated after
+            // the values, so its result takes precedence.
             return EnterStatements {
                 write: format!(
-                    "INSERT INTO {table} ({COLUMNS}) VALUES (?, ?, {MYSQL_TEXT}, ?, ?, LAST_INSERT_ID(1) - 1) \
+                    "INSERT INTO {table} ({COLUMNS}) VALUES (?, ?, {MYSQL_TEXT}, ?, ?, LAST_INSERT_ID(3) - 3) \
                      ON DUPLICATE KEY UPDATE writers = IF(LAST_INSERT_ID(IF(engine = ? AND realm = {MYSQL_TEXT} \
                      AND lock_key = ? AND GREATEST(writers, readers + 1) <= ?, 1, 2)) = 1, ?, writers)"
                 ),
                 read: format!(
-                    "INSERT INTO {table} ({COLUMNS}) VALUES (?, ?, {MYSQL_TEXT}, ?, LAST_INSERT_ID(1) - 1, ?) \
+                    "INSERT INTO {table} ({COLUMNS}) VALUES (?, ?, {MYSQL_TEXT}, ?, LAST_INSERT_ID(3) - 3, ?) \
                      ON DUPLICATE KEY UPDATE readers = IF(LAST_INSERT_ID(IF(engine = ? AND realm = {MYSQL_TEXT} \
                      AND lock_key = ? AND writers <= ?, 1, 2)) = 1, GREATEST(readers, ?), readers)"
                 ),

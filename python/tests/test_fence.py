@@ -34,6 +34,16 @@ class Fence(Case):
             return True
         return False
 
+    def test_no_holder_is_admitted_until_the_table_has_its_key(self) -> None:
+        self.database.executescript(
+            "drop table tenure_marks; create table tenure_marks (name, engine, realm, lock_key, writers, readers)"
+        )
+        self.assertRaises(sqlite3.OperationalError, self.is_admitted, "exclusive", 1)
+        path = self.database.execute("pragma database_list").fetchone()[2]
+        with contextlib.closing(sqlite3.connect(path)) as operator:
+            operator.execute("create unique index any_name on tenure_marks (name)")
+        self.assertTrue(self.is_admitted("exclusive", 1))
+
     def test_writers_and_readers_follow_the_rule(self) -> None:
         steps = [
             ("exclusive", 10, True),

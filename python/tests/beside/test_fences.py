@@ -128,6 +128,21 @@ class Fences(unittest.TestCase):
                 self.assertRaisesRegex(tenure.Invalid, "no open transaction", FENCE.enter, connection, "auto", stamp)
         self.assertRaisesRegex(tenure.Invalid, "no open transaction", FENCE.enter, connections["postgres"], "auto", stamp)
 
+    def test_a_missing_key_fails_like_a_missing_table(self):
+        for store, table, error in [
+            ("postgres", "tenure.marks", psycopg2.ProgrammingError),
+            ("mysql", "tenure_marks", pymysql.ProgrammingError),
+        ]:
+            with self.subTest(store):
+                self.enter(store, "keyless", Stamp("redis", "k", 2))
+                run(store, f"alter table {table} drop " + ("primary key" if store == "mysql" else "constraint marks_pkey"))
+                try:
+                    for name in ("keyless", "keyless/new"):
+                        self.assertRaisesRegex(error, "unique", self.enter, store, name, Stamp("redis", "k", 3))
+                finally:
+                    run(store, f"alter table {table} add primary key (name)")
+                self.assertRaises(Stale, self.enter, store, "keyless", Stamp("redis", "k", 1))
+
     def test_a_schema_name_stays_text(self):
         schema = 'a"b %s :p0 ?'
         quoted = '"' + schema.replace('"', '""') + '"'

@@ -14,6 +14,9 @@ from ._stamp import MAX_KEY_BYTES, MAX_NAME_BYTES, Stamp, check_text, fenceable
 _COLUMNS = "name, engine, realm, lock_key, writers, readers"
 #: The SQLSTATE of PostgreSQL and the error number of MySQL with which the check for a transaction fails.
 _NO_TRANSACTION = ("25P01", 1305)
+#: The engine, realm and key of the row with which MySQL's unique key is probed. It sorts before every real engine.
+_PROBE = "\0"
+_MISSING_KEY = "the table of marks lacks its unique key on (name); roll back; for the repair, run: tenure init URL --only fence"
 
 
 class SqlFence:
@@ -57,12 +60,16 @@ class SqlFence:
                 "write; start a transaction, and write in that transaction"
             )
         lock = (stamp.engine, self._realm, stamp.key)
-        await database.execute(*_raise_mark(database.dialect, table, name, lock, stamp))
+        await _upsert(database, table, name, lock, stamp)
         # Drivers disagree about the row count of an upsert, so the row decides. This transaction has locked it.
         row = await database.execute(*_read_mark(database.dialect, table, name))
         if row is None:
             raise _unconfirmed(name)
         bound = (_text(row[0]), _text(row[1]), _text(row[2]))
+        if bound[0] == _PROBE:
+            # The driver then raises the same type of error as for a missing table.
+            await database.execute(f"SIGNAL SQLSTATE '42S02' SET MYSQL_ERRNO = 1146, MESSAGE_TEXT = '{_MISSING_KEY}'")
+            raise _unconfirmed(name)
         if bound != lock:
             raise mismatch(name, bound, lock)
         writers, readers = int(row[3]), int(row[4])
@@ -97,6 +104,29 @@ async def _is_in_transaction(database: Connection, table: str) -> bool:
     return True
 
 
+async def _upsert(database: Connection, table: str, name: str, lock: tuple[str, str, str], stamp: Stamp) -> None:
+    statement = _raise_mark(database.dialect, table, name, lock, stamp)
+    try:
+        try:
+            await database.execute(*statement)
+        except Exception as error:
+            if database.dialect is not Dialect.SQLITE or not _is_key_missing(error):
+                raise
+            # SQLite reports this from its cached schema, which only a statement that runs refreshes.
+            await database.execute(*_read_mark(database.dialect, table, name))
+            await database.execute(*statement)
+    except Exception as error:
+        # The error keeps the driver's type, as that of a missing table does. Notes exist from Python 3.11 on.
+        if _is_key_missing(error) and hasattr(error, "add_note"):
+            error.add_note(_MISSING_KEY)
+        raise
+
+
+def _is_key_missing(error: Exception) -> bool:
+    # SQLAlchemy's own message would quote the statement.
+    return "ON CONFLICT" in str(getattr(error, "orig", error))
+
+
 def _error_code(error: Exception) -> object:
     # SQLAlchemy wraps the driver's error.
     error = getattr(error, "orig", error)
@@ -121,7 +151,9 @@ def _raise_mark(dialect: Dialect, table: str, name: str, lock: tuple[str, str, s
         same_lock = " AND ".join(f"{part} = VALUES({part})" for part in ("engine", "realm", "lock_key"))
         is_newest = f"writers <= VALUES({column}) AND readers < VALUES({column})"
         update = f"{column} = IF({same_lock} AND {is_newest}, VALUES({column}), {column})"
-        return f"INSERT INTO {table} ({_COLUMNS}) VALUES ({placeholders}) ON DUPLICATE KEY UPDATE {update}", values
+        # MySQL's upsert cannot name its key. With the key, the second row changes nothing. Without it, it is inserted.
+        rows = f"({placeholders}), ({PARAMETER}, x'00', x'00', x'00', -1, -1)"
+        return f"INSERT INTO {table} ({_COLUMNS}) VALUES {rows} ON DUPLICATE KEY UPDATE {update}", [*values, values[0]]
     placeholders = ", ".join([PARAMETER] * len(values))
     same_lock = " and ".join(f"mark.{part} = excluded.{part}" for part in ("engine", "realm", "lock_key"))
     is_newest = f"mark.writers <= excluded.{column} and mark.readers < excluded.{column}"
@@ -130,8 +162,8 @@ def _raise_mark(dialect: Dialect, table: str, name: str, lock: tuple[str, str, s
 
 
 def _read_mark(dialect: Dialect, table: str, name: str) -> tuple[str, list[object]]:
-    # On MySQL, a plain read would use the transaction's snapshot, which may be older than the row.
-    locking = " for update" if dialect is Dialect.MYSQL else ""
+    # On MySQL, a plain read would use the transaction's snapshot, which may be older than the row. A probe comes first.
+    locking = " order by engine for update" if dialect is Dialect.MYSQL else ""
     statement = f"select engine, realm, lock_key, writers, readers from {table} where name = {PARAMETER}{locking}"
     return statement, [_stored(dialect, name)]
 

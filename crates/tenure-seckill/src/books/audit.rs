@@ -88,7 +88,9 @@ impl Totals {
 impl Books {
     /// Returns all violations in a sale, while it runs or after it.
     pub async fn audit(&self, sale: &Name) -> Result<Vec<Finding>, BooksError> {
-        let mut findings = Vec::new();
+        let repairs = self.key_repairs().await?;
+        let mut findings: Vec<Finding> =
+            repairs.into_iter().map(|what| Finding { invariant: "keys", what }).collect();
         for (invariant, meaning, sql) in QUERIES {
             let finding = |row: &AnyRow| {
                 let text = |index: usize| row.try_get::<String, _>(index).unwrap_or_default();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use sqlx::Row;
 use sqlx::any::AnyRow;
 
-use super::{Books, BooksError};
+use super::{Books, BooksError, keys};
 use crate::millis;
 use crate::sale::Name;
 
@@ -76,6 +76,9 @@ impl Books {
                 None => "insert into seckill_epochs (epoch, opened_at, sale) values (?, ?, ?)",
             };
             query!(self, text, number, now, id).execute(&mut *tx).await?;
+            if previous.is_none() {
+                self.require_keys(&mut tx, &[keys::EPOCHS]).await?;
+            }
             query!(self, "update seckill_stock set epoch = ? where sale = ?", number, id)
                 .execute(&mut *tx)
                 .await?;

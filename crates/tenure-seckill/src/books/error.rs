@@ -108,8 +108,20 @@ fn mysql_number(error: &sqlx::Error) -> Option<u16> {
     Some(error.as_database_error()?.try_downcast_ref::<MySqlDatabaseError>()?.number())
 }
 
+/// Returns whether MySQL has no index of the name in a hint.
+pub(super) fn is_index_missing(error: &sqlx::Error) -> bool {
+    mysql_number(error) == Some(1176)
+}
+
 pub(super) fn is_unique_violation(error: &sqlx::Error) -> bool {
     error.as_database_error().is_some_and(|error| error.is_unique_violation())
+}
+
+/// Whether an `on conflict` found no usable unique index. Only the message tells on SQLite, and for a deferrable key.
+pub(super) fn is_conflict_target_missing(error: &sqlx::Error) -> bool {
+    let names_the_clause =
+        error.as_database_error().is_some_and(|error| error.message().contains("ON CONFLICT"));
+    has_code(error, &["42P10"]) || (names_the_clause && has_code(error, &["55000", "1"]))
 }
 
 /// Whether the statement gave up waiting for a row that another transaction has locked.

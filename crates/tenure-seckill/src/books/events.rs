@@ -13,8 +13,9 @@ use serde::Serialize;
 use sqlx::any::AnyRow;
 use sqlx::{AnyConnection, Row};
 
+use super::error::{is_conflict_target_missing, is_index_missing};
 use super::schema::{self, placeholders};
-use super::{Books, BooksError, read_name};
+use super::{Books, BooksError, keys, read_name};
 use crate::millis;
 use crate::sale::{Line, Name, Order, State};
 
@@ -55,13 +56,24 @@ impl Books {
         state: State,
     ) -> Result<(), sqlx::Error> {
         let rows = vec!["(?, ?, ?, ?, {now})"; orders.len()].join(", ");
-        let text = format!("insert into seckill_new_events (number, sale, buyer, state, at) values {rows}");
+        // During a restore, PostgreSQL's sequence repeats ids. The other databases derive them from the rows.
+        let guard = match self.endpoints.dialect {
+            schema::Dialect::Postgres => {
+                "with id_key as (insert into seckill_new_events (at) select 0 where false on conflict (id) do nothing) "
+            }
+            schema::Dialect::Mysql | schema::Dialect::Sqlite => "",
+        };
+        let text =
+            format!("{guard}insert into seckill_new_events (number, sale, buyer, state, at) values {rows}");
         let mut query = self.query_for_rows(&text, orders.len());
         for order in orders {
             query = query.bind(order.number.as_str()).bind(order.sale.as_str());
             query = query.bind(order.buyer.as_str()).bind(state.name());
         }
-        query.execute(connection).await.map(drop)
+        match query.execute(connection).await {
+            Err(error) if is_conflict_target_missing(&error) => Err(keys::NEW_EVENTS.missing()),
+            result => result.map(drop),
+        }
     }
 
     /// Returns up to `limit` events after a position, and the bounds of the feed as they were after that read.
@@ -141,7 +153,7 @@ impl Books {
         let text =
             format!("insert into seckill_events (place, number, sale, buyer, state, at) values {rows}");
         let mut insert = self.query_for_rows(&text, new.len());
-        let mut delete = self.query_for_rows(&self.delete_new_events(new.len()), new.len());
+        let mut ids = Vec::with_capacity(new.len());
         for event in &new {
             position += 1;
             insert = insert.bind(position);
@@ -149,21 +161,34 @@ impl Books {
                 insert = insert.bind(event.try_get::<String, _>(column)?);
             }
             insert = insert.bind(event.try_get::<i64, _>(5)?);
-            delete = delete.bind(event.try_get::<i64, _>(0)?);
+            ids.push(event.try_get::<i64, _>(0)?);
         }
         insert.execute(&mut *tx).await?;
-        delete.execute(&mut *tx).await?;
+        self.require_keys(&mut tx, &[keys::NEW_EVENTS, keys::EVENTS, keys::FEED]).await?;
+        self.delete_new_events(&mut tx, &ids).await?;
         query!(self, "update seckill_feed set last_place = ?", position).execute(&mut *tx).await?;
         Ok(tx.commit().await?)
     }
 
-    fn delete_new_events(&self, count: usize) -> String {
-        // MySQL would scan the small table instead, and lock it against the events of new orders.
-        let target = match self.endpoints.dialect {
-            schema::Dialect::Mysql => "e from seckill_new_events e force index (primary)",
-            schema::Dialect::Postgres | schema::Dialect::Sqlite => "from seckill_new_events",
+    async fn delete_new_events(
+        &self,
+        connection: &mut AnyConnection,
+        ids: &[i64],
+    ) -> Result<(), sqlx::Error> {
+        let delete = |target: &str| {
+            let text = format!("delete {target} where id in ({})", placeholders(ids.len()));
+            ids.iter().fold(self.query_for_rows(&text, ids.len()), |query, id| query.bind(*id))
         };
-        format!("delete {target} where id in ({})", placeholders(count))
+        // MySQL would scan the small table instead, and lock it against the events of new orders.
+        if self.endpoints.dialect == schema::Dialect::Mysql {
+            match delete("e from seckill_new_events e force index (primary)").execute(&mut *connection).await
+            {
+                // The key may be a unique index with another name.
+                Err(error) if is_index_missing(&error) => {}
+                result => return result.map(drop),
+            }
+        }
+        delete("from seckill_new_events").execute(connection).await.map(drop)
     }
 }
 

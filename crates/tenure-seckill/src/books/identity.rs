@@ -6,7 +6,7 @@ use sha2::{Digest, Sha256};
 use uuid::Uuid;
 
 use super::schema::Dialect;
-use super::{Books, BooksError, read_pair};
+use super::{Books, BooksError, keys, read_pair};
 
 /// Identifies a shop by its database. All nodes of one shop get the same value, even after a failover.
 ///
@@ -71,7 +71,8 @@ impl Books {
         }
         self.run_script(self.endpoints.dialect.identity_table()).await?;
         let text = "insert {ignore} into seckill_identity (slot, id) values (1, ?) {nothing}";
-        self.with_timeout(self.execute(query!(self, text, Uuid::now_v7().to_string()))).await?;
+        let insert = query!(self, text, Uuid::now_v7().to_string());
+        self.with_timeout(self.insert_if_absent(insert, keys::IDENTITY)).await?;
         self.identify().await
     }
 }

@@ -2,7 +2,7 @@
 
 use sqlx::AnyConnection;
 
-use super::{Books, BooksError};
+use super::{Books, BooksError, keys};
 use crate::sale::{Line, Name, Order};
 
 /// The item of an entry that concerns no particular item.
@@ -60,8 +60,18 @@ impl Books {
         .await
     }
 
-    /// Appends entries with one statement.
+    /// Appends entries, and fails if the ledger lacks the key that would have rejected a repeated one.
     pub(super) async fn record(
+        &self,
+        connection: &mut AnyConnection,
+        entries: &[Entry<'_>],
+    ) -> Result<(), sqlx::Error> {
+        self.record_unique(connection, entries).await?;
+        self.require_keys(connection, &[keys::LEDGER]).await
+    }
+
+    /// Appends entries that cannot exist yet, such as those of a new order, with one statement.
+    pub(super) async fn record_unique(
         &self,
         connection: &mut AnyConnection,
         entries: &[Entry<'_>],

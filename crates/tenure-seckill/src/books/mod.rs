@@ -19,6 +19,7 @@ mod error;
 mod events;
 mod figures;
 mod identity;
+mod keys;
 mod ledger;
 mod list;
 mod orders;
@@ -80,6 +81,8 @@ pub struct Books {
     endpoints: Arc<Endpoints>,
     guard: Guard,
     is_prepared: Arc<AtomicBool>,
+    /// Whether a unique key was missing at the start, so that the preparation is incomplete.
+    lacks_keys: Arc<AtomicBool>,
     shop: ShopId,
     /// Orders this node's writers on SQLite, whose own lock makes writers sleep and retry in no particular order.
     file_lock: Arc<tokio::sync::Mutex<()>>,

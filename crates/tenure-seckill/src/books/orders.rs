@@ -4,7 +4,7 @@ use sqlx::AnyConnection;
 
 use super::error::is_unique_violation;
 use super::ledger::{Entry, NO_ITEM};
-use super::{Books, BooksError};
+use super::{Books, BooksError, keys};
 use crate::sale::{Order, State};
 
 /// The condition for an order that has ended without a payment.
@@ -130,7 +130,8 @@ impl Books {
             return Ok(false);
         }
         let entries = Entry::for_order(order, "DEDUCT-LATE", -1, "bought");
-        self.record(&mut tx, &entries).await?;
+        self.record_unique(&mut tx, &entries).await?;
+        self.require_keys(&mut tx, &[keys::LIVE_ORDER, keys::LEDGER]).await?;
         for entry in &entries {
             if !self.add_units(&mut tx, entry, 0).await? {
                 return Ok(false);

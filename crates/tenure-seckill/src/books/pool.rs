@@ -12,6 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use super::endpoints::Endpoints;
 use super::error::{is_conflict, timed_out};
+use super::keys::UniqueKey;
 use super::schema::Dialect;
 use super::{Books, BooksError, Query, read_pair, session};
 use crate::sale::Name;
@@ -134,6 +135,15 @@ impl Books {
         let result = query.execute(&mut *tx).await?;
         tx.commit().await?;
         Ok(result.rows_affected())
+    }
+
+    /// Runs an `insert {ignore}` in a transaction of its own. Fails without `key`, by which it skips an existing row.
+    pub(super) async fn insert_if_absent(&self, insert: Query<'_>, key: UniqueKey) -> Result<(), BooksError> {
+        let mut tx = self.begin().await?;
+        if insert.execute(&mut *tx).await?.rows_affected() > 0 {
+            self.require_keys(&mut tx, &[key]).await?;
+        }
+        Ok(tx.commit().await?)
     }
 
     /// Runs `work` with the operation timeout, and again after each conflict with another transaction.

@@ -7,7 +7,7 @@ use super::error::is_conflict;
 use super::ledger::Entry;
 use super::pool::{SCAN_TIMEOUT, within};
 use super::schema::Dialect;
-use super::{Books, BooksError, read_name};
+use super::{Books, BooksError, keys, read_name};
 use crate::sale::{Basket, Name, Sale};
 
 const SELECT_SALES: &str = "select id, opens_at, closes_at, most_per_order, pay_within from seckill_sales";
@@ -44,7 +44,8 @@ impl Books {
                     reason: "first stock",
                 });
             }
-            self.record(&mut tx, &entries).await?;
+            self.record_unique(&mut tx, &entries).await?;
+            self.require_keys(&mut tx, &[keys::SALES, keys::STOCK, keys::LEDGER]).await?;
             tx.commit().await?;
             Ok(true)
         })

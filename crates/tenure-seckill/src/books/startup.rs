@@ -13,7 +13,7 @@ use super::endpoints::Endpoints;
 use super::error::timed_out;
 use super::pool::{self, CONNECT_TIMEOUT, within};
 use super::schema::{ADDED_STOCK_COLUMNS, Dialect, OVERDUE_INDEX};
-use super::{Books, BooksError, Guard, ShopId, read_text, session};
+use super::{Books, BooksError, Guard, ShopId, keys, read_text, session};
 
 /// If two nodes create the same table concurrently, PostgreSQL fails one of them in spite of `if not exists`. A
 /// column or an index fails on every database.
@@ -22,6 +22,7 @@ const CREATE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The orders of running nodes queue behind a change of a table while that waits for its lock.
 const MIGRATION_LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 const PRIMARY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Books {
     /// Connects to a `postgres://`, `mysql://` or `sqlite:` URL, and creates any missing tables.
@@ -50,19 +51,56 @@ impl Books {
             endpoints,
             guard,
             is_prepared: Arc::default(),
+            lacks_keys: Arc::default(),
             shop: ShopId::default(),
             file_lock: Arc::default(),
         })
     }
 
-    /// Connects, and creates any missing tables and columns.
+    /// Connects, and creates any missing tables and columns. A missing unique key is only logged with its repair,
+    /// because a restore may be about to create it.
     ///
     /// # Errors
     /// `Unopened` or `Failed`.
     pub async fn prepare(&self) -> Result<(), BooksError> {
         self.find().await?;
         self.open_connections().await?;
-        retry_creation(|| self.create_missing_objects()).await?;
+        retry_creation(|| self.create_missing_tables()).await?;
+        let repairs = self.key_repairs().await?;
+        for repair in &repairs {
+            tracing::error!("some writes fail until this is repaired: {repair}");
+        }
+        if repairs.is_empty() {
+            self.complete_tables().await?;
+        } else {
+            // The identity may not have been restored yet.
+            let _ = self.identify().await;
+        }
+        self.lacks_keys.store(!repairs.is_empty(), Ordering::SeqCst);
+        self.is_prepared.store(true, Ordering::SeqCst);
+        Ok(())
+    }
+
+    /// Does what [`prepare`](Books::prepare) has left undone because of a missing key, once all keys exist.
+    #[doc(hidden)]
+    pub async fn finish_preparing(&self) {
+        while self.lacks_keys.load(Ordering::SeqCst) {
+            sleep(KEY_CHECK_INTERVAL).await;
+            // Orders and the reconciler report a database that fails.
+            let _ = self.identify().await;
+            if self.missing_keys().await.is_ok_and(|keys| keys.is_empty())
+                && self.complete_tables().await.is_ok()
+            {
+                self.lacks_keys.store(false, Ordering::SeqCst);
+                tracing::warn!("all unique keys exist now");
+            }
+        }
+    }
+
+    /// Creates the rows and the index that a restore would bring, so it must not run during one.
+    async fn complete_tables(&self) -> Result<(), BooksError> {
+        retry_creation(|| self.create_feed_row()).await?;
+        retry_creation(|| self.create_overdue_index()).await?;
         match retry_creation(|| self.create_identity()).await {
             Err(error) if error.is_away() => return Err(error),
             // A login with permissions for only the other tables must keep working.
@@ -72,7 +110,6 @@ impl Books {
             ),
             Ok(()) => {}
         }
-        self.is_prepared.store(true, Ordering::SeqCst);
         Ok(())
     }
 
@@ -126,6 +163,7 @@ impl Books {
                 .execute(&mut *tx)
                 .await?;
         }
+        self.require_keys(&mut tx, &keys::PURCHASE).await?;
         tx.commit().await
     }
 
@@ -185,12 +223,12 @@ impl Books {
 
     /// Sends DDL only for what the catalog lacks, because even `if not exists` can wait for a table lock, and the
     /// orders of running nodes would queue behind it.
-    async fn create_missing_objects(&self) -> Result<(), BooksError> {
+    async fn create_missing_tables(&self) -> Result<(), BooksError> {
         let dialect = self.endpoints.dialect;
         if dialect == Dialect::Sqlite {
             self.run_script("pragma journal_mode = wal".to_owned()).await?;
         }
-        let existing = self.fetch(query!(self, dialect.catalog()).persistent(false), read_text).await?;
+        let existing = self.catalog().await?;
         let is_missing = |name: &str| !existing.iter().any(|found| found == name);
         for (name, statement) in dialect.tables() {
             if is_missing(name) {
@@ -204,11 +242,24 @@ impl Books {
             ))
             .await?;
         }
+        Ok(())
+    }
+
+    /// Returns the names of the tables, the indexes and the columns of `seckill_stock`.
+    pub(super) async fn catalog(&self) -> Result<Vec<String>, BooksError> {
+        self.fetch(query!(self, self.endpoints.dialect.catalog()).persistent(false), read_text).await
+    }
+
+    async fn create_feed_row(&self) -> Result<(), BooksError> {
         if self.fetch(query!(self, "select slot from seckill_feed"), |_| Ok(())).await?.is_empty() {
             let text = "insert {ignore} into seckill_feed (slot, last_place) values (1, 0) {nothing}";
-            self.execute(query!(self, text)).await?;
+            self.insert_if_absent(query!(self, text), keys::FEED).await?;
         }
-        if !is_missing(OVERDUE_INDEX) {
+        Ok(())
+    }
+
+    async fn create_overdue_index(&self) -> Result<(), BooksError> {
+        if self.catalog().await?.iter().any(|name| name == OVERDUE_INDEX) {
             return Ok(());
         }
         match self
@@ -216,7 +267,7 @@ impl Books {
             .await
         {
             // MySQL has a separate permission for indexes, and a login without it must keep working.
-            Err(error) if dialect == Dialect::Mysql => {
+            Err(error) if self.endpoints.dialect == Dialect::Mysql => {
                 tracing::warn!(%error, "the index {OVERDUE_INDEX} was not created, so expiring orders may be slow");
                 Ok(())
             }

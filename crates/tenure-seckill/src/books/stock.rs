@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use sqlx::{AnyConnection, Row};
 
 use super::ledger::Entry;
-use super::{Books, BooksError, read_pair};
+use super::{Books, BooksError, keys, read_pair};
 use crate::sale::{MAX_ITEMS, Name};
 
 /// The state of a sale in the database, from which the cache is loaded.
@@ -221,8 +221,12 @@ impl Books {
     ) -> Result<bool, sqlx::Error> {
         let text = "insert {ignore} into seckill_stock (sale, item, available, version)
                     select id, ?, 0, 0 from seckill_sales where id = ? {nothing}";
-        let result = query!(self, text, item.as_str(), sale.as_str()).execute(connection).await?;
-        Ok(result.rows_affected() == 1)
+        let result = query!(self, text, item.as_str(), sale.as_str()).execute(&mut *connection).await?;
+        let is_new = result.rows_affected() == 1;
+        if is_new {
+            self.require_keys(connection, &[keys::STOCK]).await?;
+        }
+        Ok(is_new)
     }
 
     /// Adds `delta`, which may be negative. Returns false if the item is unknown or too few units are available.

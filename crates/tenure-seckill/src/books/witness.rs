@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use sqlx::Row;
 
-use super::{Books, BooksError};
+use super::{Books, BooksError, keys};
 
 const ROW: &str = "#cache";
 /// For how long a question is answered. A node whose probes time out repeats it only once for each timeout.
@@ -21,7 +21,7 @@ impl Books {
             if self.execute(ask).await? == 0 {
                 let text = "insert {ignore} into seckill_epochs (sale, epoch, opened_at) \
                             values (?, 0, {now}) {nothing}";
-                self.execute(query!(self, text, ROW)).await?;
+                self.insert_if_absent(query!(self, text, ROW), keys::EPOCHS).await?;
             }
             let age = query!(self, "select {now} - epoch from seckill_epochs where sale = ?", ROW);
             let age_ms: Option<i64> = self.fetch(age, |row| row.try_get(0)).await?.pop();

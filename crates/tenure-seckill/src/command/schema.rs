@@ -24,6 +24,7 @@ pub(super) async fn prepare(books: Books) -> Result<oneshot::Receiver<()>, Books
     tokio::spawn(async move {
         until_prepared(&books, failure).await;
         let _ = sender.send(());
+        books.finish_preparing().await;
         follow_identity(&books).await;
     });
     Ok(prepared)

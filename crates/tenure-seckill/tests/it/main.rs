@@ -37,3 +37,4 @@ mod sharing;
 mod shop_day;
 mod strict;
 mod turns;
+mod unique_keys;

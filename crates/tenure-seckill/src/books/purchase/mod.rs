@@ -13,7 +13,8 @@
 //! - Any other error ends the whole batch. Every request that was in flight then has an unknown outcome.
 //!
 //! A caller learns of its order only after the commit. Repeating a request is always safe, because the unique keys of
-//! `seckill_orders` allow one order per idempotency key and one live order per buyer.
+//! `seckill_orders` allow one order per idempotency key and one live order per buyer. No order is written
+//! while one of them is missing.
 //!
 //! # Late writes
 //!
@@ -41,7 +42,7 @@ use uuid::Uuid;
 
 pub(crate) use self::writer::SaleWriter;
 use self::writer::{ClockReading, StockRows};
-use super::error::{is_conflict, is_lock_timeout, may_concern_one_row};
+use super::error::{is_conflict, is_conflict_target_missing, is_lock_timeout, may_concern_one_row};
 use super::pool::{MAX_ATTEMPTS, back_off};
 use super::schema::Dialect;
 use super::{Books, BooksError, BuyerOrders, Guard, Items};
@@ -274,6 +275,9 @@ impl Batch<'_> {
             }
             Err(BooksError::Failed(error)) if is_conflict(&error) => {
                 self.retry_later(&members, MAX_ATTEMPTS).await
+            }
+            Err(BooksError::Failed(error)) if is_conflict_target_missing(&error) => {
+                return Err(self.books.name_missing_key(error).await);
             }
             Err(BooksError::Failed(error)) if may_concern_one_row(&error) => {
                 self.isolate(&members, BooksError::Failed(error));

@@ -36,6 +36,13 @@ created as (
     on conflict do nothing
     returning number, buyer
 ),
+-- `created` can name only one of its keys, and an event must not be skipped. These insert nothing, but the statement
+-- cannot be planned without the keys that they name.
+live_key as (insert into seckill_orders (number) select '' where false on conflict (sale, live) do nothing),
+request_key as (
+    insert into seckill_orders (number) select '' where false on conflict (sale, buyer, request) do nothing
+),
+event_key as (insert into seckill_new_events (at) select 0 where false on conflict (id) do nothing),
 lines as (
     select * from unnest(
         string_to_array($7::text, ','), string_to_array($8::text, ','), string_to_array($9::text, ','),

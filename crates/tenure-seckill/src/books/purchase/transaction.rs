@@ -2,10 +2,12 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use sqlx::{AnyConnection, Row};
+use sqlx::{AnyConnection, AssertSqlSafe, Row};
 
 use super::writer::ClockReading;
 use super::{Draft, Group, Receipt, Written};
+use crate::books::error::is_conflict_target_missing;
+use crate::books::keys::{self, UniqueIndexes};
 use crate::books::ledger::Entry;
 use crate::books::schema::placeholders;
 use crate::books::{Books, BooksError, Guard, read_pair};
@@ -57,7 +59,15 @@ impl Writer<'_> {
             return Ok(HashSet::new());
         }
         // This creates and locks every row, so that the tokens cannot change between the read and the write.
-        self.raise_tokens(&tokens.iter().map(|(buyer, _)| (*buyer, 0)).collect::<Vec<_>>()).await?;
+        let zeros: Vec<(&str, i64)> = tokens.iter().map(|(buyer, _)| (*buyer, 0)).collect();
+        match self.raise_tokens(&zeros).await {
+            // SQLite reports this from its cached schema, which only a statement that runs refreshes.
+            Err(error) if is_conflict_target_missing(&error) => {
+                self.books.require_keys(self.connection, &[keys::TOKENS]).await?;
+                self.raise_tokens(&zeros).await?
+            }
+            result => result?,
+        };
         // This is the transaction's first read, so its snapshot is newer than the locks.
         let text = format!(
             "select buyer, token from seckill_turns where sale = ? and buyer in ({})",
@@ -69,13 +79,18 @@ impl Writer<'_> {
         }
         let rows = query.fetch_all(&mut *self.connection).await?;
         let stored: HashMap<String, i64> = rows.iter().map(read_pair).collect::<Result<_, _>>()?;
-        self.raise_tokens(&tokens).await?;
+        // MySQL counts an updated row twice and an inserted one once, so a single raised token proves the key.
+        let affected = self.raise_tokens(&tokens).await?;
+        if !self.books.is_file() && affected <= tokens.len() as u64 {
+            self.books.require_keys(self.connection, &[keys::TOKENS]).await?;
+        }
         let stale =
             tokens.iter().filter(|(buyer, token)| stored.get(*buyer).is_none_or(|stored| stored >= token));
         Ok(stale.map(|(buyer, _)| (*buyer).to_owned()).collect())
     }
 
-    async fn raise_tokens(&mut self, tokens: &[(&str, i64)]) -> Result<(), sqlx::Error> {
+    /// Returns the number of affected rows.
+    async fn raise_tokens(&mut self, tokens: &[(&str, i64)]) -> Result<u64, sqlx::Error> {
         let on_conflict = if self.books.is_file() {
             "on conflict (sale, buyer) do update set token = max(token, excluded.token)"
         } else {
@@ -87,8 +102,7 @@ impl Writer<'_> {
         for (buyer, token) in tokens {
             query = query.bind(self.group.sale.as_str()).bind(*buyer).bind(*token);
         }
-        query.execute(&mut *self.connection).await?;
-        Ok(())
+        Ok(query.execute(&mut *self.connection).await?.rows_affected())
     }
 
     /// Returns until when an order that is created now can be paid, or `None` if the sale is not open.
@@ -108,7 +122,7 @@ impl Writer<'_> {
     ) -> Result<HashMap<String, String>, sqlx::Error> {
         // MySQL's `insert ignore` would also hide errors other than a duplicate key.
         let on_conflict = if self.books.is_file() {
-            "on conflict do nothing"
+            "on conflict (sale, live) do nothing on conflict (sale, buyer, request) do nothing on conflict do nothing"
         } else {
             "on duplicate key update state = state"
         };
@@ -118,19 +132,35 @@ impl Writer<'_> {
              values {rows} {on_conflict}"
         );
         let mut insert = self.books.query_for_rows(&text, drafts.len());
-        let text = format!(
-            "select buyer, number from seckill_orders where number in ({})",
-            placeholders(drafts.len())
-        );
-        let mut select = self.books.query_for_rows(&text, drafts.len());
         for draft in drafts {
             let buyer = draft.wish.buyer.as_str();
             insert = insert.bind(draft.number.as_str()).bind(self.group.sale.as_str()).bind(buyer);
             insert = insert.bind(draft.wish.request.as_str()).bind(buyer).bind(pay_until);
-            select = select.bind(draft.number.as_str());
         }
         insert.execute(&mut *self.connection).await?;
-        select.fetch_all(&mut *self.connection).await?.iter().map(read_pair).collect()
+        self.inserted_orders(drafts).await
+    }
+
+    /// Returns the numbers of the drafts that were inserted, by buyer. Fails if no key could have rejected them.
+    async fn inserted_orders(
+        &mut self,
+        drafts: &[&Draft<'_>],
+    ) -> Result<HashMap<String, String>, sqlx::Error> {
+        let select = "select buyer, number from seckill_orders where number in";
+        if self.books.is_file() {
+            let text = format!("{select} ({})", placeholders(drafts.len()));
+            let query = self.books.query_for_rows(&text, drafts.len());
+            let query = drafts.iter().fold(query, |query, draft| query.bind(draft.number.as_str()));
+            return query.fetch_all(&mut *self.connection).await?.iter().map(read_pair).collect();
+        }
+        // MySQL's insert cannot name its keys. Their check shares this round trip, which rules out parameters. The
+        // numbers are UUIDs that this node has generated.
+        let numbers: Vec<&str> = drafts.iter().map(|draft| draft.number.as_str()).collect();
+        let text = format!("show create table seckill_orders; {select} ('{}')", numbers.join("', '"));
+        let rows = sqlx::raw_sql(AssertSqlSafe(text)).fetch_all(&mut *self.connection).await?;
+        let (definition, orders) = rows.split_at_checked(1).ok_or(sqlx::Error::RowNotFound)?;
+        UniqueIndexes::of_definitions(definition)?.require(&[keys::LIVE_ORDER, keys::ORDER_REQUEST])?;
+        orders.iter().map(read_pair).collect()
     }
 
     /// Writes the lines, ledger entries and events of new orders, and deducts their units. Returns false if the stock
@@ -147,7 +177,7 @@ impl Writer<'_> {
             *deltas.entry(entry.item).or_default() += entry.delta;
         }
         insert.execute(&mut *self.connection).await?;
-        self.books.record(self.connection, &entries).await?;
+        self.books.record_unique(self.connection, &entries).await?;
         self.books.record_events(self.connection, orders, State::Reserved).await?;
         // The contended stock rows come last, so that they are locked for the shortest time.
         for (item, delta) in deltas {

@@ -1,0 +1,170 @@
+//! A restore creates the unique keys last. Until then, no write may add a row that one of them would reject.
+
+use std::fmt::Debug;
+
+use serde_json::json;
+use tenure_seckill::books::{BooksError, Bought};
+use tenure_seckill::sale::State;
+
+use crate::support::served::{Log, Served, free_port, report, seckill, serve, wait_until};
+use crate::support::{Database, assert_sound, basket, name, new_order, redis, redis_url, sale, tea, wish};
+
+/// Replaces a table with a copy that has its rows, but no index.
+fn drop_keys(database: &Database, table: &str) {
+    database.run(&format!("create table keyless as select * from {table}"));
+    database.run(&format!("drop table {table}"));
+    database.run(&format!("alter table keyless rename to {table}"));
+}
+
+/// Runs the first statement of each repair that the audit prints. Returns their number.
+fn repair(database: &Database) -> usize {
+    let audit = seckill(&["audit", "s", "--db", &database.url()]).output().unwrap();
+    assert_eq!(audit.status.code(), Some(1), "{audit:?}");
+    let report = report(&audit);
+    let findings = report["findings"].as_array().unwrap();
+    for finding in findings {
+        assert_eq!(finding["invariant"], "keys", "{finding}");
+        let statements: Vec<&str> = finding["what"].as_str().unwrap().split('`').collect();
+        assert_eq!(database.value(statements[3]), None, "{finding}");
+        database.run(statements[1]);
+    }
+    findings.len()
+}
+
+#[track_caller]
+fn assert_lacks<T: Debug>(result: Result<T, BooksError>, table: &str, columns: &str) {
+    let Err(BooksError::Failed(error)) = result else { panic!("{table}: {result:?}") };
+    assert!(error.to_string().contains(&format!("{table} lacks its unique key on ({columns})")), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_order_is_created_or_revived_without_the_keys_of_the_orders() {
+    for database in Database::all() {
+        let books = database.selling(&[("tea", 9)]).await;
+        let ended = new_order(books.buy(&wish("s", "ann", "earlier", &[("tea", 1)]), None).await);
+        books.end(&ended, State::Cancelled).await.unwrap();
+        let live = new_order(books.buy(&tea("ann"), None).await);
+
+        drop_keys(&database, "seckill_orders");
+        database.run("create index not_unique on seckill_orders (sale, live)");
+        database.run("create unique index too_wide on seckill_orders (sale, live, number)");
+        database.run(match database {
+            Database::Mariadb(_) => "create unique index incomplete on seckill_orders (sale, live(9))",
+            _ => "create unique index incomplete on seckill_orders (sale, live) where state = 'paid'",
+        });
+        assert_lacks(books.buy(&tea("bob"), None).await, "seckill_orders", "sale, live");
+        assert!(!books.is_ready().await);
+        database.run(match database {
+            Database::Mariadb(_) => "drop index incomplete on seckill_orders",
+            _ => "drop index incomplete",
+        });
+        assert_lacks(books.pay(&ended.number).await, "seckill_orders", "sale, live");
+
+        database.run(match database {
+            Database::Mariadb(_) => "create unique index `any (name)` on seckill_orders (live desc, sale)",
+            _ => "create unique index \"any (name)\" on seckill_orders (live desc, sale)",
+        });
+        assert_lacks(books.buy(&tea("ann"), None).await, "seckill_orders", "sale, buyer, request");
+
+        assert_eq!(repair(&database), 2, "{}", database.product());
+        assert!(books.is_ready().await);
+        assert_eq!(books.buy(&tea("ann"), None).await.unwrap(), Bought::Before(live));
+        new_order(books.buy(&tea("bob"), None).await);
+        assert_sound(&books, "s", 2, 2).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_other_write_fails_without_its_key_and_works_after_the_repair() {
+    for database in Database::all() {
+        let books = database.selling(&[("tea", 9)]).await;
+        let order = new_order(books.buy(&tea("ann"), Some(5)).await);
+        let restock = async || books.restock(&name("s"), &name("tea"), 1, &name("more"), "test").await;
+
+        drop_keys(&database, "seckill_turns");
+        for (buyer, token) in [("ann", 4), ("ann", 6), ("bob", 1)] {
+            assert_lacks(books.buy(&tea(buyer), Some(token)).await, "seckill_turns", "sale, buyer");
+        }
+        drop_keys(&database, "seckill_ledger");
+        assert_lacks(restock().await, "seckill_ledger", "sale, item, request, kind");
+        assert_lacks(
+            books.end(&order, State::Cancelled).await,
+            "seckill_ledger",
+            "sale, item, request, kind",
+        );
+        database.run(match database {
+            Database::Postgres(_) => "alter table seckill_stock drop constraint seckill_stock_pkey",
+            Database::Mariadb(_) => "alter table seckill_stock drop primary key",
+            Database::Sqlite(_) => {
+                "drop table seckill_stock;
+                 create table seckill_stock (sale text, item text, available bigint, version bigint,
+                     epoch bigint default 0, barrier bigint default 0);
+                 insert into seckill_stock values ('s', 'tea', 8, 1, 0, 0)"
+            }
+        });
+        assert_lacks(books.offer(&name("s"), &name("tea")).await, "seckill_stock", "sale, item");
+        drop_keys(&database, "seckill_sales");
+        assert_lacks(books.create(&sale("s"), &basket(&[("tea", 9)]), "test").await, "seckill_sales", "id");
+
+        assert_eq!(repair(&database), 4, "{}", database.product());
+        new_order(books.buy(&tea("bob"), Some(1)).await);
+        assert!(restock().await.unwrap());
+        assert!(books.end(&order, State::Cancelled).await.unwrap());
+        assert_sound(&books, "s", 1, 1).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn postgres_needs_the_key_of_the_new_events_and_accepts_no_deferrable_key() {
+    let database = Database::postgres();
+    let books = database.selling(&[("tea", 9)]).await;
+    let order = new_order(books.buy(&tea("ann"), None).await);
+    database.run("alter table seckill_new_events drop constraint seckill_new_events_pkey");
+    assert_lacks(books.buy(&tea("bob"), None).await, "seckill_new_events", "id");
+    assert_lacks(books.pay(&order.number).await, "seckill_new_events", "id");
+    assert_eq!(repair(&database), 1);
+
+    database.run(
+        "alter table seckill_orders drop constraint seckill_orders_sale_live_key, add unique (sale, live) deferrable",
+    );
+    assert_lacks(books.buy(&tea("bob"), None).await, "seckill_orders", "sale, live");
+}
+
+#[test]
+fn a_node_that_starts_without_keys_reports_them_adds_no_row_and_recovers() {
+    const TABLES: [&str; 4] = ["seckill_epochs", "seckill_events", "seckill_feed", "seckill_identity"];
+    let start = |database: &Database| {
+        let redis = redis();
+        Served::start(&database.url(), "memory").open(5);
+        for table in TABLES {
+            drop_keys(database, table);
+            database.run(&format!("delete from {table}"));
+        }
+        let mut command = serve(&database.url(), &redis_url(&redis));
+        let log = Log::of(&mut command);
+        let node = Served::spawn(command.args(["--dev", "--writers", "2"]), free_port());
+        node.until_ready();
+        assert!(log.text().contains("seckill_feed lacks its unique key on (slot); unless"), "{}", log.text());
+        // The first order tries to open an epoch.
+        node.buy("ann").unwrap();
+        for table in TABLES {
+            assert_eq!(database.count(&format!("select count(*) from {table}")), 0, "{table}");
+        }
+        assert_eq!(repair(database), TABLES.len());
+        (node, redis)
+    };
+    let databases = Database::all();
+    // The nodes wait for their next check concurrently.
+    let nodes = databases.each_ref().map(start);
+    for (database, (node, _)) in databases.iter().zip(&nodes) {
+        wait_until("the node has an identity", || {
+            database.count("select count(*) from seckill_identity") == 1
+        });
+        assert_eq!(node.buy_until_decided("ann").0, 201, "{}", database.product());
+
+        drop_keys(database, "seckill_events");
+        assert_eq!(node.get("/events").0, 503, "{}", database.product());
+        assert_eq!(repair(database), 1);
+        assert_eq!(node.get("/events").1["events"][0]["position"], json!(1), "{}", database.product());
+    }
+}

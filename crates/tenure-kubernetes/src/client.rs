@@ -17,6 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::credentials::{Resolved, resolve};
 use crate::pool::{Connection, Pool};
+use crate::tls::{Tls, files_of};
 use crate::transport::create_pool;
 
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -28,6 +29,14 @@ struct State {
     refreshes: u64,
     /// Why the last of those attempts failed.
     failure: Option<Error>,
+}
+
+/// What the next login starts from.
+#[derive(Clone)]
+struct Source {
+    config: Config,
+    /// The settings of the last login, which have the last usable certificate files.
+    tls: Option<Tls>,
 }
 
 struct Shared {
@@ -48,8 +57,9 @@ pub(crate) struct Login {
 
 impl RenewingClient {
     /// Fetches the first credentials. The client's tasks and connections run on the current runtime.
-    pub(crate) async fn start(mut source: Config) -> Result<RenewingClient> {
+    pub(crate) async fn start(config: Config) -> Result<RenewingClient> {
         install_crypto_provider()?;
+        let mut source = Source { config, tls: None };
         let (Resolved { refresh_in, .. }, pool) = log_in(&mut source).await?;
         let shared = Arc::new(Shared {
             state: watch::Sender::new(State { pool, refreshes: 0, failure: None }),
@@ -81,7 +91,7 @@ impl Drop for RenewingClient {
     }
 }
 
-async fn refresh_credentials(shared: Arc<Shared>, mut source: Config, mut refresh_in: Option<Duration>) {
+async fn refresh_credentials(shared: Arc<Shared>, mut source: Source, mut refresh_in: Option<Duration>) {
     loop {
         let _ = timeout(refresh_in.unwrap_or(Duration::MAX), shared.needs_credentials.notified()).await;
         let logged_in = log_in(&mut source).await;
@@ -111,17 +121,20 @@ async fn refresh_credentials(shared: Arc<Shared>, mut source: Config, mut refres
     }
 }
 
-async fn log_in(source: &mut Config) -> Result<(Resolved, Arc<Pool>)> {
+async fn log_in(source: &mut Source) -> Result<(Resolved, Arc<Pool>)> {
     let current = source.clone();
-    let (resolved, pool) = on_own_thread(move || {
-        let resolved = resolve(&current)?;
-        let pool = create_pool(&resolved.config)?;
-        Ok((resolved, pool))
+    let (resolved, tls, pool) = on_own_thread(move || {
+        let resolved = resolve(&current.config)?;
+        let files = current.tls.map_or_else(|| files_of(&resolved.config), |tls| tls.files());
+        let tls = Tls::new(&resolved.config, &files)?;
+        let pool = create_pool(&resolved.config, &tls)?;
+        Ok((resolved, tls, pool))
     })
     .await?;
+    source.tls = Some(tls);
     if resolved.has_read_token_file {
         // If the file becomes unreadable, its last token is more recent than the one in the configuration.
-        source.auth_info.token.clone_from(&resolved.config.auth_info.token);
+        source.config.auth_info.token.clone_from(&resolved.config.auth_info.token);
     }
     Ok((resolved, pool))
 }

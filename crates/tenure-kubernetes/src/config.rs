@@ -133,9 +133,17 @@ fn from_kubeconfig(mut kubeconfig: Kubeconfig, context: Option<String>) -> Resul
     };
     let cluster = kubeconfig.clusters.iter().find(|named| named.name == context.cluster);
     let has_own_proxy = cluster.and_then(|named| named.cluster.as_ref()?.proxy_url.as_ref()).is_some();
+    let authority = cluster.and_then(|named| {
+        let cluster =
+            named.cluster.as_ref().filter(|cluster| cluster.certificate_authority_data.is_none())?;
+        cluster.certificate_authority.as_ref().map(PathBuf::from)
+    });
     kubeconfig.current_context = Some(name);
     let mut config = Config::try_from(kubeconfig).map_err(|error| of_kubeconfig(&error, None))?;
     check_tls_settings(&config)?;
+    // `kube` has read the file, and has forgotten its path. A pipe cannot be read again.
+    let has_certificates = config.root_cert.as_ref().is_some_and(|certificates| !certificates.is_empty());
+    config.root_cert_file = authority.filter(|path| has_certificates && path.is_file());
     if !has_own_proxy && bypasses_proxy(&config.cluster_url) {
         config.proxy_url = None;
     }

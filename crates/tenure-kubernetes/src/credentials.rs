@@ -14,8 +14,8 @@ use crate::api::ESCAPED;
 use crate::failure::invalid;
 use crate::plugin;
 
-/// How often a token or a client certificate is read from its file. The kubelet replaces a pod's token at least two
-/// minutes before it expires.
+/// How often a token is read from its file, and connections with a client certificate from a file are replaced. The
+/// kubelet replaces a pod's token at least two minutes before it expires.
 const FILE_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// The delay before a plugin runs again whose credentials seem to have expired already, as they do by a wrong clock.
 const EXPIRED_REFRESH_INTERVAL: Duration = Duration::from_secs(10);

@@ -22,14 +22,14 @@ use tower::{BoxError, ServiceBuilder};
 
 use crate::failure::of_setup;
 use crate::pool::Pool;
-use crate::tls;
+use crate::tls::Tls;
 
-/// Creates an empty pool, whose tasks run on the current runtime. It reads certificates from files, so it blocks.
-pub(crate) fn create_pool(config: &Config) -> Result<Arc<Pool>> {
+/// Creates an empty pool, whose tasks run on the current runtime.
+pub(crate) fn create_pool(config: &Config, tls: &Tls) -> Result<Arc<Pool>> {
     let mut tcp = HttpConnector::new();
     tcp.enforce_http(false);
     tcp.set_connect_timeout(config.connect_timeout);
-    let direct = tls::connector(config, tcp)?;
+    let direct = tls.wrap(tcp);
     let Some(proxy) = &config.proxy_url else { return with_connector(config, direct) };
     if !matches!(proxy.scheme_str(), Some("http" | "https")) {
         return Err(Error::new(ErrorKind::Unsupported, "the proxy's URL has an unsupported scheme")
@@ -39,7 +39,7 @@ pub(crate) fn create_pool(config: &Config) -> Result<Arc<Pool>> {
     if let Some(login) = login_of(proxy) {
         tunnel = tunnel.with_auth(login);
     }
-    with_connector(config, tls::connector(config, tunnel)?)
+    with_connector(config, tls.wrap(tunnel))
 }
 
 fn with_connector(

@@ -48,6 +48,9 @@ pub use crate::engine_common::credentials::Credentials;
 pub use crate::registry::{Connect, Known, known, register};
 
 // Shared with the project's other crates. These are not part of the public API.
+#[cfg(any(feature = "_tls", feature = "cas"))]
+#[doc(hidden)]
+pub use crate::engine_common::certificate_files;
 #[cfg(any(feature = "postgres", feature = "redis-plain"))]
 #[doc(hidden)]
 pub use crate::engine_common::simulated_network;

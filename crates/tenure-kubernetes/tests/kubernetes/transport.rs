@@ -1,6 +1,6 @@
 //! The connection to the server: its certificate, proxies, and timeouts.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -13,6 +13,7 @@ use tenure::engine::cas::Options;
 use tenure_testkit::harness::CasDeployment;
 use tenure_testkit::patience::HANG;
 use tenure_testkit::proxy::Direction;
+use tenure_testkit::server::KubernetesServer;
 
 use crate::gateway;
 use crate::site::{HOUR, Site, acquire, assert_error};
@@ -90,6 +91,48 @@ async fn the_servers_own_certificate_is_trusted_for_its_names_until_it_expires()
         let expired = Identity::new(signer, 2001);
         assert_untrusted(&site, &expired.cluster(&site, &expired.certificate).await, "expired").await;
     }
+}
+
+#[tokio::test]
+async fn a_new_connection_uses_the_current_certificate_files() {
+    let site = Site::new().await;
+    let folder = tempfile::tempdir().unwrap();
+    let file = |name| folder.path().join(name);
+    let issue = |user| {
+        let (certificate, key) = site.server().issue_certificate(user, SystemTime::now() + HOUR).unwrap();
+        std::fs::write(file("cert"), certificate).unwrap();
+        std::fs::write(file("key"), key).unwrap();
+    };
+    site.server().allow(site.namespace(), "first", KubernetesServer::ALL_VERBS, &[]).unwrap();
+    issue("first");
+    std::fs::copy(site.server().certificate(), file("ca")).unwrap();
+    let proxy = site.proxy();
+    let cluster =
+        json!({"server": format!("https://{}", proxy.address()), "certificate-authority": file("ca")});
+    let user = json!({"client-certificate": file("cert"), "client-key": file("key")});
+    let tenure = site.connect_with(&cluster, &user).await.unwrap();
+    let inspect_on_new_connection = async || {
+        proxy.cut();
+        loop {
+            match tenure.inspect("key").await {
+                Err(error) if error.kind() == ErrorKind::Unavailable => {
+                    tokio::time::sleep(Duration::from_millis(20)).await
+                }
+                result => return result.map(drop),
+            }
+        }
+    };
+    let inspect = async || tokio::time::timeout(HANG, inspect_on_new_connection()).await.unwrap();
+
+    std::fs::write(file("ca"), Identity::new(Signer::Authority, 2999).authority.pem()).unwrap();
+    assert_error(&inspect().await.unwrap_err(), ErrorKind::Denied, &["is not trusted"]);
+    std::fs::copy(site.server().certificate(), file("ca")).unwrap();
+    inspect().await.unwrap();
+    std::fs::write(file("key"), KeyPair::generate().unwrap().serialize_pem()).unwrap();
+    inspect().await.unwrap();
+    // This user has no permissions, so the rejection shows who has logged in.
+    issue("second");
+    assert_error(&inspect().await.unwrap_err(), ErrorKind::Denied, &["second"]);
 }
 
 #[tokio::test]

@@ -28,7 +28,9 @@ pub(super) fn apply(dialect: Dialect, query: &str, server: &mut Url) -> tenure::
     let key = file("key").or_else(|| file("cert").filter(|_| !is_key_elsewhere));
     for (name, path) in [("ssl-ca", file("ca")), ("ssl-cert", file("cert")), ("ssl-key", key)] {
         if let Some(path) = path {
-            server.query_pairs_mut().append_pair(name, path);
+            // sqlx reads the file for each new connection, when the working directory may be another.
+            let path = std::path::absolute(path).unwrap_or_else(|_| path.into());
+            server.query_pairs_mut().append_pair(name, &path.to_string_lossy());
         }
     }
     Ok(())

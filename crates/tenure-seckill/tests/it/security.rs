@@ -1,12 +1,19 @@
 //! A request for security in the URL of the database or the cache is honored or rejected.
 
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
 use tenure_seckill::books::{Books, Guard};
-use tenure_seckill::cache::RedisCache;
+use tenure_seckill::cache::{Cache, RedisCache};
+use tenure_testkit::patience::HANG;
 use tenure_testkit::proxy::{Opaque, Proxy};
-use tenure_testkit::server::{MariadbOptions, MariadbServer, PostgresOptions, PostgresServer, RedisServer};
+use tenure_testkit::server::{
+    Data, MariadbOptions, MariadbServer, PostgresOptions, PostgresServer, RedisOptions, RedisServer,
+};
 
 /// `other_host` leads to the same server as `url`, at an address that the certificate does not name.
-async fn check_database(url: &str, other_host: &str, ca: &std::path::Path) {
+async fn check_database(url: &str, other_host: &str, ca: &Path) {
     let ca = ca.display();
     let open = async |url: &str| Books::open(&format!("{url}&timeout=60s"), Guard::Decrement, 2).await;
     for url in [format!("{url}?sslmode=verify-ca&ca={ca}"), format!("{url}?ssl=true&sslrootcert={ca}")] {
@@ -52,4 +59,66 @@ async fn the_cache_rejects_what_it_cannot_honor() {
         let connected = RedisCache::connect(&format!("redis://{}?{query}", server.address())).await;
         assert!(connected.is_err(), "{query} is ignored");
     }
+}
+
+/// Writes a new self-signed certificate and its key, under the names that the test servers use.
+fn renew(folder: &Path) {
+    let generated = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    std::fs::write(folder.join("certificate.pem"), generated.cert.pem()).unwrap();
+    std::fs::write(folder.join("key.pem"), generated.signing_key.serialize_pem()).unwrap();
+}
+
+/// Returns a folder with a client's certificate, which a server under another account can read.
+fn client_folder() -> tempfile::TempDir {
+    let folder = tempfile::Builder::new().permissions(PermissionsExt::from_mode(0o755)).tempdir().unwrap();
+    renew(folder.path());
+    folder
+}
+
+fn certificate_parameters(server: &Path, client: &Path) -> String {
+    let [server, client] = [server, client].map(Path::display);
+    format!("timeout=60s&ca={server}/certificate.pem&cert={client}/certificate.pem&key={client}/key.pem")
+}
+
+async fn assert_recovers<E: std::fmt::Display>(ping: impl AsyncFn() -> Result<(), E>) {
+    let started = Instant::now();
+    while let Err(error) = ping().await {
+        assert!(started.elapsed() < HANG, "{error}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+#[tokio::test]
+async fn the_cache_follows_renewed_certificates_and_keeps_the_last_usable_ones() {
+    let client = client_folder();
+    let trusted = client.path().join("certificate.pem").display().to_string();
+    let extra = ["--tls-auth-clients", "yes", "--tls-ca-cert-file", &trusted].map(str::to_owned).to_vec();
+    let server = RedisServer::start(RedisOptions { tls: true, extra, ..Default::default() }).unwrap();
+    let parameters = certificate_parameters(server.folder(), client.path());
+    let cache = RedisCache::connect(&format!("rediss://{}?{parameters}", server.tls_address().unwrap()))
+        .await
+        .unwrap();
+    for folder in [client.path(), server.folder()] {
+        renew(folder);
+        server.restart(Data::Kept).unwrap();
+        assert_recovers(async || cache.ping().await).await;
+    }
+    std::fs::write(client.path().join("key.pem"), rcgen::KeyPair::generate().unwrap().serialize_pem())
+        .unwrap();
+    server.restart(Data::Kept).unwrap();
+    assert_recovers(async || cache.ping().await).await;
+}
+
+/// sqlx keeps the certificates with its parsed options, so this holds only while the pool parses its URL each time.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_database_pool_follows_renewed_certificates() {
+    let client = client_folder();
+    let extra = vec![format!("ssl_ca_file={}/certificate.pem", client.path().display())];
+    let server = PostgresServer::start(PostgresOptions { tls: true, extra, ..Default::default() }).unwrap();
+    let url = format!("{}?{}", server.url(), certificate_parameters(server.folder(), client.path()));
+    let books = Books::open(&url, Guard::Decrement, 2).await.unwrap();
+    renew(client.path());
+    renew(server.folder());
+    server.restart(Data::Kept).unwrap();
+    assert_recovers(async || books.ping().await).await;
 }

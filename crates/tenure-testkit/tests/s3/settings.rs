@@ -2,7 +2,7 @@
 
 use tenure::{ErrorKind, Tenure};
 use tenure_testkit::harness::CasDeployment;
-use tenure_testkit::server::{MinioOptions, MinioServer};
+use tenure_testkit::server::{Data, MinioOptions, MinioServer};
 
 use crate::child::Machine;
 use crate::deployment::Minio;
@@ -107,6 +107,24 @@ tests! {
         assert_explains(&with_config(&plain).await.unwrap_err(), ErrorKind::Invalid, "has no effect");
         assert_explains(&rejection(&with_ca.replace("https://", "http://")).await, ErrorKind::Invalid, "has no effect");
         assert_explains(&rejection(&plain).await, ErrorKind::Unavailable, "scheme");
+    }
+
+    async fn a_new_connection_uses_the_current_authority() {
+        let mut options = MinioOptions::default();
+        options.tls = true;
+        let minio = Minio::dedicated(options);
+        let tenure = connect(&minio.url(minio.address())).await;
+        tenure.inspect("a").await.unwrap();
+        // The URL names the server's own file.
+        let renewed = rcgen::generate_simple_self_signed(["localhost".to_owned(), "127.0.0.1".to_owned()]).unwrap();
+        std::fs::write(minio.server.certificate(), renewed.cert.pem()).unwrap();
+        std::fs::write(minio.server.folder().join("key.pem"), renewed.signing_key.serialize_pem()).unwrap();
+        minio.server.restart(Data::Kept).unwrap();
+        tenure.mutex("a").ttl(HOUR).acquire().await.unwrap().release().await.unwrap();
+
+        minio.server.restart(Data::Kept).unwrap();
+        std::fs::write(minio.server.certificate(), "").unwrap();
+        tenure.inspect("a").await.unwrap();
     }
 
     async fn a_plain_endpoint_needs_no_certificates() {

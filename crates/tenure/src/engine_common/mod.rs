@@ -3,6 +3,9 @@
 pub(crate) mod admission;
 #[cfg(any(feature = "etcd", feature = "mysql", feature = "postgres"))]
 pub(crate) mod batch;
+#[cfg(any(feature = "_tls", feature = "cas"))]
+#[doc(hidden)]
+pub mod certificate_files;
 #[cfg(feature = "_servers")]
 pub(crate) mod credentials;
 #[cfg(feature = "_servers")]

@@ -9,7 +9,7 @@ use super::credentials::Provider;
 #[cfg(feature = "_servers")]
 use super::credentials::Source;
 #[cfg(feature = "_tls")]
-use super::tls::{Certificates, tls_settings};
+use super::tls::{Certificates, TlsConfig};
 #[cfg(feature = "_servers")]
 use super::url_file::UrlFile;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -89,12 +89,12 @@ impl Settings {
 impl Settings {
     /// Returns the TLS configuration, or `None` for a plain connection. Only SQL engines can have a pool's settings,
     /// and they use [`certificates`](Settings::certificates) instead.
-    pub(crate) fn tls_config(&self, url: &Url) -> Result<Option<Arc<rustls::ClientConfig>>> {
+    pub(crate) fn tls_config(&self, url: &Url) -> Result<Option<TlsConfig>> {
         match &self.tls {
             Some(_) if url.scheme == "redis+unix" => Err(invalid("a Unix socket cannot use Builder::tls")
                 .advice("remove that call, or connect over TCP")),
-            Some(config) => check_for_own_config(url).map(|()| Some(config.clone())),
-            None => tls_settings(url),
+            Some(config) => check_for_own_config(url).map(|()| Some(TlsConfig::fixed(config.clone()))),
+            None => Certificates::of(url)?.as_ref().map(Certificates::reloading_config).transpose(),
         }
     }
 
@@ -107,7 +107,9 @@ impl Settings {
                 check_no_tls_parameters(url, "the sqlx settings", &[])?;
                 Ok(Some(pool.certificates.clone()))
             }
-            (Some(_), Some(pool)) if pool.certificates.ca.is_some() || pool.certificates.cert.is_some() => {
+            (Some(_), Some(pool))
+                if pool.certificates.files.ca.is_some() || pool.certificates.files.cert.is_some() =>
+            {
                 Err(invalid("the certificates in the sqlx settings conflict with Builder::tls")
                     .advice("remove one of the two"))
             }

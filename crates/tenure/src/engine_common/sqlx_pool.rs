@@ -6,8 +6,9 @@
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use sqlx::ConnectOptions as _;
 
+use super::certificate_files::{File, Files};
 use super::settings::PoolTls;
-use super::tls::{Certificates, File};
+use super::tls::Certificates;
 
 /// The store that a pool connects to.
 #[derive(Clone)]
@@ -94,9 +95,7 @@ impl Pool {
         }
         let [ca, cert, key] = files.map(|file| file.as_deref().map(File::from_sqlx));
         let certificates = Certificates {
-            ca,
-            cert,
-            key,
+            files: Files { ca, cert, key },
             unchecked: matches!(mode, TlsMode::Preferred | TlsMode::Required),
             is_verify_ca: mode == TlsMode::VerifyCa,
         };

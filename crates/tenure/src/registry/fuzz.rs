@@ -7,7 +7,7 @@ use crate::base::error::{ErrorKind, Result};
 use crate::base::url::parse::Url;
 use crate::base::url::redact::{self, Redactor};
 #[cfg(feature = "_tls")]
-use crate::engine_common::tls::IS_FUZZING;
+use crate::engine_common::certificate_files::IS_FUZZING;
 
 /// A marker that stands for part of a password.
 const SECRET: &str = "Zq7secretX";

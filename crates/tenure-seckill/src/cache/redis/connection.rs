@@ -1,14 +1,18 @@
-//! The connection to the cache, which is replaced when its server stops replying or becomes a replica.
+//! The connection to the cache, which is replaced when its server stops replying or becomes a replica, and when it
+//! breaks after the certificate files have changed.
 
 use std::fmt::Display;
-use std::sync::LazyLock;
+use std::panic::AssertUnwindSafe;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use redis::aio::{ConnectionManager, ConnectionManagerConfig};
 use redis::{
     Client, ClientTlsConfig, Cmd, FromRedisValue, RedisError, Script, ScriptInvocation, TlsCertificates,
 };
+use tenure::engine::certificate_files::{File, Files, Reloading};
 use tenure::unpoisoned::Mutex;
+use tenure::{Error, ErrorKind};
 use url::Url;
 
 use crate::cache::CacheError;
@@ -23,7 +27,8 @@ static PROBE: LazyLock<Script> =
     LazyLock::new(|| Script::new("return redis.call('SET', KEYS[1], '', 'PX', 1)"));
 
 pub(super) struct Connection {
-    client: Client,
+    /// The public `RedisCache` must stay unwind safe. A panic during a reload leaves the previous client in place.
+    clients: AssertUnwindSafe<Reloading<Client>>,
     timeout: Duration,
     current: Mutex<Current>,
 }
@@ -31,6 +36,8 @@ pub(super) struct Connection {
 struct Current {
     /// Reconnects by itself if the server closes the socket.
     manager: ConnectionManager,
+    /// The client with which the manager connects.
+    client: Arc<Client>,
     created: Instant,
 }
 
@@ -45,8 +52,9 @@ impl Connection {
     pub(super) async fn open(url: &str) -> Result<Connection, CacheError> {
         let (url, timeout) = crate::timeout_parameter::split_off(url);
         let timeout = timeout.unwrap_or(DEFAULT_TIMEOUT);
-        let client = client_of(&url)?;
-        let current = Current::new(&client, timeout)?;
+        let clients = clients_of(&url)?;
+        let client = clients.last();
+        let current = Current::new(client.clone(), timeout)?;
         let mut manager = current.manager.clone();
         match redis::cmd("PING").exec_async(&mut manager).await {
             Err(error) if !is_wrong_url_or_login(&error) || cannot_serve(&client, timeout).await => {
@@ -59,7 +67,7 @@ impl Connection {
         if read.is_err_and(|error| error.detail().is_some_and(|reply| reply.starts_with("unknown command"))) {
             return Err(CacheError("this server keeps no data; it may be a Sentinel".to_owned()));
         }
-        Ok(Connection { client, timeout, current: Mutex::new(current) })
+        Ok(Connection { clients: AssertUnwindSafe(clients), timeout, current: Mutex::new(current) })
     }
 
     pub(super) fn timeout(&self) -> Duration {
@@ -108,16 +116,32 @@ impl Connection {
         match request(self.manager()).await {
             // The address may lead to the new primary by now. A replica writes nothing, so the request can be repeated.
             Err(error) if is_from_replica(&error) => {
-                self.replace_if_older_than(MIN_RECONNECT_INTERVAL)?;
+                self.replace_if_older_than(MIN_RECONNECT_INTERVAL).await?;
                 request(self.manager()).await
             }
             // A socket that is open but unresponsive would stay so.
             Err(error) if error.is_timeout() => {
-                self.replace_if_older_than(self.timeout)?;
+                self.replace_if_older_than(self.timeout).await?;
+                Err(error)
+            }
+            // The manager reconnects after these errors, but always with the same certificates.
+            Err(error) if error.is_io_error() || error.is_unrecoverable_error() => {
+                self.replace_if_certificates_changed().await?;
                 Err(error)
             }
             result => result,
         }
+    }
+
+    async fn replace_if_certificates_changed(&self) -> Result<(), RedisError> {
+        self.clients.current(self.timeout).await;
+        let mut current = self.current.lock();
+        // Another request may have found even newer files meanwhile.
+        let client = self.clients.last();
+        if !Arc::ptr_eq(&client, &current.client) {
+            *current = Current::new(client, self.timeout)?;
+        }
+        Ok(())
     }
 
     fn manager(&self) -> ConnectionManager {
@@ -125,23 +149,24 @@ impl Connection {
     }
 
     /// The age keeps the other requests that failed on the old connection from replacing the new one.
-    fn replace_if_older_than(&self, age: Duration) -> Result<(), RedisError> {
+    async fn replace_if_older_than(&self, age: Duration) -> Result<(), RedisError> {
+        let client = self.clients.current(self.timeout).await;
         let mut current = self.current.lock();
         if current.created.elapsed() > age {
-            *current = Current::new(&self.client, self.timeout)?;
+            *current = Current::new(client, self.timeout)?;
         }
         Ok(())
     }
 }
 
 impl Current {
-    fn new(client: &Client, timeout: Duration) -> Result<Current, RedisError> {
+    fn new(client: Arc<Client>, timeout: Duration) -> Result<Current, RedisError> {
         let config = ConnectionManagerConfig::new()
             .set_connection_timeout(Some(timeout))
             .set_response_timeout(Some(timeout))
             .set_number_of_retries(1);
-        let manager = ConnectionManager::new_lazy_with_config(client.clone(), config)?;
-        Ok(Current { manager, created: Instant::now() })
+        let manager = ConnectionManager::new_lazy_with_config(Client::clone(&client), config)?;
+        Ok(Current { manager, client, created: Instant::now() })
     }
 }
 
@@ -151,7 +176,7 @@ async fn cannot_serve(client: &Client, timeout: Duration) -> bool {
     let settings = address.redis_settings().clone().set_db(0);
     let ping = async {
         let client = Client::open(address.set_redis_settings(settings))?;
-        redis::cmd("PING").exec_async(&mut Current::new(&client, timeout)?.manager).await
+        redis::cmd("PING").exec_async(&mut Current::new(Arc::new(client), timeout)?.manager).await
     };
     ping.await.is_err_and(|error| error.code().is_some() && !is_wrong_url_or_login(&error))
 }
@@ -171,44 +196,45 @@ fn is_from_replica(error: &RedisError) -> bool {
         || error.detail().is_some_and(|detail| detail.contains("-READONLY"))
 }
 
-/// Creates a client. Certificates are named as in the URL of a lock store.
-pub(super) fn client_of(text: &str) -> Result<Client, CacheError> {
+/// Creates a client that follows its certificate files. Certificates are named as in the URL of a lock store.
+pub(super) fn clients_of(text: &str) -> Result<Reloading<Client>, CacheError> {
     let failed = |error: &dyn Display| CacheError(error.to_string());
     let text = tenure::spelled(text);
     tenure::check_login(&text).map_err(|error| failed(&error))?;
     if !text.starts_with("redis://") && !text.starts_with("rediss://") {
-        return Client::open(text).map_err(unusable_url);
+        return Client::open(text).map(Reloading::fixed).map_err(unusable_url);
     }
     let ours = tenure::engine::Url::read(&text).map_err(|error| failed(&error))?;
     ours.check_security().map_err(|error| failed(&error))?;
-    let find = |name: &str| ours.parameter(name);
     // The same URL as the driver reads it.
     let mut url = text.parse::<Url>().map_err(|error| failed(&error))?;
     if ours.is_secure().map_err(|error| failed(&error))? {
         let _ = url.set_scheme("rediss");
     }
-    if find("verify") == Some("no") {
+    if ours.parameter("verify") == Some("no") {
         tracing::warn!("verify=no: an attacker on the network can pose as the cache");
         url.set_fragment(Some("insecure"));
     }
-    let text = url.as_str();
-    let read = |name: &str| {
-        let file =
-            find(name).map(|path| std::fs::read(path).map_err(|error| failed(&format!("{path}: {error}"))));
-        file.transpose()
-    };
-    let root_cert = read("ca")?;
-    let cert = read("cert")?;
-    let key = read("key")?;
+    Reloading::new(&Files::of(&ours), move |files| client_with(url.as_str(), files))
+        .map_err(|error| failed(&error))
+}
+
+fn client_with(url: &str, files: &Files) -> tenure::Result<Client> {
+    files.check()?;
+    let read = |file: &Option<File>| file.as_ref().map(File::contents).transpose();
+    let root_cert = read(&files.ca)?;
+    let cert = read(&files.cert)?;
+    let key = read(&files.key)?;
+    let unusable = |error| Error::new(ErrorKind::Invalid, unusable_url(error).0);
     if root_cert.is_none() && cert.is_none() {
-        return Client::open(text).map_err(unusable_url);
+        return Client::open(url).map_err(unusable);
     }
     // The certificate and its key may be in one file.
     let client_tls = cert.map(|client_cert| ClientTlsConfig {
         client_key: key.unwrap_or_else(|| client_cert.clone()),
         client_cert,
     });
-    Client::build_with_tls(text, TlsCertificates { client_tls, root_cert }).map_err(unusable_url)
+    Client::build_with_tls(url, TlsCertificates { client_tls, root_cert }).map_err(unusable)
 }
 
 /// Returns the driver's error for a URL without its detail, which quotes the rejected part and could hold a secret.

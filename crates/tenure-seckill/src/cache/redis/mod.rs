@@ -81,7 +81,7 @@ impl RedisCache {
     /// If the URL is invalid.
     #[doc(hidden)]
     pub fn client(url: &str) -> Result<redis::Client, CacheError> {
-        connection::client_of(url)
+        Ok(redis::Client::clone(&connection::clients_of(url)?.last()))
     }
 
     /// Like [`Cache::forget`], without importing the trait.

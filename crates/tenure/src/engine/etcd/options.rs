@@ -12,6 +12,7 @@ use crate::base::url::parse::{self, Url, invalid};
 use crate::base::url::redact::Redactor;
 use crate::engine_common::credentials::{Credentials, Source};
 use crate::engine_common::settings::Settings;
+use crate::engine_common::tls::TlsConfig;
 
 /// The default request timeout.
 #[doc(alias = "DEFAULT_TIMEOUT")]
@@ -51,7 +52,7 @@ const MAX_MEMBERS: usize = 32;
 #[doc(alias("Config", "Builder"))]
 pub struct Options {
     pub(super) members: Vec<Member>,
-    pub(super) tls: Option<Arc<rustls::ClientConfig>>,
+    pub(super) tls: Option<TlsConfig>,
     pub(super) credentials: Source,
     pub(super) prefix: String,
     /// The timeout of a request, and of connecting.
@@ -122,19 +123,13 @@ impl Options {
             max_ttl: url.max_ttl(Duration::from_secs(1), MAX_TTL)?,
             redactor: url.redactor.clone(),
         };
-        match settings.tls_config(&url)? {
-            Some(config) => Ok(options.tls(config)),
-            None => Ok(options),
-        }
+        Ok(Options { tls: settings.tls_config(&url)?, ..options })
     }
 
     /// Enables TLS with this configuration, which replaces any TLS settings in the URL.
     #[doc(alias("ssl", "mtls"))]
     pub fn tls(mut self, config: Arc<rustls::ClientConfig>) -> Options {
-        let mut config = rustls::ClientConfig::clone(&config);
-        // A server that offers several protocols on one port selects HTTP/2 through ALPN.
-        config.alpn_protocols = vec![b"h2".to_vec()];
-        self.tls = Some(Arc::new(config));
+        self.tls = Some(TlsConfig::fixed(config));
         self
     }
 

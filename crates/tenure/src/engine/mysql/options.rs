@@ -17,6 +17,7 @@ use crate::base::platform::{self, connect_unix};
 use crate::base::url::drivers::TRUE;
 use crate::base::url::parse::{self, Url, invalid};
 use crate::base::url::redact::Redactor;
+use crate::engine_common::certificate_files::Reloading;
 use crate::engine_common::credentials::{Credentials, Source};
 use crate::engine_common::dial::{any_address, connect};
 use crate::engine_common::settings::Settings;
@@ -55,7 +56,7 @@ const KEEPALIVE: Duration = Duration::from_secs(60);
 #[derive(Clone)]
 #[must_use]
 pub struct Options {
-    login: MySqlConnectOptions,
+    setup: Reloading<Setup>,
     address: String,
     /// The host name from the URL, which may resolve to several addresses. It is `None` for a socket or the caller's
     /// own settings.
@@ -70,11 +71,46 @@ pub struct Options {
     /// Whether to fall back to TLS without certificate verification if the server accepts the password only over TLS.
     may_fall_back_to_tls: bool,
     pub(super) redactor: Redactor,
+    /// The password from the URL. The tunnel needs it, and the driver's settings do not reveal it.
+    password: String,
+}
+
+/// The settings that contain certificates.
+struct Setup {
+    login: MySqlConnectOptions,
     /// The TLS settings of the tunnel, which is used for a program's own TLS configuration, and if only the certificate
     /// authority in the URL may be trusted.
     tunnel: Option<Tls>,
-    /// The password from the URL. The tunnel needs it, and the driver's settings do not reveal it.
-    password: String,
+}
+
+impl Setup {
+    fn with_certificates(
+        login: &MySqlConnectOptions,
+        certificates: &Certificates,
+        host: &str,
+    ) -> Result<Setup> {
+        let login = with_tls(login.clone(), certificates)?;
+        let needs_tunnel = !certificates.unchecked && certificates.files.ca.is_some();
+        let config = needs_tunnel.then(|| certificates.config()).transpose()?;
+        Ok(Setup {
+            login,
+            tunnel: config.map(|config| Tls { config: Arc::new(config), host: host.to_owned() }),
+        })
+    }
+
+    fn login_with(&self, credentials: Option<&Credentials>) -> MySqlConnectOptions {
+        let login = self.login.clone();
+        match credentials {
+            None => login,
+            Some(Credentials { user, password }) => {
+                let login = login.password(password);
+                match user {
+                    Some(user) => login.username(user),
+                    None => login,
+                }
+            }
+        }
+    }
 }
 
 impl fmt::Debug for Options {
@@ -119,28 +155,30 @@ impl Options {
             login = login.socket(socket);
         }
         let certificates = settings.certificates(&url)?;
-        let mut login = match &certificates {
-            Some(certificates) => with_tls(login, certificates)?,
-            None => login.ssl_mode(MySqlSslMode::Disabled),
-        };
-        if settings.is_tls_optional() {
-            login = login.ssl_mode(MySqlSslMode::Preferred);
-        }
         let has_tls = settings.tls.is_some() || certificates.is_some();
-        let verified = certificates.filter(|given| !given.unchecked);
+        let is_verified =
+            settings.tls.is_some() || certificates.as_ref().is_some_and(|given| !given.unchecked);
         let allows_cleartext = url
             .parameter("allowCleartextPasswords")
             .is_some_and(|value| TRUE.contains(&&*value.to_ascii_lowercase()));
-        if (settings.provider.is_some() || allows_cleartext) && (settings.tls.is_some() || verified.is_some())
-        {
+        if (settings.provider.is_some() || allows_cleartext) && is_verified {
             // Cloud databases ask for their tokens in clear text, which only a verified server may receive.
             login = login.enable_cleartext_plugin(true);
         }
-        let tunnel_config = match verified.filter(|given| given.ca.is_some()) {
-            Some(certificates) => Some(Arc::new(certificates.config()?)),
-            None => settings.tls.clone(),
+        let setup = if let Some(certificates) = certificates {
+            let host = host.clone();
+            let is_optional = settings.is_tls_optional();
+            certificates.reloading(move |certificates| {
+                let mut setup = Setup::with_certificates(&login, certificates, &host)?;
+                if is_optional {
+                    setup.login = setup.login.ssl_mode(MySqlSslMode::Preferred);
+                }
+                Ok(setup)
+            })?
+        } else {
+            let tunnel = settings.tls.clone().map(|config| Tls { config, host: host.clone() });
+            Reloading::fixed(Setup { login: login.ssl_mode(MySqlSslMode::Disabled), tunnel })
         };
-        let tunnel = tunnel_config.map(|config| Tls { config, host: host.clone() });
         let server = socket.map_or_else(|| format!("{host}:{port}"), str::to_owned);
         Ok(Options {
             address: url.redactor.text(&format!("{server}/{database}")),
@@ -151,10 +189,9 @@ impl Options {
             max_ttl: url.max_ttl(MIN_TTL, MAX_TTL)?,
             has_one_connection: options::connections(&url)? == Some(1),
             may_fall_back_to_tls: !has_tls && url.parameter("sslmode").is_none(),
-            tunnel,
+            setup,
             credentials: settings.credentials(&url).unwrap_or(Source::Fixed(None)),
             password: password.unwrap_or_default().to_owned(),
-            ..Options::from_login(login)
         })
     }
 
@@ -168,7 +205,7 @@ impl Options {
         Options {
             address: format!("{}:{}", login.get_host(), login.get_port()),
             host_name: None,
-            login,
+            setup: Reloading::fixed(Setup { login, tunnel: None }),
             credentials: Source::Fixed(None),
             prefix: String::new(),
             timeout: DEFAULT_REQUEST_LIMIT,
@@ -176,7 +213,6 @@ impl Options {
             has_one_connection: false,
             may_fall_back_to_tls: false,
             redactor: Redactor::default(),
-            tunnel: None,
             password: String::new(),
         }
     }
@@ -207,28 +243,15 @@ impl Options {
         self
     }
 
-    /// Returns the sqlx settings for a new connection, with the current credentials.
+    /// Returns the sqlx settings for a new connection, with the current credentials and certificates. It reads the
+    /// certificate files, so call it again after a renewal.
     ///
     /// With these settings, sqlx trusts the system's certificate authorities in addition to the one in `ca=`.
     /// [`log_in`](Options::log_in) trusts only the one in `ca=`.
     #[doc(alias = "config", alias = "connect_options")]
     #[must_use]
     pub fn login(&self) -> MySqlConnectOptions {
-        self.login_with(self.credentials.get_now().as_ref())
-    }
-
-    fn login_with(&self, credentials: Option<&Credentials>) -> MySqlConnectOptions {
-        let login = self.login.clone();
-        match credentials {
-            None => login,
-            Some(Credentials { user, password }) => {
-                let login = login.password(password);
-                match user {
-                    Some(user) => login.username(user),
-                    None => login,
-                }
-            }
-        }
+        self.setup.current_blocking().login_with(self.credentials.get_now().as_ref())
     }
 
     /// Opens an authenticated sqlx connection with these settings.
@@ -240,14 +263,15 @@ impl Options {
     /// `Denied` if the login is rejected, and `Unavailable` if the server is unreachable.
     pub async fn log_in(&self) -> Result<MySqlConnection> {
         let credentials = self.credentials.get(self.timeout).await?;
+        let setup = self.setup.current(self.timeout).await;
         // By default, the driver logs a warning for every slow statement, such as an `init` that waits for another.
-        let login = self.login_with(credentials.as_ref()).disable_statement_logging();
+        let login = setup.login_with(credentials.as_ref()).disable_statement_logging();
         let password = credentials.as_ref().map_or(&self.password, |credentials| &credentials.password);
         let connecting = async {
-            match self.connect_to_host(&login, password).await {
+            match self.connect_to_host(&login, setup.tunnel.as_ref(), password).await {
                 Err(first_error @ sqlx::Error::Configuration(_)) if self.may_fall_back_to_tls => {
                     let encrypted = login.clone().ssl_mode(MySqlSslMode::Required);
-                    match self.connect_to_host(&encrypted, password).await {
+                    match self.connect_to_host(&encrypted, None, password).await {
                         // The first error explains the problem better than this one.
                         Err(sqlx::Error::Io(_) | sqlx::Error::Tls(_)) => Err(first_error),
                         result => result,
@@ -269,12 +293,15 @@ impl Options {
     async fn connect_to_host(
         &self,
         login: &MySqlConnectOptions,
+        tunnel: Option<&Tls>,
         password: &str,
     ) -> sqlx::Result<MySqlConnection> {
-        let Some(name) = &self.host_name else { return self.connect_directly(login, password).await };
+        let Some(name) = &self.host_name else {
+            return Options::connect_directly(login, tunnel, password).await;
+        };
         let attempt = |address: SocketAddr| async move {
             let login = login.clone().host(&address.ip().to_string()).tls_sni_servername(name);
-            let connected = match &self.tunnel {
+            let connected = match tunnel {
                 Some(tls) => {
                     let server = connect(address, KEEPALIVE, KEEPALIVE / 4).await?;
                     tunnel::log_in_with_tls(server, tls, &login, password).await
@@ -294,8 +321,8 @@ impl Options {
 
     /// Logs in over a Unix socket, or with the caller's own settings.
     async fn connect_directly(
-        &self,
         login: &MySqlConnectOptions,
+        tunnel: Option<&Tls>,
         password: &str,
     ) -> sqlx::Result<MySqlConnection> {
         let Some(path) = login.get_socket() else { return MySqlConnection::connect_with(login).await };
@@ -303,7 +330,7 @@ impl Options {
             // The driver's own error would look like an outage.
             connect_unix(path).await?;
         }
-        if let Some(tls) = &self.tunnel {
+        if let Some(tls) = tunnel {
             return tunnel::log_in_with_tls(connect_unix(path).await?, tls, login, password).await;
         }
         let is_plain = matches!(login.get_ssl_mode(), MySqlSslMode::Disabled);
@@ -329,7 +356,7 @@ impl Options {
 }
 
 fn names_authority(login: &MySqlConnectOptions) -> bool {
-    Pool::mysql(login).tls.is_some_and(|tls| tls.certificates.ca.is_some())
+    Pool::mysql(login).tls.is_some_and(|tls| tls.certificates.files.ca.is_some())
 }
 
 /// Enables TLS in the driver's settings, and passes it the certificates.
@@ -338,6 +365,7 @@ fn with_tls(login: MySqlConnectOptions, certificates: &Certificates) -> Result<M
         return Err(invalid("this build does not support TLS for MySQL")
             .advice("enable the feature tls-aws-lc-rs or tls-ring of the crate tenure"));
     }
+    certificates.files.check()?;
     let ssl_mode = if certificates.unchecked {
         MySqlSslMode::Required
     } else if certificates.accepts_any_name() {
@@ -349,7 +377,7 @@ fn with_tls(login: MySqlConnectOptions, certificates: &Certificates) -> Result<M
     let chain = |chain: Vec<CertificateDer<'_>>| {
         chain.iter().flat_map(|certificate| pem("CERTIFICATE", certificate)).collect::<Vec<u8>>()
     };
-    if let Some((own, key)) = certificates.identity()? {
+    if let Some((own, key)) = certificates.files.identity()? {
         let label = match key {
             PrivateKeyDer::Pkcs1(_) => "RSA PRIVATE KEY",
             PrivateKeyDer::Sec1(_) => "EC PRIVATE KEY",
@@ -358,7 +386,7 @@ fn with_tls(login: MySqlConnectOptions, certificates: &Certificates) -> Result<M
         login =
             login.ssl_client_cert_from_pem(chain(own)).ssl_client_key_from_pem(pem(label, key.secret_der()));
     }
-    if let Some(ca) = &certificates.ca {
+    if let Some(ca) = &certificates.files.ca {
         login = login.ssl_ca_from_pem(chain(tls::read(ca)?));
     }
     Ok(login)

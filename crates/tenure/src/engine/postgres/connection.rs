@@ -189,8 +189,8 @@ where
             (client, poll_fn(move |cx| connection.poll_message(cx)).boxed())
         }
         Some(tls) => {
-            let Ok(tls) =
-                MakeTlsConnect::<S>::make_tls_connect(&mut MakeRustlsConnect::new((**tls).clone()), name);
+            let tls = Arc::unwrap_or_clone(tls.current(options.timeout).await);
+            let Ok(tls) = MakeTlsConnect::<S>::make_tls_connect(&mut MakeRustlsConnect::new(tls), name);
             let connected = catch_tls_panic(config.connect_raw(stream, tls).map(Ok)).await;
             let (client, mut connection) =
                 connected.map_err(|panic| unavailable(panic.to_string()))?.map_err(login_failure)?;

@@ -7,14 +7,15 @@ use tokio_postgres::Config;
 use super::options::Options;
 use super::passfile::Target;
 use crate::base::platform::Host;
-use crate::engine_common::tls::Certificates;
+use crate::engine_common::certificate_files::Files;
 
 impl Options {
     /// Returns sqlx options for the same servers, one per host, for example to run a fence in their transactions. This
     /// method needs the feature `sqlx-postgres`.
     ///
     /// sqlx trusts the system's authorities in addition to the one in `ca=`, so do not use these options with
-    /// `sslmode=verify-ca`.
+    /// `sslmode=verify-ca`. It reads the certificate files only for the first connection of these options, so call this
+    /// method again after a renewal.
     #[must_use]
     pub fn for_sqlx(&self) -> Vec<PgConnectOptions> {
         self.for_sqlx_with_password_sources().into_iter().map(|(login, _)| login).collect()
@@ -48,10 +49,10 @@ impl Options {
     }
 
     fn with_certificates(&self, login: PgConnectOptions) -> PgConnectOptions {
-        let Certificates { ca, cert, key, unchecked, .. } = &self.certificates;
+        let Files { ca, cert, key } = &self.certificates.files;
         let mut login = login.ssl_mode(match self.tls {
             None => PgSslMode::Disable,
-            _ if *unchecked => PgSslMode::Require,
+            _ if self.certificates.unchecked => PgSslMode::Require,
             _ if self.certificates.accepts_any_name() => PgSslMode::VerifyCa,
             _ => PgSslMode::VerifyFull,
         });

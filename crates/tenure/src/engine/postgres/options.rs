@@ -20,7 +20,7 @@ use crate::engine_common::credentials::{Credentials, Source};
 use crate::engine_common::settings::Settings;
 pub use crate::engine_common::sql::options::DEFAULT_REQUEST_LIMIT;
 use crate::engine_common::sql::options::{self, MAX_TTL, MIN_TTL};
-use crate::engine_common::tls::Certificates;
+use crate::engine_common::tls::{Certificates, TlsConfig};
 
 const DEFAULT_PORT: u16 = 5432;
 /// The maximum length of an identifier that PostgreSQL does not truncate.
@@ -75,7 +75,7 @@ pub enum Hold {
 pub struct Options {
     /// All settings of tokio-postgres, except for those that `credentials` returns.
     config: Config,
-    pub(super) tls: Option<Arc<rustls::ClientConfig>>,
+    pub(super) tls: Option<TlsConfig>,
     /// Whether a server without TLS is accepted. Only the settings of an sqlx pool can allow that.
     is_tls_optional: bool,
     #[cfg(feature = "sqlx-postgres")]
@@ -120,9 +120,9 @@ impl Options {
     pub(crate) fn with_settings(text: &str, settings: &Settings) -> Result<Options> {
         let url = Url::of(text, &["postgres", "postgresql"], &["schema", "hold", "connections"])?;
         let certificates = settings.certificates(&url)?;
-        let tls = certificates.as_ref().map(Certificates::config).transpose()?.map(Arc::new);
+        let tls = certificates.as_ref().map(Certificates::reloading_config).transpose()?;
         let options = Options {
-            tls: tls.or_else(|| settings.tls.clone()),
+            tls: tls.or_else(|| settings.tls.clone().map(TlsConfig::fixed)),
             is_tls_optional: settings.is_tls_optional(),
             credentials: settings.credentials(&url).unwrap_or(Source::Fixed(None)),
             passwords: Some(StoredPasswords { file: url.parameter("passfile").map(PathBuf::from) }),
@@ -168,7 +168,7 @@ impl Options {
     /// Requires TLS and sets its configuration.
     #[doc(alias = "ssl")]
     pub fn tls(mut self, config: Arc<rustls::ClientConfig>) -> Options {
-        self.tls = Some(config);
+        self.tls = Some(TlsConfig::fixed(config));
         self
     }
 

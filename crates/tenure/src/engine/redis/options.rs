@@ -29,7 +29,7 @@ const PARAMETERS: [&str; 3] = ["db", "min_replicas", "ack_timeout"];
 const SENTINEL_PARAMETERS: [&str; 3] = ["master", "sentinel_user", "sentinel_password"];
 
 #[cfg(feature = "redis")]
-type Tls = Arc<rustls::ClientConfig>;
+type Tls = crate::engine_common::tls::TlsConfig;
 #[cfg(not(feature = "redis"))]
 type Tls = std::convert::Infallible;
 
@@ -247,7 +247,7 @@ impl Options {
     #[cfg(feature = "redis")]
     #[doc(alias = "ssl")]
     pub fn tls(mut self, config: Arc<rustls::ClientConfig>) -> Options {
-        self.tls = Some(config);
+        self.tls = Some(Tls::fixed(config));
         self
     }
 

@@ -1,7 +1,7 @@
 //! The one HTTP client through which both `object_store` and `aws-config` send their requests.
 //!
-//! It follows no redirect and repeats no request. It takes proxies from the environment, and reads no reply beyond
-//! [`MAX_REPLY_BYTES`].
+//! It follows no redirect and repeats no request that was sent. It takes proxies from the environment, and reads no
+//! reply beyond [`MAX_REPLY_BYTES`].
 
 use std::error::Error as StdError;
 use std::sync::{Arc, OnceLock};
@@ -26,7 +26,7 @@ use super::pool::Pool;
 use super::reply::Reply;
 use crate::base::callback::one_line;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::engine_common::tls::refusal;
+use crate::engine_common::tls::{TlsConfig, refusal};
 
 /// The maximum size of a reply's body. Every lock and every page of a listing is smaller.
 pub(super) const MAX_REPLY_BYTES: usize = 256 * 1024;
@@ -49,15 +49,21 @@ impl Outcome {
 }
 
 impl Connector {
-    pub(super) fn new(tls: rustls::ClientConfig, timeout: Duration) -> Connector {
+    pub(super) fn new(tls: TlsConfig, timeout: Duration) -> Connector {
         Connector(Arc::new(Pool::new(tls, timeout)))
     }
 
     /// Sends a request. The reply's body is `None` if it is too large.
     async fn send(&self, request: Request<Bytes>) -> reqwest::Result<Response<Option<Bytes>>> {
         let is_write = request.method() == Method::PUT;
-        let connection = self.0.take()?;
-        let mut response = connection.client.execute(request.try_into()?).await?;
+        let (connection, mut response) = loop {
+            let connection = self.0.take()?;
+            match connection.client.execute(request.clone().try_into()?).await {
+                // Nothing was sent, and the next client has the new certificates.
+                Err(error) if error.is_connect() && connection.is_outdated() => {}
+                response => break (connection, response?),
+            }
+        };
         let body = read_body(&mut response).await?;
         // MinIO closes the connection after it has rejected a write, and does not announce that.
         if is_write && !response.status().is_success() {

@@ -1,12 +1,11 @@
 //! Chooses the TLS configuration, which serves both the store and the services that issue credentials.
 
-use rustls::ClientConfig;
-
 use super::config::Setting;
 use crate::base::error::Result;
 use crate::base::url::parse::{Url, invalid};
+use crate::engine_common::certificate_files::File;
 use crate::engine_common::settings::Settings;
-use crate::engine_common::tls::{Certificates, File, check_system_certificates, config_without_trust};
+use crate::engine_common::tls::{Certificates, TlsConfig, check_system_certificates, config_without_trust};
 
 pub(super) const TLS_PARAMETERS: [&str; 5] = ["ca", "cert", "key", "verify", "sslmode"];
 
@@ -16,7 +15,7 @@ pub(super) fn config(
     settings: &Settings,
     ca_bundle: Option<Setting>,
     is_encrypted: bool,
-) -> Result<ClientConfig> {
+) -> Result<TlsConfig> {
     let parameter = TLS_PARAMETERS.into_iter().find(|name| url.parameter(name).is_some());
     let request = parameter.map(|name| format!("{name} in the URL"));
     let request = request.or_else(|| settings.tls.as_ref().map(|_| "Builder::tls".to_owned()));
@@ -31,18 +30,19 @@ pub(super) fn config(
     if settings.tls.is_some()
         && let Some(config) = settings.tls_config(url)?
     {
-        return Ok(ClientConfig::clone(&config));
+        return Ok(config);
     }
     let mut certificates = Certificates::named_by(url)?;
     if url.parameter("ca").is_none() {
-        certificates.ca = ca_bundle.map(|bundle| File::of_setting(&bundle.value, &bundle.origin));
+        certificates.files.ca = ca_bundle
+            .map(|bundle| File::new(&bundle.value, format!("the file that {} names", bundle.origin)));
     }
-    if certificates.ca.is_some() || certificates.unchecked {
-        return certificates.config();
+    if certificates.files.ca.is_some() || certificates.unchecked {
+        return certificates.reloading_config();
     }
-    match check_system_certificates().and_then(|()| certificates.config()) {
+    match check_system_certificates().and_then(|()| certificates.reloading_config()) {
         // A plain endpoint must work on a system without certificates, such as a minimal container.
-        Err(_) if !is_encrypted => config_without_trust(),
+        Err(_) if !is_encrypted => config_without_trust().map(TlsConfig::fixed),
         config => config,
     }
 }

@@ -14,6 +14,7 @@ use crate::base::url::parse::{self, Url, invalid};
 use crate::base::url::redact::Redactor;
 use crate::engine_common::credentials::{Credentials, Source};
 use crate::engine_common::settings::Settings;
+use crate::engine_common::tls::TlsConfig;
 
 /// The default request timeout.
 #[doc(alias = "DEFAULT_TIMEOUT")]
@@ -95,7 +96,7 @@ pub enum Layout {
 #[doc(alias("Config", "Builder"))]
 pub struct Options {
     pub(super) hosts: Vec<(String, u16)>,
-    pub(super) tls: Option<Arc<rustls::ClientConfig>>,
+    pub(super) tls: Option<TlsConfig>,
     pub(super) credentials: Source,
     pub(super) names: Names,
     pub(super) acl: Acl,
@@ -162,7 +163,7 @@ impl Options {
     /// Enables TLS with this configuration, which replaces any TLS settings in the URL.
     #[doc(alias("ssl", "mtls"))]
     pub fn tls(mut self, config: Arc<rustls::ClientConfig>) -> Options {
-        self.tls = Some(config);
+        self.tls = Some(TlsConfig::fixed(config));
         self
     }
 

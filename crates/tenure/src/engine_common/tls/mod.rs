@@ -3,132 +3,54 @@
 mod refusal;
 mod verifier;
 
-use std::fmt;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustls::client::WebPkiServerVerifier;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::CertifiedKey;
 use rustls::{ConfigBuilder, WantsVerifier};
 
 pub use self::refusal::refused;
 #[cfg_attr(not(feature = "full"), allow(unused_imports))]
 pub(crate) use self::refusal::{Refusal, refusal, rustls_cause};
 use self::verifier::Verifier;
+#[cfg(any(test, fuzzing))]
+use super::certificate_files::IS_FUZZING;
+use super::certificate_files::{File, Files, LOG_TARGET, Reloading};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::platform;
 use crate::base::text_file;
 use crate::base::url::parse::{Url, invalid};
 
-/// Users filter logs by target, so it does not follow the module path.
-const LOG_TARGET: &str = "tenure::engine::tls";
-
-#[cfg(any(test, fuzzing))]
-thread_local! {
-    /// Whether this thread parses random URLs, whose certificate files must not be read.
-    pub(crate) static IS_FUZZING: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
-}
+/// The TLS configuration of an engine. Each new connection must ask for the [current](Reloading::current) one.
+pub(crate) type TlsConfig = Reloading<rustls::ClientConfig>;
 
 /// The certificate settings of a URL. The files may be in PEM or DER format.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Certificates {
-    /// The trusted certificates, which replace the system's.
-    pub(crate) ca: Option<File>,
-    /// The client's certificate.
-    pub(crate) cert: Option<File>,
-    /// The client's private key, if it is not in the certificate's file.
-    pub(crate) key: Option<File>,
+    pub(crate) files: Files,
     /// Whether any certificate is accepted (`verify=no`).
     pub(crate) unchecked: bool,
     /// Whether the mode is `verify-ca`. See [`accepts_any_name`](Certificates::accepts_any_name) for its effect.
     pub(crate) is_verify_ca: bool,
 }
 
-/// A file that a URL parameter names. Messages show its path only if that cannot be part of a secret.
-#[derive(Clone)]
-pub(crate) struct File {
-    path: PathBuf,
-    label: String,
-    /// The contents, if a program has passed them instead of a path.
-    inline: Option<Vec<u8>>,
-}
-
-impl File {
-    fn of(url: &Url, parameter: &str) -> Option<File> {
-        let path = url.parameter(parameter).filter(|path| *path != "system")?;
-        let label = if url.redactor.hides(path) {
-            format!("the file that {parameter}= names")
-        } else {
-            path.to_owned()
-        };
-        Some(File { path: path.into(), label, inline: None })
-    }
-
-    /// Finds the authority that libpq trusts if a URL names none.
-    fn libpq_authority() -> Option<File> {
-        let (path, label) = match std::env::var_os("PGSSLROOTCERT").filter(|path| !path.is_empty()) {
-            Some(path) if path == "system" => return None,
-            Some(path) => (path.into(), "the file that PGSSLROOTCERT names"),
-            None => {
-                let path = platform::libpq_directory()?.join(platform::LIBPQ_AUTHORITY);
-                (path.exists().then_some(path)?, platform::LIBPQ_AUTHORITY_LABEL)
-            }
-        };
-        Some(File { path, label: label.to_owned(), inline: None })
-    }
-
-    /// Describes a file that is named outside the URL. Messages refer to it by the `setting` that names it.
-    #[cfg(feature = "s3")]
-    pub(crate) fn of_setting(path: &str, setting: &str) -> File {
-        File { path: path.into(), label: format!("the file that {setting} names"), inline: None }
-    }
-
-    /// Reads a certificate or a key as sqlx prints it, which is either `file: PATH` or PEM text.
-    #[cfg(any(feature = "mysql", all(feature = "postgres", feature = "sqlx-postgres")))]
-    pub(crate) fn from_sqlx(text: &str) -> File {
-        match text.strip_prefix("file: ") {
-            Some(path) => File { path: path.into(), label: path.to_owned(), inline: None },
-            None => File {
-                path: PathBuf::new(),
-                label: "the PEM text in the sqlx settings".to_owned(),
-                inline: Some(text.as_bytes().to_vec()),
-            },
+/// Finds the authority that libpq trusts if a URL names none.
+fn libpq_authority() -> Option<File> {
+    match std::env::var_os("PGSSLROOTCERT").filter(|path| !path.is_empty()) {
+        Some(path) if path == "system" => None,
+        Some(path) => Some(File::new(path, "the file that PGSSLROOTCERT names")),
+        None => {
+            let path = platform::libpq_directory()?.join(platform::LIBPQ_AUTHORITY);
+            path.exists().then(|| File::new(path, platform::LIBPQ_AUTHORITY_LABEL))
         }
     }
-
-    fn contents(&self) -> Result<Vec<u8>> {
-        if let Some(contents) = &self.inline {
-            return Ok(contents.clone());
-        }
-        #[cfg(any(test, fuzzing))]
-        if IS_FUZZING.get() {
-            return Err(invalid(format!("{self} is not read while fuzzing")));
-        }
-        text_file::read(&self.path).map_err(|error| invalid(format!("{self} cannot be read: {error}")))
-    }
 }
 
-impl AsRef<Path> for File {
-    fn as_ref(&self) -> &Path {
-        &self.path
-    }
-}
-
-impl fmt::Display for File {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.label)
-    }
-}
-
-impl fmt::Debug for File {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("File").field(&self.label).finish()
-    }
-}
-
-/// Returns the TLS configuration for an engine's URL, or `None` if the URL asks for a plain connection.
+/// Returns the TLS configuration for an engine's URL, or `None` if the URL asks for a plain connection. It does not
+/// follow later changes of the files.
 ///
 /// # Errors
 /// `Invalid` if the URL's TLS parameters contradict each other, or a file that they name cannot be read.
@@ -143,7 +65,7 @@ impl Certificates {
         if !url.is_secure()? {
             return Ok(None);
         }
-        if certificates.ca.is_none() && !certificates.unchecked {
+        if certificates.files.ca.is_none() && !certificates.unchecked {
             check_system_certificates()?;
         }
         Ok(Some(certificates))
@@ -152,9 +74,7 @@ impl Certificates {
     /// Reads the settings of a URL, whether or not it asks for TLS.
     pub(crate) fn named_by(url: &Url) -> Result<Certificates> {
         let mut certificates = Certificates {
-            ca: File::of(url, "ca"),
-            cert: File::of(url, "cert"),
-            key: File::of(url, "key"),
+            files: Files::of(url),
             unchecked: url.one_of("verify", &[("yes", false), ("no", true)])?,
             is_verify_ca: url.parameter("sslmode") == Some("verify-ca"),
         };
@@ -162,9 +82,9 @@ impl Certificates {
         let needs_authority =
             certificates.is_verify_ca && !certificates.unchecked && url.parameter("ca").is_none();
         if needs_authority && url.scheme.starts_with("postgres") {
-            certificates.ca = File::libpq_authority();
+            certificates.files.ca = libpq_authority();
         }
-        if certificates.key.is_some() && certificates.cert.is_none() {
+        if certificates.files.key.is_some() && certificates.files.cert.is_none() {
             return Err(invalid("the URL names a key without a certificate").advice("add cert=PATH"));
         }
         if certificates.unchecked {
@@ -179,41 +99,36 @@ impl Certificates {
     /// Whether a trusted certificate is accepted for any host name. That is never so with the system's authorities,
     /// because anybody can get their certificate for some name.
     pub(crate) fn accepts_any_name(&self) -> bool {
-        self.is_verify_ca && self.ca.is_some()
+        self.is_verify_ca && self.files.ca.is_some()
     }
 
-    /// Loads the client's certificate chain and private key, which may be in the same file.
-    pub(crate) fn identity(&self) -> Result<Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>> {
-        let Some(cert) = &self.cert else { return Ok(None) };
-        let file = self.key.as_ref().unwrap_or(cert);
-        let bytes = file.contents()?;
-        let key = match text_file::text(&bytes) {
-            Some(text) => PrivateKeyDer::from_pem_slice(text.as_bytes()).ok(),
-            None => PrivateKeyDer::try_from(bytes).ok(),
-        };
-        let key = key.ok_or_else(|| {
-            invalid(format!("no key can be read from {file}"))
-                .advice("set key=PATH to a private key without a passphrase")
-        })?;
-        Ok(Some((read(cert)?, key)))
+    /// Returns a configuration that follows changes of the files.
+    #[cfg_attr(not(feature = "full"), allow(dead_code))]
+    pub(crate) fn reloading_config(&self) -> Result<TlsConfig> {
+        self.reloading(Certificates::config)
+    }
+
+    /// Builds a value from these settings, and again whenever their files have changed.
+    pub(crate) fn reloading<T: Send + Sync + 'static>(
+        &self,
+        build: impl Fn(&Certificates) -> Result<T> + Send + Sync + 'static,
+    ) -> Result<Reloading<T>> {
+        let settings = self.clone();
+        Reloading::new(&self.files, move |files| build(&Certificates { files: files.clone(), ..settings }))
     }
 
     pub(crate) fn config(&self) -> Result<rustls::ClientConfig> {
         let provider = provider()?;
         let verifier = Arc::new(self.verifier(provider.clone())?);
         let builder = config_builder(provider)?.dangerous().with_custom_certificate_verifier(verifier);
-        let Some((chain, key)) = self.identity()? else { return Ok(builder.with_no_client_auth()) };
-        builder.with_client_auth_cert(chain, key).map_err(|error| {
-            invalid("the files of cert= and key= cannot be used together")
-                .advice("use an X.509 version 3 certificate and its matching private key")
-                .source_error(error)
-        })
+        let Some((chain, key)) = self.files.identity()? else { return Ok(builder.with_no_client_auth()) };
+        builder.with_client_auth_cert(chain, key).map_err(unusable_identity)
     }
 
     fn verifier(&self, provider: Arc<CryptoProvider>) -> Result<Verifier> {
         let mut roots = rustls::RootCertStore::empty();
         let mut pinned = Vec::new();
-        match &self.ca {
+        match &self.files.ca {
             Some(path) => {
                 pinned = read(path)?;
                 roots.add_parsable_certificates(pinned.iter().cloned());
@@ -241,6 +156,40 @@ impl Certificates {
             provider,
         })
     }
+}
+
+impl Files {
+    /// Checks the files for a driver that would notice a mistake only while it connects.
+    ///
+    /// # Errors
+    /// `Invalid` if a file has no certificate, or the key does not belong to the client's certificate.
+    pub fn check(&self) -> Result<()> {
+        self.ca.as_ref().map(read).transpose()?;
+        let Some((chain, key)) = self.identity()? else { return Ok(()) };
+        CertifiedKey::from_der(chain, key, &*provider()?).map(drop).map_err(unusable_identity)
+    }
+
+    /// Loads the client's certificate chain and private key, which may be in the same file.
+    pub(crate) fn identity(&self) -> Result<Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>> {
+        let Some(cert) = &self.cert else { return Ok(None) };
+        let file = self.key.as_ref().unwrap_or(cert);
+        let bytes = file.contents()?;
+        let key = match text_file::text(&bytes) {
+            Some(text) => PrivateKeyDer::from_pem_slice(text.as_bytes()).ok(),
+            None => PrivateKeyDer::try_from(bytes).ok(),
+        };
+        let key = key.ok_or_else(|| {
+            invalid(format!("no key can be read from {file}"))
+                .advice("set key=PATH to a private key without a passphrase")
+        })?;
+        Ok(Some((read(cert)?, key)))
+    }
+}
+
+fn unusable_identity(error: rustls::Error) -> Error {
+    invalid("the files of cert= and key= cannot be used together")
+        .advice("use an X.509 version 3 certificate and its matching private key")
+        .source_error(error)
 }
 
 fn config_builder(

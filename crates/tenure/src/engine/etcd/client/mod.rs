@@ -296,7 +296,7 @@ impl Connection {
         let mut last_failure = Failure::unsent("the URL must list at least one member");
         for _ in members {
             let member = &members[self.next_member.fetch_add(1, Ordering::Relaxed) % members.len()];
-            last_failure = match timeout(member_timeout, self.connect_to(member)).await {
+            last_failure = match timeout(member_timeout, self.connect_to(member, member_timeout)).await {
                 Ok(Ok(channel)) => {
                     current.generation += 1;
                     let channel = current.channel.insert(Arc::new(channel)).clone();
@@ -310,7 +310,7 @@ impl Connection {
         Err(last_failure)
     }
 
-    async fn connect_to(&self, member: &Member) -> Result<Channel, Failure> {
+    async fn connect_to(&self, member: &Member, member_timeout: Duration) -> Result<Channel, Failure> {
         let socket = dial(&member.host, member.port).await;
         let socket = socket.map_err(|error| Failure::unsent(error.to_string()))?;
         let now = self.background.now();
@@ -325,7 +325,10 @@ impl Connection {
         };
         let name = ServerName::try_from(member.host.clone());
         let name = name.map_err(|_| Failure::unsent("the host name is not a valid TLS server name"))?;
-        let connector = tokio_rustls::TlsConnector::from(config.clone());
+        let mut config = Arc::unwrap_or_clone(config.current(member_timeout).await);
+        // A server that offers several protocols on one port selects HTTP/2 through ALPN.
+        config.alpn_protocols = vec![b"h2".to_vec()];
+        let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
         let socket = catch_tls_panic(connector.connect(name.clone(), socket)).await;
         let socket = socket.map_err(|error| Failure::from_tls_handshake(&error))?;
         let failure = match Channel::handshake(socket, format!("https://{member}"), now).await {

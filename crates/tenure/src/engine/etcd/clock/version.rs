@@ -129,7 +129,7 @@ impl<'a> VersionClient<'a> {
         let unreachable = |error: io::Error| Problem::Unreachable(error.to_string());
         let socket = dial(&self.member.host, self.member.port).await.map_err(unreachable)?;
         let Some(config) = &self.options.tls else { return Ok(Box::new(socket)) };
-        let mut config = rustls::ClientConfig::clone(config);
+        let mut config = Arc::unwrap_or_clone(config.current(self.timeout()).await);
         // Without ALPN, a server that speaks HTTP/1 assumes it.
         config.alpn_protocols.clear();
         let name = ServerName::try_from(self.member.host.clone());

@@ -54,7 +54,7 @@ pub(super) async fn open(options: &Options) -> Result<(Reader, Writer)> {
     }
     #[cfg(feature = "redis")]
     if let Some(config) = &options.tls {
-        return open_tls(options, config.clone().into()).await;
+        return open_tls(options, config.current(options.connect_timeout).await.into()).await;
     }
     let stream = open_tcp(options).await?;
     let socket = stream.as_fd().try_clone_to_owned().map_err(unreachable_server(options))?;

@@ -9,7 +9,7 @@ use crate::engine::s3::connector::Connector;
 use crate::engine::s3::credentials::{CredentialCache, Origin};
 use crate::engine::s3::url::S3Url;
 use crate::engine_common::credentials::Source;
-use crate::engine_common::tls::config_without_trust;
+use crate::engine_common::tls::{TlsConfig, config_without_trust};
 use crate::{Background, Credentials};
 
 const HANG: Duration = Duration::from_secs(60);
@@ -27,7 +27,7 @@ async fn check(replace: u16, create: u16) -> Result<Dialect> {
     let background = Background::threads().unwrap();
     let origin = Origin::Program(Source::Fixed(Some(Credentials::new("id", "secret"))));
     let credentials = CredentialCache::start(origin, &background).await?;
-    let connector = Connector::new(config_without_trust()?, HANG);
+    let connector = Connector::new(TlsConfig::fixed(config_without_trust()?), HANG);
     let url = S3Url::parse("s3://b")?;
     let bucket = Bucket::new(&url, endpoint, "r-1".to_owned(), connector, credentials, &background)?;
     Probe::shared(&bucket, HANG).check_amazon().await

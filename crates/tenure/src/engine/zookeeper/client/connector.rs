@@ -99,7 +99,7 @@ impl Connector {
         let login = self.options.credentials.get(timeout).await?;
         let failure = tokio::select! {
             biased;
-            outcome = self.dial_and_handshake(index, params, login.as_ref()) => match outcome {
+            outcome = self.dial_and_handshake(index, params, login.as_ref(), timeout) => match outcome {
                 Ok(handshake) => {
                     self.preferred_host.store(index, Ordering::Relaxed);
                     return Ok(handshake);
@@ -120,6 +120,7 @@ impl Connector {
         index: usize,
         params: &SessionParams,
         login: Option<&Credentials>,
+        timeout: Duration,
     ) -> Result<Handshake> {
         let (ref host, port) = self.options.hosts[index];
         let socket = dial(host, port).await.map_err(connect_error)?;
@@ -136,7 +137,8 @@ impl Connector {
         let name = ServerName::try_from(host.to_owned()).map_err(|error| {
             Error::new(ErrorKind::Invalid, "the host name is not a valid TLS server name").source_error(error)
         })?;
-        let connected = catch_tls_panic(TlsConnector::from(config.clone()).connect(name, socket)).await;
+        let connector = TlsConnector::from(config.current(timeout).await);
+        let connected = catch_tls_panic(connector.connect(name, socket)).await;
         let (reader, writer) = tokio::io::split(connected.map_err(|error| {
             if let Some(refusal) = tls::refusal(&error) {
                 return refusal;

@@ -3,6 +3,7 @@
 mod axum_service;
 mod blocking_work;
 mod builder;
+mod certificate_version;
 mod certificates;
 mod changed_servers;
 #[path = "../contenders/mod.rs"]

@@ -25,7 +25,7 @@ use crate::engine_common::sql::errors::connect_timed_out;
 pub use crate::engine_common::sql::options::DEFAULT_REQUEST_LIMIT;
 use crate::engine_common::sql::options::{self, MAX_TTL, MIN_TTL};
 use crate::engine_common::sqlx_pool::Pool;
-use crate::engine_common::tls::{self, Certificates};
+use crate::engine_common::tls::{self, Certificates, Refusal};
 
 /// How long a connection through the tunnel may be idle before the first keepalive probe.
 const KEEPALIVE: Duration = Duration::from_secs(60);
@@ -81,6 +81,8 @@ struct Setup {
     /// The TLS settings of the tunnel, which is used for a program's own TLS configuration, and if only the certificate
     /// authority in the URL may be trusted.
     tunnel: Option<Tls>,
+    /// The tunnel for a certificate of X.509 version 1, which the driver rejects even if it verifies nothing.
+    version_1_tunnel: Option<Tls>,
 }
 
 impl Setup {
@@ -90,11 +92,12 @@ impl Setup {
         host: &str,
     ) -> Result<Setup> {
         let login = with_tls(login.clone(), certificates)?;
-        let needs_tunnel = !certificates.unchecked && certificates.files.ca.is_some();
-        let config = needs_tunnel.then(|| certificates.config()).transpose()?;
+        let tunnel =
+            || certificates.config().map(|config| Tls { config: Arc::new(config), host: host.to_owned() });
         Ok(Setup {
             login,
-            tunnel: config.map(|config| Tls { config: Arc::new(config), host: host.to_owned() }),
+            tunnel: (!certificates.unchecked && certificates.files.ca.is_some()).then(tunnel).transpose()?,
+            version_1_tunnel: (certificates.unchecked && platform::IS_UNIX).then(tunnel).transpose()?,
         })
     }
 
@@ -177,7 +180,11 @@ impl Options {
             })?
         } else {
             let tunnel = settings.tls.clone().map(|config| Tls { config, host: host.clone() });
-            Reloading::fixed(Setup { login: login.ssl_mode(MySqlSslMode::Disabled), tunnel })
+            Reloading::fixed(Setup {
+                login: login.ssl_mode(MySqlSslMode::Disabled),
+                tunnel,
+                version_1_tunnel: None,
+            })
         };
         let server = socket.map_or_else(|| format!("{host}:{port}"), str::to_owned);
         Ok(Options {
@@ -205,7 +212,7 @@ impl Options {
         Options {
             address: format!("{}:{}", login.get_host(), login.get_port()),
             host_name: None,
-            setup: Reloading::fixed(Setup { login, tunnel: None }),
+            setup: Reloading::fixed(Setup { login, tunnel: None, version_1_tunnel: None }),
             credentials: Source::Fixed(None),
             prefix: String::new(),
             timeout: DEFAULT_REQUEST_LIMIT,
@@ -276,6 +283,12 @@ impl Options {
                         Err(sqlx::Error::Io(_) | sqlx::Error::Tls(_)) => Err(first_error),
                         result => result,
                     }
+                }
+                Err(error)
+                    if setup.version_1_tunnel.is_some()
+                        && Refusal::of(&error) == Some(Refusal::CertificateVersion) =>
+                {
+                    self.connect_to_host(&login, setup.version_1_tunnel.as_ref(), password).await
                 }
                 result => result,
             }

@@ -103,9 +103,10 @@ impl Refusal {
                 "the server's certificate is self-signed",
                 "set ca=PATH in the URL to that certificate; verify=no disables all checks",
             ),
-            Refusal::CertificateVersion => {
-                ("the server's certificate uses X.509 version 1", "issue a version 3 certificate")
-            }
+            Refusal::CertificateVersion => (
+                "the server's certificate uses X.509 version 1",
+                "set ca=PATH in the URL to that certificate itself, or issue a version 3 certificate",
+            ),
             Refusal::WrongName => (
                 "the server's certificate is for another name",
                 "connect with a host name that the certificate covers, or add sslmode=verify-ca and ca=PATH",

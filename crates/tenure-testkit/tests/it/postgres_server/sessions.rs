@@ -75,3 +75,32 @@ async fn a_failed_release_frees_no_other_lock() {
     until("the client has a new session", HANG, async || holder.mutex("next").try_acquire().await.is_ok())
         .await;
 }
+
+/// Such a session cannot see its own start time in `pg_stat_activity`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_login_with_a_default_role_can_hold_session_locks() {
+    let server = with_schema().await;
+    server.spoil();
+    server.sql(
+        "create role owners;
+         create role rotating login password 'secret' in role owners;
+         alter role rotating set role owners;
+         grant usage on schema tenure to owners;
+         grant select, insert, update, delete on all tables in schema tenure to owners;
+         grant usage, select, update on all sequences in schema tenure to owners",
+    );
+    let proxy = Proxy::start(server.address(), Opaque).unwrap();
+    let url = format!("postgres://rotating:secret@{}/{}", proxy.address(), server.database());
+    let holder = connect(url + "?hold=session&connections=1&timeout=60s").await;
+    let rival = rival(&server).await;
+    let lease = hold(&holder, "held").await;
+    assert!(!is_free(&rival, "held").await);
+    assert_eq!(holder.inspect("held").await.unwrap().holders.len(), 1);
+
+    proxy.cut();
+    in_time(lease.lost()).await;
+    until("the client has a new session", HANG, async || {
+        holder.mutex("held").try_acquire().await.is_ok_and(|lease| lease.is_some())
+    })
+    .await;
+}

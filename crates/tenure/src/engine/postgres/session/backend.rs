@@ -51,7 +51,9 @@ pub(super) struct Session {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Backend {
     pub(super) pid: i32,
-    pub(super) started: i64,
+    /// This is `None` if the session's role may not see it, as when the login has a default role. `session_end` then
+    /// matches no process, and only the idle timeout ends an abandoned session.
+    pub(super) started: Option<i64>,
 }
 
 /// What an acquire request does if the lock is busy. The values are the codes that `session_claim` expects.

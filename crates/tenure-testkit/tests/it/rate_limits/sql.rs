@@ -70,6 +70,26 @@ async fn mysql_decides_names_together() {
     }
 }
 
+#[tokio::test]
+async fn mysql_opens_a_second_connection_only_for_a_row_that_stays_locked() {
+    let harness = MysqlHarness::plain();
+    let tenure = connect(with_parameter(&harness, "timeout=60s&connections=1")).await;
+    let limit = tenure.rate_limit("updated", 1, HOUR);
+    let _first = limit.try_take(1).await.unwrap();
+    let options = harness.server().superuser().database(harness.server().database());
+    let mut other = MySqlConnection::connect_with(&options).await.unwrap();
+    other.execute("begin; update tenure_rates set used = used + 1 where name = 'updated'").await.unwrap();
+
+    let proxy = harness.faults().unwrap().line();
+    let before = proxy.connections();
+    let begun = Instant::now();
+    let taking = tokio::spawn(async move { while limit.try_take(1).await.is_err() {} });
+    until("a take waits for the row", HANG, async || proxy.connections() > before).await;
+    assert!(begun.elapsed() >= SECOND / 4, "connected after {:?}", begun.elapsed());
+    other.execute("commit").await.unwrap();
+    in_time(taking).await.unwrap();
+}
+
 async fn each_name_is_granted_once(url: &str, prefix: &str) {
     let tenure = connect(url).await;
     assert_eq!([count_allowed(&tenure, prefix, 20).await, count_allowed(&tenure, prefix, 20).await], [20, 0]);

@@ -27,6 +27,9 @@ const ROW_TIMEOUT: Duration = Duration::from_secs(1);
 const MIN_ATTEMPTS: u32 = 10;
 /// The longest delay before a skipped name joins another batch. It grows by a millisecond with each attempt.
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(20);
+/// How long a client with a single connection only polls a locked row. Waiting for the row would take a second
+/// connection, which an ordinary collision does not justify.
+const ONE_CONNECTION_POLL_TIME: Duration = Duration::from_millis(250);
 
 /// The routines of a database.
 pub(crate) trait RateRoutines: Sync {
@@ -61,6 +64,8 @@ pub(crate) struct RateLimits {
     /// For the requests of rejected batches.
     singles: RateQueue<Vec<RateReply>>,
     row_waits: Semaphore,
+    /// How long a row must have been locked before its name waits for it.
+    poll_time: Duration,
     /// Limits the three kinds of call together.
     calls: RequestSlots,
     batch_routine: OptionalRoutine,
@@ -81,6 +86,7 @@ impl RateLimits {
             batches: RateQueue::new(calls, MAX_BATCH_NAMES, background),
             singles: RateQueue::new(MAX_CALLS, 1, background),
             row_waits: Semaphore::new(1),
+            poll_time: if has_one_connection { ONE_CONNECTION_POLL_TIME } else { Duration::ZERO },
             calls: RequestSlots::new(MAX_CALLS, background),
             batch_routine: OptionalRoutine::new(background),
             background: background.clone(),
@@ -106,7 +112,8 @@ impl RateLimits {
             if attempt >= MIN_ATTEMPTS && locked_for >= ROW_TIMEOUT {
                 break;
             }
-            if let Ok(_permit) = self.row_waits.try_acquire()
+            if locked_for >= self.poll_time
+                && let Ok(_permit) = self.row_waits.try_acquire()
                 && Demand::current().confirm()
                 && let Some(rows) = self.calls.run(database.wait_for_row(request)).await?
             {

@@ -151,3 +151,14 @@ async fn a_probe_session_that_expires_does_not_fail_connecting() {
     tenure::connect(format!("zk://{}/locks?timeout=60s", proxy.address())).await.unwrap();
     assert!(was_cut.load(Ordering::Relaxed));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_error_at_the_connection_limit_names_its_setting() {
+    let mut options = ZookeeperOptions::default();
+    options.extra.push("maxClientCnxns=1".to_owned());
+    let server = ZookeeperServer::start(options).unwrap();
+    // The server may still count the connection that checked whether it had started.
+    let _only_connection = wait_for("a connection", HANG, || server.raw().ok());
+    let error = tenure::connect(format!("zk://{}/locks?timeout=60s", server.address())).await.unwrap_err();
+    assert_refused(&error, ErrorKind::Unavailable, "maxClientCnxns");
+}

@@ -197,9 +197,14 @@ fn connect_error(error: std::io::Error) -> Error {
         return refusal;
     }
     match error.kind() {
-        std::io::ErrorKind::UnexpectedEof => {
-            unavailable("the server closed the connection immediately: it may have no leader yet".to_owned())
-        }
+        // The connection is reset if the server closes it after the handshake has arrived, without reading that.
+        std::io::ErrorKind::UnexpectedEof
+        | std::io::ErrorKind::ConnectionReset
+        | std::io::ErrorKind::BrokenPipe => unavailable(
+            "the server closed the connection immediately: it may have no leader yet, or this host may have \
+             reached its connection limit (maxClientCnxns)"
+                .to_owned(),
+        ),
         _ => unavailable(error.to_string()),
     }
 }

@@ -4,6 +4,7 @@ mod connections;
 mod fence;
 mod full;
 mod handoffs;
+mod idle;
 mod logins;
 mod merging;
 mod migration;

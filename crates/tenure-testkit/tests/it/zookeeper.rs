@@ -1,6 +1,7 @@
 //! The behavior that is specific to ZooKeeper: tokens, logins and the bounds of a TTL.
 
 mod current_reads;
+mod denied_deletions;
 mod deployments;
 mod entries;
 mod full_or_shared;

@@ -179,10 +179,11 @@ pub(super) fn parse_queue(children: Vec<String>, layout: Layout) -> Result<Order
     Ok(Ordered::new(entries, |entry| entry.mode))
 }
 
-/// The index of an owner's entry in a queue.
-pub(super) fn index_of(queue: &Ordered<Entry>, owner: Owner) -> Option<usize> {
-    let prefix = owner_prefix(owner);
-    queue.entries.iter().position(|entry| entry.name.starts_with(&prefix))
+/// The index of the entry at `path` in its queue. The owner would not identify it, because an earlier entry of the same
+/// owner can remain on a closed session until the server expires that.
+pub(super) fn index_of(queue: &Ordered<Entry>, path: &str) -> Option<usize> {
+    let (_, name) = path.rsplit_once('/')?;
+    queue.entries.iter().position(|entry| entry.name == name)
 }
 
 /// The data of one of Tenure's entries.
@@ -332,7 +333,7 @@ mod tests {
         // The server lists children in no particular order, and some of them may not be entries.
         let children = [2, 0, 1].map(name).into_iter().chain(["other".to_owned()]).collect();
         let queue = parse_queue(children, Layout::Lock).unwrap();
-        let found = [0, 1, 2, 3].map(|owner| index_of(&queue, Owner::from_id(owner)));
+        let found = [0, 1, 2, 3].map(|at| index_of(&queue, &format!("/locks/k/{}", name(at))));
         assert_eq!(found, [Some(0), Some(1), Some(2), None]);
     }
 }

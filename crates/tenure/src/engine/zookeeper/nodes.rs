@@ -19,7 +19,8 @@
 //! # Lock order
 //!
 //! [`Node::request_lock`] comes first, then the registry of [`Nodes`], and then the state of a [`Node`]. Only the first
-//! is held across an `await`. The request thread, the renewer and the session tasks all use these records.
+//! is held across an `await`. The request thread, the renewer and the session tasks all use these records. The
+//! states of several nodes are locked together only under the registry.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, MutexGuard};
@@ -27,7 +28,8 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use super::sessions::{EndedSession, Reservation};
+use super::client::failure::Failure;
+use super::sessions::{EndedSession, Outcome, Reservation, Session};
 use crate::base::key::{Key, Owner};
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
@@ -77,6 +79,11 @@ impl NodeState {
     fn is_owned_by(&self, session_id: i64) -> bool {
         self.session.as_ref().is_some_and(|session| session.id == session_id)
     }
+
+    /// The sessions that own the node, or may own it.
+    pub(super) fn sessions(&self) -> impl Iterator<Item = &Arc<Reservation>> {
+        self.session.iter().chain(&self.pending_session)
+    }
 }
 
 impl Node {
@@ -91,6 +98,17 @@ impl Node {
 
     fn lock(&self) -> MutexGuard<'_, NodeState> {
         self.state.lock()
+    }
+
+    /// Records that the entry holds the lock, and returns whether that was known already.
+    ///
+    /// Fails if its session has ended. The state is locked, so this cannot race with [`Nodes::close_unless_needed`].
+    pub(super) fn admit(&self) -> Outcome<bool> {
+        let mut state = self.lock();
+        if !state.holds && state.session.as_ref().is_none_or(|session| session.has_ended()) {
+            return Err(Failure::SessionEnded);
+        }
+        Ok(std::mem::replace(&mut state.holds, true))
     }
 
     /// Extends the node's validity to `ttl` after `sent`, when a request was sent that found it on `session`. The
@@ -276,6 +294,11 @@ impl Nodes {
         registered.is_some_and(|registered| registered.expires_at.is_some_and(|expiry| expiry > now))
     }
 
+    /// Returns whether the deletion of an owner's expired entry has begun.
+    pub(super) fn has_expired(&self, owner: Owner) -> bool {
+        self.lock().by_owner.get(&owner).is_some_and(|registered| registered.has_expired)
+    }
+
     pub(super) fn next_expiry(&self) -> Option<Moment> {
         self.lock().by_expiry.first().map(|(expiry, _)| *expiry)
     }
@@ -307,6 +330,24 @@ impl Nodes {
     /// Whether an owner has lost its lock with an abandoned session, and its work may not have stopped yet.
     pub(super) fn must_stay(&self, owner: Owner, now: Moment) -> bool {
         self.lock().abandoned.get(&owner).is_some_and(|until| *until > now)
+    }
+
+    /// Closes a session unless a lease may depend on it, and returns whether it did. Its waiters lose their positions.
+    pub(super) fn close_unless_needed(&self, session: &Session, now: Moment) -> bool {
+        let registry = self.lock();
+        // All states stay locked until the session is closed, so that no entry is admitted in between.
+        let states: Vec<_> =
+            registry.by_owner.values().map(|registered| (registered, registered.node.lock())).collect();
+        let is_needed = states.iter().any(|(registered, state)| {
+            // A moving waiter could be admitted through one session while the other owns its node.
+            let is_moving = state.session.is_some() && state.pending_session.is_some();
+            let may_hold = state.valid_until > now || (!registered.has_expired && (state.holds || is_moving));
+            may_hold && state.sessions().any(|used| used.id == session.id)
+        });
+        if !is_needed {
+            session.close();
+        }
+        !is_needed
     }
 
     /// Forgets the entries of a session that has ended, and sends a loss hint for each of them. An entry that may have

@@ -18,8 +18,8 @@
 //! - A node is certain to exist for [`Sessions::guaranteed_lifetime`] after a successful write on its session was sent.
 //!   A read or a ping proves nothing, because a server that is cut off from the quorum still answers those for a while.
 //! - The server executes the requests of a session in order, even across connections. No order holds between sessions.
-//! - The pool keeps every session until it ends, and each node holds a [`Reservation`] on its session. A session is
-//!   therefore never closed while a lock depends on it.
+//! - The pool keeps every session until it ends or is retired, and each node holds a [`Reservation`] on its session. A
+//!   session is therefore never dropped while a lock depends on it.
 //!
 //! # Threads and lock order
 //!
@@ -193,6 +193,11 @@ impl Sessions {
         };
         // Without the box, the state for opening a connection would dominate the size of every request's future.
         self.opening.run(Box::pin(attempt)).await
+    }
+
+    /// Removes a session from the pool, so that it gets no further nodes.
+    pub(super) fn retire(&self, session: &Session) {
+        self.lock().retain(|open| open.id != session.id);
     }
 
     /// Returns a session for requests that do not belong to a lock of this client.

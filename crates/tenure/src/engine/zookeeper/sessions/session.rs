@@ -12,6 +12,7 @@ use futures_util::future::join_all;
 use tokio::sync::{mpsc, oneshot};
 
 use super::task::{OnEnd, Request, SessionTask};
+use crate::base::unpoisoned::Mutex;
 use crate::contract::interest::Interest;
 use crate::engine::zookeeper::client::failure::{Failure, malformed_reply};
 use crate::engine::zookeeper::client::proto::{
@@ -66,7 +67,7 @@ pub(crate) type Outcome<T> = Result<T, Failure>;
 /// error and has no meaning.
 pub(crate) type Changed = oneshot::Receiver<()>;
 
-/// A session. It outlives its connections, and ends when it is dropped or the server expires it.
+/// A session. It outlives its connections, and ends when it is dropped or closed, or the server expires it.
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(crate) id: i64,
@@ -76,8 +77,9 @@ pub(crate) struct Session {
     pub(super) token_offset: OnceLock<u64>,
     /// The sum of all reservations on the session.
     reserved_bytes: Arc<AtomicUsize>,
-    /// The task closes this channel when the session ends.
-    requests: mpsc::UnboundedSender<Request>,
+    /// The task closes this channel when the session ends. It is `None` after [`close`](Session::close). No other lock
+    /// is taken under this one.
+    requests: Mutex<Option<mpsc::UnboundedSender<Request>>>,
 }
 
 impl Session {
@@ -96,11 +98,22 @@ impl Session {
         let task = SessionTask::new(connector.clone(), reserved_bytes.clone(), params, tick, receiver);
         // The task runs on the renewal runtime, so that a blocked request runtime cannot stop the pings.
         connector.background.renewals().spawn(task.run(connection, on_end));
-        Session { id, timeout, token_offset: OnceLock::new(), reserved_bytes, requests }
+        Session {
+            id,
+            timeout,
+            token_offset: OnceLock::new(),
+            reserved_bytes,
+            requests: Mutex::new(Some(requests)),
+        }
     }
 
     pub(crate) fn has_ended(&self) -> bool {
-        self.requests.is_closed()
+        self.requests.lock().as_ref().is_none_or(mpsc::UnboundedSender::is_closed)
+    }
+
+    /// Ends the session as if it had been dropped, which deletes all its nodes.
+    pub(crate) fn close(&self) {
+        *self.requests.lock() = None;
     }
 
     pub(super) fn reserved_bytes(&self) -> usize {
@@ -109,14 +122,10 @@ impl Session {
 
     async fn request(&self, step: Step, watcher: Option<oneshot::Sender<()>>) -> Outcome<StepResult> {
         let (reply_to, reply) = oneshot::channel();
+        let request =
+            Request { step, watcher, result: StepResult::default(), reply_to, interest: Interest::current() };
         // If the task has ended, the request is dropped, which closes the reply channel.
-        let _ = self.requests.send(Request {
-            step,
-            watcher,
-            result: StepResult::default(),
-            reply_to,
-            interest: Interest::current(),
-        });
+        let _ = self.requests.lock().as_ref().ok_or(Failure::SessionEnded)?.send(request);
         reply.await.unwrap_or(Err(Failure::SessionEnded))
     }
 

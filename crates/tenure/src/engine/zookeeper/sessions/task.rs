@@ -6,10 +6,10 @@
 //! | state | new requests | event | next state |
 //! | --- | --- | --- | --- |
 //! | connected | are sent | the connection fails, or a [probe](super::probe) overtakes its overdue reply | reconnecting |
-//! | | | the handle is dropped, or the server denies access | ended |
+//! | | | the handle is dropped or closed, or the server denies access | ended |
 //! | reconnecting | are queued until they time out | the session is resumed | connected |
 //! | | | the session has nodes, and is resumed with a shorter timeout | abandoned |
-//! | | | it is shortened without nodes, has expired, or its handle is dropped | ended |
+//! | | | it is shortened without nodes, has expired, or its handle is dropped or closed | ended |
 //! | abandoned | fail | the validity of its locks ends, or the connection fails | ended |
 //! | ended | fail | | |
 //!
@@ -297,6 +297,7 @@ impl SessionTask {
                             writer.flush().await
                         };
                         let _ = tokio::time::timeout(CLOSE_TIMEOUT, send_close).await;
+                        self.fail_in_flight(&connection_lost("the client closed the session"));
                         return Ok(());
                     };
                     self.accept(request);

@@ -96,7 +96,7 @@ impl Store {
             Err(error) => return Err(self.undo(node, error).await),
         };
         loop {
-            let index = match admit(&queue, request) {
+            let index = match admit(&queue, request, node) {
                 Ok(Admission::Waits { index }) => index,
                 Ok(Admission::Holds) => return Ok(Answer::Granted(self.record_grant(node, &session, sent))),
                 Err(error) => return Err(self.undo(node, error).await),
@@ -186,12 +186,9 @@ impl Store {
         }
     }
 
-    /// Records that a new entry holds the lock.
+    /// Starts the validity of a new entry that holds the lock.
     fn record_grant(&self, node: &Node, session: &Reservation, sent: Moment) -> Grant {
-        let grant = node.update(|state| {
-            state.holds = true;
-            Grant { raw: state.raw_token, term: state.ttl, made: true }
-        });
+        let grant = node.update(|state| Grant { raw: state.raw_token, term: state.ttl, made: true });
         // The session was chosen for this TTL, and no move can have begun yet.
         node.extend_validity(session, sent, grant.term);
         self.nodes.postpone_expiry(node, self.now() + grant.term);
@@ -210,10 +207,10 @@ impl Store {
             return Ok(None);
         }
         let session = match state.session {
-            Some(session) if state.raw_token > 0 => session,
+            Some(session) if state.raw_token > 0 && !self.nodes.has_expired(node.owner) => session,
             _ => {
-                // The earlier request failed before its token was known. If it created an entry, that would stay as
-                // long as its session, and the owner would be granted the lock in that entry's position.
+                // The entry has expired, or its request failed before the token was known. It would stay as long as
+                // its session, and the owner would be granted the lock in its position.
                 self.delete_node(node).await.map_err(Error::maybe)?;
                 return Ok(None);
             }
@@ -252,9 +249,10 @@ enum Admission {
     Waits { index: usize },
 }
 
-/// Finds a new entry in its queue. Fails if the entry is missing, its mode conflicts, or the queue is full.
-fn admit(queue: &Ordered<Entry>, request: &AcquireRequest) -> Result<Admission> {
-    let Some(index) = entry::index_of(queue, request.owner) else {
+/// Finds a new entry in its queue, and records whether it holds the lock. Fails if the entry is missing, its mode
+/// conflicts, the queue is full, or its session has ended.
+fn admit(queue: &Ordered<Entry>, request: &AcquireRequest, node: &Node) -> Result<Admission> {
+    let Some(index) = node.update(|state| entry::index_of(queue, &state.path)) else {
         let what = "the lock entry was deleted as soon as it was created";
         return Err(Error::new(ErrorKind::Unavailable, what).inconclusive());
     };
@@ -266,7 +264,10 @@ fn admit(queue: &Ordered<Entry>, request: &AcquireRequest) -> Result<Admission> 
         }
         Position::Waits(_) => Ok(Admission::Waits { index }),
         // The position cannot be `Gone`, because the entry has an index.
-        Position::Holds | Position::Gone => Ok(Admission::Holds),
+        Position::Holds | Position::Gone => {
+            node.admit()?;
+            Ok(Admission::Holds)
+        }
     }
 }
 

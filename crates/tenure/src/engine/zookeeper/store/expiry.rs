@@ -2,15 +2,21 @@
 //!
 //! A session keeps its nodes alive whether or not they are renewed, so the client enforces each entry's TTL itself. The
 //! session timeout matters only if the client fails.
+//!
+//! If the server denies a deletion, only the end of the session can remove the entry. The session then gets no further
+//! entries, and is closed as soon as none of its leases is valid.
 
-use std::sync::Weak;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 
 use super::{LOG_TARGET, Store};
 use crate::base::background::{Background, log_off_renewal_thread};
+use crate::base::error::ErrorKind;
 use crate::engine::zookeeper::nodes::Node;
+use crate::engine::zookeeper::sessions::{Reservation, Session};
 
 /// The longest interval between two checks for expired entries.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,21 +35,41 @@ impl Store {
         }
         let _expiring = self.expiring.lock().await;
         let expired = self.nodes.take_expired(self.now());
-        join_all(expired.iter().map(|node| self.delete_expired_node(node))).await;
+        let denied = join_all(expired.iter().map(|node| self.delete_expired_node(node))).await;
+        let by_id: BTreeMap<_, _> = denied.iter().flatten().map(|session| (session.id, session)).collect();
+        for session in by_id.into_values() {
+            self.give_up_session(session);
+        }
     }
 
-    /// Deletes an expired entry, or schedules a retry.
-    async fn delete_expired_node(&self, node: &Node) {
+    /// Deletes an expired entry, or schedules a retry. If the deletion was denied, returns the entry's sessions.
+    async fn delete_expired_node(&self, node: &Node) -> Vec<Arc<Reservation>> {
         let _guard = node.request_lock.lock().await;
         if !self.nodes.is_current(node) {
-            return;
+            return Vec::new();
         }
-        if let Err(error) = self.delete_node(node).await {
-            let key = node.key.clone();
-            log_off_renewal_thread(move || {
-                tracing::debug!(target: LOG_TARGET, %key, %error, "failed to delete an expired lock entry");
+        let Err(error) = self.delete_node(node).await else { return Vec::new() };
+        let is_denied = error.kind() == ErrorKind::Denied;
+        let key = node.key.clone();
+        log_off_renewal_thread(move || {
+            tracing::debug!(target: LOG_TARGET, %key, %error, "failed to delete an expired lock entry");
+        });
+        self.nodes.retry_expiry(node, self.now() + RETRY_DELAY);
+        if is_denied { node.state().sessions().cloned().collect() } else { Vec::new() }
+    }
+
+    /// Retires a session that may not delete an expired entry, and closes it if no lease depends on it. Otherwise the
+    /// next denied retry calls this again.
+    fn give_up_session(&self, session: &Session) {
+        self.sessions.retire(session);
+        if self.nodes.close_unless_needed(session, self.now()) {
+            log_off_renewal_thread(|| {
+                tracing::warn!(
+                    target: LOG_TARGET,
+                    "closed a session to remove an expired lock entry, because ZooKeeper denied its deletion; \
+                     check the login and its permissions"
+                );
             });
-            self.nodes.retry_expiry(node, self.now() + RETRY_DELAY);
         }
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::future::{join_all, select_all};
 
 use super::Store;
-use crate::base::error::Result;
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::time::{pushed_term, refresh_interval};
 use crate::contract::{Busy, Grant, Wake, Woken};
 use crate::engine::zookeeper::client::proto::{Read, ReadResult, code};
@@ -84,14 +84,20 @@ impl Store {
         let directory = self.options().names.directory(&node.key);
         loop {
             let queue = self.read_queue(&session, &directory).await?;
-            let Some(index) = entry::index_of(&queue, node.owner) else { return Ok(Status::Gone) };
-            // If the record has been forgotten, the entry that was found is a newer one with another token.
+            let Some(index) = entry::index_of(&queue, &state.path) else { return Ok(Status::Gone) };
+            // If the record has been forgotten, the entry that was found is about to be deleted.
             if !self.nodes.is_current(node) {
                 return Ok(Status::Gone);
             }
             queue.check_mode(node.mode, Some(index))?;
             if queue.position(Some(index)) == Position::Holds {
-                let already_held = node.update(|state| std::mem::replace(&mut state.holds, true));
+                // The session may be closed at any time to remove an expired entry, so no lease may begin on one.
+                if !state.holds && self.nodes.has_expired(node.owner) {
+                    return Err(
+                        Error::new(ErrorKind::Unavailable, "the queue entry has expired").inconclusive()
+                    );
+                }
+                let already_held = node.admit()?;
                 if !already_held {
                     self.nodes.postpone_expiry(node, self.now() + pushed_term(state.ttl));
                 }

@@ -376,7 +376,10 @@ fn limits_row(known: &Known) -> Vec<String> {
     };
     let end = match guarantees.ends {
         Ends::Term => "with its TTL",
-        Ends::Connection => "with its connection or its TTL",
+        Ends::Connection => {
+            "with its connection, or [2 s after the longest TTL](../engines/postgres.md#session-locks) that \
+             its session has used"
+        }
         Ends::Process => "with its process, or with its TTL if it was never renewed",
         other => panic!("the page needs a description of {other:?}"),
     };

@@ -6,6 +6,7 @@ mod doctor;
 #[path = "../support/examined.rs"]
 mod examined;
 mod examples;
+mod how_locks_work;
 mod recipes;
 #[path = "../../../tenure-testkit/tests/support/releases.rs"]
 mod releases;

@@ -2,7 +2,8 @@
 //! the stale write is rejected.
 //!
 //! ```text
-//! cargo run --example fenced_write --all-features -- [ENGINE-URL]
+//! cargo example fenced_write --features sql
+//! cargo example fenced_write --features sql,tenure/redis-plain -- redis://127.0.0.1:6379
 //! ```
 //!
 //! The lock is in the store that the URL names (`memory:` by default). The account is in a SQLite database.

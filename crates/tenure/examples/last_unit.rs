@@ -1,7 +1,10 @@
 //! Five buyers compete for the last unit in stock. Each one reads the stock, checks it and writes it back in separate
 //! steps. The lock makes those steps atomic.
 //!
-//! `cargo run -p tenure --features redis --example last_unit -- redis://127.0.0.1:6379`
+//! ```text
+//! cargo example last_unit
+//! cargo example last_unit --features tenure/redis-plain -- redis://127.0.0.1:6379
+//! ```
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};

@@ -1,7 +1,10 @@
 //! A service that processes each order under a lock. It waits up to 10 s for the lock, and releases it whether or not
 //! the work succeeds.
 //!
-//! `cargo run -p tenure --features redis --example order_service -- redis://127.0.0.1:6379`
+//! ```text
+//! cargo example order_service
+//! cargo example order_service --features tenure/redis-plain -- redis://127.0.0.1:6379
+//! ```
 
 use std::time::Duration;
 

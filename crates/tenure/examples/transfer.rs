@@ -1,7 +1,8 @@
 //! Transfers money between accounts while the workers are killed and paused. The total never changes.
 //!
 //! ```text
-//! cargo run --example transfer --all-features -- [LOCK-URL] [DATABASE-URL] [TRANSFERS]
+//! cargo example transfer --features sql
+//! cargo example transfer --features sql,tenure/redis-plain -- [LOCK-URL] [DATABASE-URL] [TRANSFERS]
 //! ```
 //!
 //! The database is SQLite or PostgreSQL. By default, the locks and the accounts are in SQLite files in the temporary

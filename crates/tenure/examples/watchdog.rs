@@ -1,7 +1,10 @@
 //! Work that takes longer than the TTL. The client renews the lease while the work runs, and cancels the work when it
 //! finds that the lease is lost.
 //!
-//! `cargo run -p tenure --features redis --example watchdog -- redis://127.0.0.1:6379`
+//! ```text
+//! cargo example watchdog
+//! cargo example watchdog --features tenure/redis-plain -- redis://127.0.0.1:6379
+//! ```
 
 use std::time::Duration;
 

@@ -120,6 +120,13 @@ fi
 
 test=(scripts/ram-disk.sh "${test[@]}")
 begun=$SECONDS passed=yes
+# This test gives its database 600 ms for each transaction. Among two dozen other tests, a slow machine can miss that
+# for a whole minute, so a complete run leaves it for last.
+sale_search=search::every_answer_of_two_nodes_is_true_under_random_faults
+postponed=()
+if [ ${#suite_arguments[@]} -gt 0 ] && [ $# -eq 0 ]; then
+    postponed=(-- --skip "$sale_search")
+fi
 if [ ${#suite_arguments[@]} -gt 0 ]; then
     # Two jobs run the test programs, because each program ends with a few tests that only wait. Both jobs walk through
     # all programs, and the runner executes a program only in the job that first creates its marker folder.
@@ -132,15 +139,18 @@ if [ ${#suite_arguments[@]} -gt 0 ]; then
         trap - INT
         failed=0
         "${test[@]}" "${suite_arguments[@]}" "$@" || failed=1
-        "${test[@]}" "${cargo_arguments[@]}" "$@" && exit $failed
+        "${test[@]}" "${cargo_arguments[@]}" "$@" "${postponed[@]}" && exit $failed
     ) </dev/null >"$log.background" 2>&1 &
     # Doctests run first, because they compile on a single core and would otherwise leave the others idle at the end.
     "${test[@]}" --workspace --doc "$@" </dev/null 2>&1 | tee -a "$log" || passed=no
 fi
-"${test[@]}" "${cargo_arguments[@]}" "$@" </dev/null 2>&1 | tee -a "$log" || passed=no
+"${test[@]}" "${cargo_arguments[@]}" "$@" "${postponed[@]}" </dev/null 2>&1 | tee -a "$log" || passed=no
 if [ ${#suite_arguments[@]} -gt 0 ]; then
     wait $! || passed=no
     tee -a "$log" <"$log.background"
+fi
+if [ ${#postponed[@]} -gt 0 ]; then
+    "${test[@]}" --workspace --test it_sale -- --exact "$sale_search" </dev/null 2>&1 | tee -a "$log" || passed=no
 fi
 check_results "$log" || passed=no
 say "packages ${packages} s, building ${building} s, tests $((SECONDS - begun)) s"

@@ -20,9 +20,11 @@ pub(crate) struct Epoch {
 }
 
 /// The result of [`Books::open_epoch`].
+#[derive(Clone, Copy)]
 pub(crate) struct NewEpoch {
     pub(crate) number: i64,
-    pub(crate) is_first: bool,
+    /// The epoch that this one has ended, if the sale had one.
+    pub(crate) previous: Option<i64>,
 }
 
 impl Books {
@@ -83,7 +85,7 @@ impl Books {
                 .execute(&mut *tx)
                 .await?;
             tx.commit().await?;
-            Ok(NewEpoch { number, is_first: previous.is_none() })
+            Ok(NewEpoch { number, previous })
         })
         .await
     }

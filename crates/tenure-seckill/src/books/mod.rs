@@ -43,7 +43,7 @@ use sqlx::{Any, AnyPool, Decode, Row, Type};
 
 pub use self::audit::{Finding, Totals};
 use self::endpoints::Endpoints;
-pub(crate) use self::epochs::Epoch;
+pub(crate) use self::epochs::{Epoch, NewEpoch};
 pub use self::error::BooksError;
 pub(crate) use self::events::Event;
 pub use self::figures::{Figures, Item};

@@ -15,13 +15,14 @@ mod redis;
 mod state;
 
 use std::collections::{BTreeMap, HashSet};
+use std::time::Duration;
 
 use async_trait::async_trait;
 
 pub use self::memory::MemoryCache;
 pub use self::redis::RedisCache;
 #[doc(hidden)]
-pub use self::state::{Contents, LeaseRequest, RejectionLease};
+pub use self::state::{Contents, LeaseRequest, LoadLock, RejectionLease};
 pub use self::state::{Correction, Decision, Known, Open, Reservation, Snapshot, Stock, Taken};
 use crate::books::{Books, BooksError, ShopId, Truth};
 use crate::sale::{Line, Name, Order, Sale, Wish};
@@ -102,6 +103,18 @@ pub trait Cache: Send + Sync {
     #[doc(hidden)]
     fn has_epochs(&self) -> bool {
         false
+    }
+
+    /// Locks the replacement of the epoch `outdated`, until a new one is installed or `ttl` has passed.
+    #[doc(hidden)]
+    async fn lock_load(&self, _sale: &Name, _outdated: i64, _ttl: Duration) -> Result<LoadLock, CacheError> {
+        Ok(LoadLock::Acquired)
+    }
+
+    /// Releases the lock of a load that has failed.
+    #[doc(hidden)]
+    async fn unlock_load(&self, _sale: &Name) -> Result<(), CacheError> {
+        Ok(())
     }
 
     /// Whether the latest request for a reservation got no reply at all. The fault may then be this node's alone.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::books::{Tally, Truth};
+use crate::books::{NewEpoch, Tally, Truth};
 use crate::sale::{Line, Name, Sale, Shortage, Wish};
 
 /// The outcome of [`Cache::take`](super::Cache::take).
@@ -185,9 +185,20 @@ pub struct Contents {
     /// The buyers who have any order.
     pub(crate) customers: Vec<String>,
     /// The epoch that was opened before the other fields were read, if one was.
-    pub(crate) epoch: Option<i64>,
+    pub(crate) epoch: Option<NewEpoch>,
     /// For how long the orders must wait if the cache did not know the sale.
     pub(crate) hold: Duration,
+}
+
+/// The answer to a node that wants to give the cache a new epoch.
+#[doc(hidden)]
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum LoadLock {
+    Acquired,
+    /// Another load is in progress.
+    Busy,
+    /// Another load has already brought a newer epoch.
+    Needless,
 }
 
 /// A node's request to reject orders by itself.

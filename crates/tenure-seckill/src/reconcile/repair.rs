@@ -16,7 +16,7 @@ use crate::books::Items;
 use crate::cache::{self, Cache, Correction, Known, Open, Reservation, Snapshot, Stock};
 use crate::millis;
 use crate::sale::{Name, Sale};
-use crate::service::{MIN_LOAD_ALLOWANCE, Service};
+use crate::service::{LoadReason, MIN_LOAD_ALLOWANCE, Service};
 
 /// The most reservations that are ended together, with one entry in the ledger.
 const RESERVATIONS_PER_STEP: usize = 500;
@@ -62,7 +62,7 @@ impl SaleRepair<'_> {
                 return Ok(None);
             }
             if self.cache.filled(id).await?.is_none() {
-                self.reload(None).await?;
+                self.rebuild(None).await?;
             }
             return Ok(None);
         };
@@ -74,7 +74,7 @@ impl SaleRepair<'_> {
             && self.should_replace_epoch(Some(epoch)).await?
         {
             // One stuck item prevents a new epoch, but must not keep the other items' reservations from ending.
-            if let Err(error) = self.reload(None).await {
+            if let Err(error) = self.rebuild(Some(epoch)).await {
                 tracing::warn!(%error, sale = %id, "the cache could not get a new epoch");
             }
             let Some(after) = self.cache.snapshot(id).await? else { return Ok(None) };
@@ -192,18 +192,24 @@ impl SaleRepair<'_> {
             // Nodes of version 0.1.0 do not record the buyers whose orders they end.
             self.service.load_former_buyers(self.cache, id).await?;
         }
-        if agrees { Ok(()) } else { self.reload(Some(known)).await }
+        if agrees { Ok(()) } else { self.replace_counts(known).await }
     }
 
-    /// Loads the sale from the database, unless the cache has changed since `known` was read.
-    async fn reload(&self, known: Option<Known>) -> Result<(), RepairError> {
-        let changes = known.as_ref().map(|known| known.changes);
-        let Some(truth) = self.service.load_cache(self.cache, &self.sale.id, changes).await? else {
-            return Ok(());
-        };
-        let kind = if known.is_some() { "ADJUST" } else { "REBUILD" };
-        let before = known.map(|known| known.available).unwrap_or_default();
-        self.record_new_counts(kind, &before, &truth.available).await
+    /// Loads the counts from the database, unless the cache has changed since `known` was read.
+    async fn replace_counts(&self, known: Known) -> Result<(), RepairError> {
+        let reason = LoadReason::WrongCounts { changes: known.changes };
+        match self.service.load_cache(self.cache, &self.sale.id, reason).await? {
+            Some(truth) => self.record_new_counts("ADJUST", &known.available, &truth.available).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Gives the cache a newer epoch than `epoch`, and the sale if it lacks that.
+    async fn rebuild(&self, epoch: Option<i64>) -> Result<(), RepairError> {
+        match self.service.load_cache(self.cache, &self.sale.id, LoadReason::MissedOrders { epoch }).await? {
+            Some(truth) => self.record_new_counts("REBUILD", &BTreeMap::new(), &truth.available).await,
+            None => Ok(()),
+        }
     }
 
     async fn correct_idle_items(&self, snapshot: &Snapshot) -> Result<(), RepairError> {

@@ -1,23 +1,12 @@
 //! Repeats changes of the database in the cache. The reconciler makes up for any that fail.
 
-use std::time::{Duration, Instant};
-
-use super::epoch::MAX_LEASE;
 use super::{Refusal, Service};
-use crate::books::{BooksError, Truth};
-use crate::cache::{Cache, CacheError, Contents, FORMER_BUYERS_PER_CALL};
-use crate::reconcile::RepairError;
+use crate::books::BooksError;
+use crate::cache::{Cache, CacheError, FORMER_BUYERS_PER_CALL};
 use crate::sale::{Line, Name, Order};
 
 /// How often the hours are copied while the cache keeps changing.
 const MAX_HOURS_ATTEMPTS: u32 = 5;
-
-/// The store because of which the cache gave no decision.
-#[derive(Clone, Copy)]
-pub(super) enum FailedStore {
-    Cache,
-    Database,
-}
 
 /// The database has the truth, so a failed update of the cache fails no request.
 pub(super) fn log_cache_failure(result: Result<(), CacheError>) {
@@ -115,74 +104,6 @@ impl Service {
         }
         self.clear_flags(id);
         Ok(())
-    }
-
-    /// Loads a sale from the database, as [`Cache::load`] does. Returns what was loaded, if anything was.
-    ///
-    /// Without `changes`, the cache may have missed orders, so it also gets a new epoch.
-    pub(crate) async fn load_cache(
-        &self,
-        cache: &dyn Cache,
-        id: &Name,
-        changes: Option<i64>,
-    ) -> Result<Option<Truth>, RepairError> {
-        let books = self.books();
-        let offer = self.0.catalog.peek(id);
-        let start = Instant::now();
-        let mut epoch = None;
-        let mut hold = Duration::ZERO;
-        if changes.is_none() && cache.has_epochs() {
-            // If this load fails and the cache lacks the sale, the reconciler repeats it.
-            self.seen_epochs().record(id, 0);
-            let new = books.open_epoch(id).await?;
-            epoch = Some(new.number);
-            self.seen_epochs().record(id, new.number);
-            if !new.is_first {
-                hold = MAX_LEASE;
-            }
-            if let Some(offer) = &offer {
-                offer.runtime.epoch.invalidate();
-            }
-        } else if changes.is_none() {
-            // A write of this node's previous process may still be in flight.
-            books.raise_barrier(id, None).await?;
-        }
-        let truth = books.truth(id).await?;
-        // These are read after the live orders, so they include every order that has ended or was revived in between.
-        let customers = books.customers(id).await?;
-        let contents = Contents { sale: books.sale(id).await?, truth, customers, epoch, hold };
-        let is_replaced = cache.install(&contents, changes).await?;
-        if let Some(offer) = offer.filter(|_| epoch.is_some()) {
-            offer.runtime.epoch.record_load(start.elapsed());
-        }
-        if !is_replaced {
-            return Ok(None);
-        }
-        // A change of the hours has had no effect on a cache that did not know the sale yet.
-        if books.sale(id).await? != contents.sale {
-            self.copy_hours(cache, id).await?;
-        }
-        Ok(Some(contents.truth))
-    }
-
-    /// Like [`load_cache`](Service::load_cache), but logs a failure and returns only the store that has caused it.
-    pub(super) async fn load_cache_or_log(
-        &self,
-        cache: &dyn Cache,
-        sale: &Name,
-        changes: Option<i64>,
-    ) -> Result<(), FailedStore> {
-        match self.load_cache(cache, sale, changes).await {
-            Ok(_) | Err(RepairError::Books(BooksError::Unknown)) => Ok(()),
-            Err(error) => {
-                tracing::warn!(%error, %sale, "the sale could not be loaded into the cache");
-                Err(if matches!(error, RepairError::Cache(_)) {
-                    FailedStore::Cache
-                } else {
-                    FailedStore::Database
-                })
-            }
-        }
     }
 
     pub(crate) async fn load_former_buyers(&self, cache: &dyn Cache, sale: &Name) -> Result<(), BooksError> {

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use foldhash::fast::RandomState;
 
 use super::activity::{Activity, ActivityReport};
-use super::cache_updates::FailedStore;
+use super::cache_load::FailedStore;
 use super::epoch::EpochView;
 use super::flags::Flags;
 use super::intake::Intake;

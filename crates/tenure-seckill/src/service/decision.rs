@@ -10,7 +10,8 @@ use metrics::counter;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::cache_health::Reach;
-use super::cache_updates::{FailedStore, log_cache_failure};
+use super::cache_load::{FailedStore, LoadReason};
+use super::cache_updates::log_cache_failure;
 use super::catalog::Offer;
 use super::epoch::{Bypass, MAX_LEASE, Standing};
 use super::intake::Precedence;
@@ -165,7 +166,7 @@ impl Attempt<'_> {
         if !decision.needs_load() {
             return Ok(decision);
         }
-        Box::pin(self.load_cache(asked)).await?;
+        Box::pin(self.load_cache(decision.epoch, asked)).await?;
         self.reserve().await
     }
 
@@ -181,13 +182,14 @@ impl Attempt<'_> {
         Ok(decision)
     }
 
-    /// Gives the cache the sale and a new epoch, unless another request has tried that since `asked`.
-    async fn load_cache(&self, asked: Instant) -> Result<(), FailedStore> {
+    /// Gives the cache the sale and a newer epoch than `epoch`, unless another request has tried that since `asked`.
+    async fn load_cache(&self, epoch: Option<i64>, asked: Instant) -> Result<(), FailedStore> {
         let mut last_load = self.offer.runtime.last_cache_load.lock().await;
         if let Some((_, result)) = last_load.filter(|(ended, _)| *ended >= asked) {
             return result;
         }
-        let result = self.service.load_cache_or_log(self.cache, &self.wish.sale, None).await;
+        let reason = LoadReason::MissedOrders { epoch };
+        let result = self.service.load_cache_or_log(self.cache, &self.wish.sale, reason).await;
         *last_load = Some((Instant::now(), result));
         result
     }
@@ -205,7 +207,7 @@ impl Attempt<'_> {
             && Box::pin(service.is_left_behind(offer, epoch)).await
         {
             // After a failure, the buyer's retry tries again.
-            let _ = Box::pin(self.load_cache(asked)).await;
+            let _ = Box::pin(self.load_cache(Some(epoch), asked)).await;
         }
         outcome
     }
@@ -233,8 +235,8 @@ impl Attempt<'_> {
         Step::Poll
     }
 
-    async fn renew_epoch(&mut self, outdated: Instant) -> Step {
-        match self.load_cache(outdated).await {
+    async fn renew_epoch(&mut self, epoch: i64, outdated: Instant) -> Step {
+        match self.load_cache(Some(epoch), outdated).await {
             Ok(()) => return Step::Poll,
             Err(FailedStore::Cache) => self.service.record_cache_failure(),
             Err(FailedStore::Database) => {}
@@ -259,7 +261,7 @@ impl Attempt<'_> {
                     return Step::Answer(Box::pin(order).await);
                 }
                 Ok(Standing::Loading) => return Step::Poll,
-                Ok(Standing::Outdated) => return Box::pin(self.renew_epoch(decided)).await,
+                Ok(Standing::Outdated) => return Box::pin(self.renew_epoch(epoch, decided)).await,
                 Err(refusal) => return Step::Answer(Err(Layer::Database.rejects(refusal))),
             }
         }

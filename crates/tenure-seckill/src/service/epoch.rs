@@ -164,9 +164,11 @@ impl Service {
 
     /// Whether a cache in the epoch `cached` needs a new one.
     pub(crate) fn is_outdated(&self, sale: &Name, cached: i64, stored: Option<Epoch>) -> bool {
-        let offer = self.0.catalog.peek(sale);
-        let allowance = offer.map_or(MIN_LOAD_ALLOWANCE, |offer| offer.runtime.epoch.load_allowance());
-        Standing::of(cached, stored, Instant::now(), allowance) == Standing::Outdated
+        Standing::of(cached, stored, Instant::now(), self.load_allowance(sale)) == Standing::Outdated
+    }
+
+    pub(super) fn load_allowance(&self, sale: &Name) -> Duration {
+        self.0.catalog.peek(sale).map_or(MIN_LOAD_ALLOWANCE, |offer| offer.runtime.epoch.load_allowance())
     }
 
     /// Waits until an order may be written without a reservation. Returns the epoch for that write.

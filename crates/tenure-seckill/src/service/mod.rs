@@ -7,6 +7,7 @@
 
 mod activity;
 mod cache_health;
+mod cache_load;
 mod cache_updates;
 mod catalog;
 mod database;
@@ -37,6 +38,7 @@ use tokio_util::task::TaskTracker;
 
 pub(crate) use self::activity::ActivityReport;
 use self::cache_health::CacheHealth;
+pub(crate) use self::cache_load::LoadReason;
 use self::catalog::Catalog;
 use self::database::DatabaseQueues;
 pub(crate) use self::epoch::MIN_LOAD_ALLOWANCE;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::cache_updates::log_cache_failure;
 use super::catalog::USABLE;
-use super::{Refusal, Service};
+use super::{LoadReason, Refusal, Service};
 use crate::books::{Finding, Restock, RestockError, Totals};
 use crate::cache;
 use crate::sale::{Basket, MAX_ITEMS, Name, Sale, Terms};
@@ -32,9 +32,14 @@ impl Service {
             // Anything in the cache belongs to an earlier sale of the same name.
             log_cache_failure(cache.forget(&sale.id).await);
             // A cache that cannot forget is overwritten, unless a purchase is in flight.
-            let stale = cache.known(&sale.id).await.ok().flatten().filter(|known| known.open.is_empty());
+            let reason = match cache.snapshot(&sale.id).await.ok().flatten() {
+                Some(stale) if stale.reservations.is_empty() => {
+                    LoadReason::WrongCounts { changes: stale.stock.changes }
+                }
+                stale => LoadReason::MissedOrders { epoch: stale.and_then(|stale| stale.stock.epoch) },
+            };
             // After a failure, the first order or the reconciler loads the sale.
-            let _ = self.load_cache_or_log(cache, &sale.id, stale.map(|known| known.changes)).await;
+            let _ = self.load_cache_or_log(cache, &sale.id, reason).await;
         }
         Ok(true)
     }

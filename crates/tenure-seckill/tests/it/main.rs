@@ -20,6 +20,7 @@ mod isolation;
 mod late_writes;
 mod locked_rows;
 mod migration;
+mod new_epochs;
 mod openapi;
 mod permanent_errors;
 mod pipelining;

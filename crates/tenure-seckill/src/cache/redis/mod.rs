@@ -16,8 +16,8 @@ use self::batches::{Action, Batches};
 use self::connection::Connection;
 use self::keys::SaleKeys;
 use super::{
-    Cache, CacheError, Contents, Correction, Decision, KeyCheck, Known, LeaseRequest, Open, RejectionLease,
-    Reservation, Snapshot, Stock, Taken,
+    Cache, CacheError, Contents, Correction, Decision, KeyCheck, Known, LeaseRequest, LoadLock, Open,
+    RejectionLease, Reservation, Snapshot, Stock, Taken,
 };
 use crate::books::{ShopId, Truth};
 use crate::sale::{Line, Name, Order, Sale, Wish};
@@ -37,6 +37,8 @@ static FINISH: LazyLock<Script> = script!(include_str!("finish.lua"));
 static ADD: LazyLock<Script> = script!(include_str!("add.lua"));
 static ADD_FORMER: LazyLock<Script> = script!(include_str!("add_former.lua"));
 static LOAD: LazyLock<Script> = script!(include_str!("load.lua"));
+static LOCK_LOAD: LazyLock<Script> = script!(include_str!("lock_load.lua"));
+static UNLOCK_LOAD: LazyLock<Script> = script!("return redis.call('HDEL', counts, '#loading')");
 static LEASE: LazyLock<Script> = script!(include_str!("lease.lua"));
 static CORRECT: LazyLock<Script> = script!(include_str!("correct.lua"));
 static SET_HOURS: LazyLock<Script> = script!(include_str!("set_hours.lua"));
@@ -219,6 +221,20 @@ impl Cache for RedisCache {
         true
     }
 
+    async fn lock_load(&self, sale: &Name, outdated: i64, ttl: Duration) -> Result<LoadLock, CacheError> {
+        let mut call = self.call(&LOCK_LOAD, sale);
+        call.arg(outdated).arg(millis(ttl));
+        Ok(match self.0.connection.invoke::<String>(&call).await?.as_str() {
+            "needless" => LoadLock::Needless,
+            "busy" => LoadLock::Busy,
+            _ => LoadLock::Acquired,
+        })
+    }
+
+    async fn unlock_load(&self, sale: &Name) -> Result<(), CacheError> {
+        self.run(&self.call(&UNLOCK_LOAD, sale)).await.map(drop)
+    }
+
     fn has_lost_a_reply(&self) -> bool {
         self.0.batches.has_lost_a_reply.load(Ordering::Relaxed)
     }
@@ -333,7 +349,7 @@ impl Cache for RedisCache {
         let mut call = self.call(&LOAD, &sale.id);
         call.arg(number_or_nothing(changes))
             .arg(retention(sale))
-            .arg(number_or_nothing(*epoch))
+            .arg(number_or_nothing(epoch.map(|epoch| epoch.number)))
             .arg(millis(*hold));
         call.arg((truth.available.len() + 2) * 2);
         call.arg("#opens").arg(sale.opens_at).arg("#closes").arg(sale.closes_at);

@@ -1,0 +1,146 @@
+//! Loads a sale from the database into the cache.
+//!
+//! Each new epoch rejects the writes of the previous one. Nodes that all find the cache empty therefore take a *load
+//! lock* in it, so that one of them opens an epoch and the others use it. Safety does not depend on that lock, so a
+//! node that has waited for too long loads without it.
+
+use std::time::{Duration, Instant};
+
+use tokio::time::sleep;
+
+use super::Service;
+use super::cache_updates::log_cache_failure;
+use super::epoch::MAX_LEASE;
+use crate::books::{BooksError, NewEpoch, Truth};
+use crate::cache::{Cache, CacheError, Contents, LoadLock};
+use crate::reconcile::RepairError;
+use crate::sale::Name;
+
+/// The buyers of the node that loads can overtake those of a waiting node by this long.
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Why a sale is loaded.
+#[derive(Clone, Copy)]
+pub(crate) enum LoadReason {
+    /// The cache knows all buyers, but its counts are wrong. They are replaced if its change count is still this one.
+    WrongCounts { changes: i64 },
+    /// The cache may have missed orders, so it needs a newer epoch than this one, which is `None` if it lacks the sale.
+    MissedOrders { epoch: Option<i64> },
+}
+
+/// The store because of which the cache gave no decision.
+#[derive(Clone, Copy)]
+pub(super) enum FailedStore {
+    Cache,
+    Database,
+}
+
+impl Service {
+    /// Loads a sale from the database, as [`Cache::load`] does. Returns what was loaded, if this call has replaced the
+    /// counts.
+    pub(crate) async fn load_cache(
+        &self,
+        cache: &dyn Cache,
+        id: &Name,
+        reason: LoadReason,
+    ) -> Result<Option<Truth>, RepairError> {
+        match reason {
+            LoadReason::WrongCounts { changes } => self.install(cache, id, Some(changes), None).await,
+            LoadReason::MissedOrders { epoch } if cache.has_epochs() => {
+                // If this load fails and the cache lacks the sale, the reconciler repeats it.
+                self.seen_epochs().record(id, 0);
+                let lock = self.await_load_lock(cache, id, epoch.unwrap_or(0)).await?;
+                if lock == LoadLock::Needless {
+                    return Ok(None);
+                }
+                let result = self.install_new_epoch(cache, id).await;
+                if lock == LoadLock::Acquired && matches!(result, Err(RepairError::Books(_))) {
+                    log_cache_failure(cache.unlock_load(id).await);
+                }
+                result
+            }
+            LoadReason::MissedOrders { .. } => {
+                // A write of this node's previous process may still be in flight.
+                self.books().raise_barrier(id, None).await?;
+                self.install(cache, id, None, None).await
+            }
+        }
+    }
+
+    /// Like [`load_cache`](Service::load_cache), but logs a failure and returns only the store that has caused it.
+    pub(super) async fn load_cache_or_log(
+        &self,
+        cache: &dyn Cache,
+        sale: &Name,
+        reason: LoadReason,
+    ) -> Result<(), FailedStore> {
+        match self.load_cache(cache, sale, reason).await {
+            Ok(_) | Err(RepairError::Books(BooksError::Unknown)) => Ok(()),
+            Err(error) => {
+                tracing::warn!(%error, %sale, "the sale could not be loaded into the cache");
+                Err(if matches!(error, RepairError::Cache(_)) {
+                    FailedStore::Cache
+                } else {
+                    FailedStore::Database
+                })
+            }
+        }
+    }
+
+    /// Waits while another load is in progress, but only for a bounded time, because its node may keep failing.
+    async fn await_load_lock(
+        &self,
+        cache: &dyn Cache,
+        id: &Name,
+        outdated: i64,
+    ) -> Result<LoadLock, CacheError> {
+        let allowance = self.load_allowance(id);
+        let give_up = Instant::now() + allowance.min(self.max_queue_wait());
+        loop {
+            let lock = cache.lock_load(id, outdated, allowance).await?;
+            if lock != LoadLock::Busy || Instant::now() >= give_up {
+                return Ok(lock);
+            }
+            sleep(LOCK_POLL_INTERVAL).await;
+        }
+    }
+
+    async fn install_new_epoch(&self, cache: &dyn Cache, id: &Name) -> Result<Option<Truth>, RepairError> {
+        let offer = self.0.catalog.peek(id);
+        let start = Instant::now();
+        let epoch = self.books().open_epoch(id).await?;
+        self.seen_epochs().record(id, epoch.number);
+        if let Some(offer) = &offer {
+            offer.runtime.epoch.invalidate();
+        }
+        let truth = self.install(cache, id, None, Some(epoch)).await?;
+        if let Some(offer) = &offer {
+            offer.runtime.epoch.record_load(start.elapsed());
+        }
+        Ok(truth)
+    }
+
+    async fn install(
+        &self,
+        cache: &dyn Cache,
+        id: &Name,
+        changes: Option<i64>,
+        epoch: Option<NewEpoch>,
+    ) -> Result<Option<Truth>, RepairError> {
+        let books = self.books();
+        let truth = books.truth(id).await?;
+        // These are read after the live orders, so they include every order that has ended or was revived in between.
+        let customers = books.customers(id).await?;
+        let hold =
+            if epoch.is_some_and(|epoch| epoch.previous.is_some()) { MAX_LEASE } else { Duration::ZERO };
+        let contents = Contents { sale: books.sale(id).await?, truth, customers, epoch, hold };
+        if !cache.install(&contents, changes).await? {
+            return Ok(None);
+        }
+        // A change of the hours has had no effect on a cache that did not know the sale yet.
+        if books.sale(id).await? != contents.sale {
+            self.copy_hours(cache, id).await?;
+        }
+        Ok(Some(contents.truth))
+    }
+}

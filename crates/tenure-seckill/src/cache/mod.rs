@@ -117,6 +117,12 @@ pub trait Cache: Send + Sync {
         Ok(())
     }
 
+    /// Returns the cache's epoch, if it has had the request's reservation in every epoch from `admitted` on.
+    #[doc(hidden)]
+    async fn reservation_epoch(&self, _wish: &Wish, _admitted: i64) -> Result<Option<i64>, CacheError> {
+        Ok(None)
+    }
+
     /// Whether the latest request for a reservation got no reply at all. The fault may then be this node's alone.
     #[doc(hidden)]
     fn has_lost_a_reply(&self) -> bool {

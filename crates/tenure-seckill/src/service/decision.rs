@@ -201,8 +201,7 @@ impl Attempt<'_> {
         let received = Instant::now();
         let outcome =
             Reservation { service, cache, offer, wish, decision, received, deadline }.place_order().await;
-        // The database has rejected the write for its epoch.
-        if let Err(Rejection { refusal: Refusal::Away(_), layer: Layer::Database, .. }) = outcome
+        if outcome.as_ref().is_err_and(Rejection::is_fenced)
             && let Some(epoch) = decision.epoch
             && Box::pin(service.is_left_behind(offer, epoch)).await
         {

@@ -202,6 +202,11 @@ pub(crate) enum Evidence {
 }
 
 impl Rejection {
+    /// Whether the database has rejected a write because its epoch has ended.
+    pub(super) fn is_fenced(&self) -> bool {
+        matches!(self, Rejection { refusal: Refusal::Away(_), layer: Layer::Database, .. })
+    }
+
     pub(super) fn sold_out(layer: Layer, shortage: Option<Shortage>) -> Rejection {
         Rejection { refusal: Refusal::SoldOut, evidence: shortage.map(Evidence::Shortage), layer }
     }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::cache_updates::log_cache_failure;
 use super::catalog::Offer;
@@ -25,6 +25,8 @@ use crate::sale::{Line, Shortage, Wish};
 const RETRY_MARGIN: Duration = Duration::from_secs(3);
 /// The shortest time between two loads of a sale's customers, each of which reads all of its orders.
 const CUSTOMERS_LOAD_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a fenced request asks whether the new epoch has been loaded.
+const EPOCH_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Service {
     /// Renews the reservation that a request may have, because a rate limit has told its buyer to retry.
@@ -78,8 +80,12 @@ impl Reservation<'_> {
         if let Some(wait) = self.decision.wait {
             sleep_until(self.received + wait).await;
         }
-        let entitlement = Entitlement { epoch: self.decision.epoch, is_reserved: true };
-        let mut outcome = self.service.place_order(self.offer, self.wish, entitlement, self.deadline).await;
+        let mut outcome = self.write(self.decision.epoch).await;
+        if outcome.as_ref().is_err_and(Rejection::is_fenced)
+            && let Some(epoch) = Box::pin(self.next_epoch()).await
+        {
+            outcome = Box::pin(self.write(Some(epoch))).await;
+        }
         match &mut outcome {
             Ok(Bought::New(order) | Bought::Before(order)) if order.state.has_units() => {
                 self.service.settle_later(Settlement::Reservation(self.wish.clone()));
@@ -95,6 +101,30 @@ impl Reservation<'_> {
         }
         log_cache_failure(Box::pin(self.resolve(&outcome)).await);
         outcome
+    }
+
+    async fn write(&self, epoch: Option<i64>) -> Outcome {
+        let entitlement = Entitlement { epoch, is_reserved: true };
+        self.service.place_order(self.offer, self.wish, entitlement, self.deadline).await
+    }
+
+    /// Waits for the load of the epoch that has fenced this request. Returns that epoch if the reservation has lasted.
+    ///
+    /// A request whose reservation is lost must not reserve again, because a repeat may have been told `sold-out`.
+    async fn next_epoch(&self) -> Option<i64> {
+        let admitted = self.decision.epoch?;
+        let give_up = self.deadline.min(Instant::now() + self.service.max_queue_wait());
+        while Instant::now() < give_up {
+            let epoch = self.cache.reservation_epoch(self.wish, admitted).await.ok()??;
+            if epoch != admitted {
+                return Some(epoch);
+            }
+            if self.service.is_left_behind(self.offer, admitted).await {
+                break;
+            }
+            sleep(EPOCH_POLL_INTERVAL).await;
+        }
+        None
     }
 
     /// Handles every outcome other than a live order.

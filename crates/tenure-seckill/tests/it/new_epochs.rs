@@ -3,11 +3,22 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use tenure_seckill::books::Guard;
+use tenure_seckill::cache::Open;
+use tenure_seckill::reconcile;
+use tenure_seckill::sale::{Order, Wish};
 use tenure_seckill::service::{Refusal, Service};
-use tenure_testkit::proxy::{Direction, Verdict};
+use tenure_testkit::proxy::{Direction, Kind, Verdict};
 
+use crate::support::retries::{final_answer, is_final, open_books};
 use crate::support::shop::{Shop, with_redis};
-use crate::support::{Database, assert_sound, buy, open, until};
+use crate::support::{
+    Database, LOCALHOST, assert_sound, buy, on_redis, open, redis, tea, until, wish, with_cache,
+    with_long_timeout,
+};
+
+/// Ann's idempotency key, by which a proxy recognizes her write.
+const KEY: &str = "late-key";
 
 fn flush(shop: &Shop) {
     shop.redis().raw(0).unwrap().demand(&["FLUSHALL"]).unwrap();
@@ -47,4 +58,81 @@ async fn a_node_that_dies_during_its_load_does_not_stop_the_others() {
     }
     let other = Service::new(shop.layers().await);
     assert!(buy(&other, "bob").await.is_ok());
+}
+
+fn anns_request() -> Wish {
+    wish("s", "ann", KEY, &[("tea", 1)])
+}
+
+/// Returns the answer to ann, whose write reaches the database only after `meanwhile`.
+async fn order_with_delay(shop: &Shop, meanwhile: impl AsyncFnOnce()) -> Result<Order, Refusal> {
+    let (proxy, url) = shop.database.proxy();
+    // In a transaction, the write would already hold locks when it is caught.
+    let books = open_books(&with_long_timeout(format!("{url}?pgbouncer=false")), Guard::Decrement, 4).await;
+    let node = Service::new(with_cache(books, on_redis(shop.redis()).await));
+    let trap = proxy.trap(|kind, message| kind == Kind::Request && message.holds(KEY));
+    let deliver = async {
+        until("ann's write is on its way", async || trap.first().is_some()).await;
+        trap.stop();
+        meanwhile().await;
+        for message in trap.caught() {
+            message.deliver().await;
+        }
+    };
+    tokio::join!(node.buy(anns_request(), LOCALHOST), deliver).0
+}
+
+/// Opens a new epoch, as a node does once nobody sells without the cache any more.
+async fn end_a_bypass(shop: &Shop, node: &Service) {
+    shop.database.run("update seckill_epochs set bypass_until = 0");
+    reconcile::once(node, node.abandoned_after(), false).await.unwrap();
+    assert_eq!(shop.database.count("select count(bypass_until) from seckill_epochs"), 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reserved_order_is_written_although_a_bypass_ends_while_it_is_in_flight() {
+    let shop = Shop::on_redis(Database::postgres());
+    let node = open(shop.layers().await, 1).await;
+    let answer = order_with_delay(&shop, async || end_a_bypass(&shop, &node).await).await;
+    assert!(answer.is_ok(), "{answer:?}");
+    assert_sound(node.books(), "s", 1, 1).await;
+}
+
+/// Bob's reservation makes the node's cache reject ann's repeat, and then ends without an order.
+async fn reject_anns_repeat(node: &Service) {
+    let cache = node.cache().unwrap();
+    let bob = tea("bob");
+    let too_many = wish("s", "eve", "r", &[("tea", 2)]);
+    assert_eq!(final_answer(node, &too_many).await, Err(Refusal::SoldOut), "this request loads the cache");
+    cache.take(&bob).await.unwrap();
+    assert_eq!(final_answer(node, &anns_request()).await, Err(Refusal::SoldOut));
+    assert!(cache.undo(&bob.sale, &Open::by(&bob)).await.unwrap());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_fenced_request_whose_reservation_is_lost_gets_no_order_after_sold_out() {
+    let shop = Shop::on_redis(Database::postgres());
+    let node = open(shop.layers().await, 1).await;
+    let answer = order_with_delay(&shop, async || {
+        flush(&shop);
+        reject_anns_repeat(&node).await;
+    })
+    .await;
+    assert!(!is_final(&answer), "{answer:?}");
+    assert_sound(node.books(), "s", 0, 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_fenced_request_gets_no_order_after_another_cache_has_answered_sold_out() {
+    let shop = Shop::on_redis(Database::postgres());
+    let node = open(shop.layers().await, 1).await;
+    let other_cache = redis();
+    let other = Service::new(with_cache(shop.database.books().await, on_redis(&other_cache).await));
+    let answer = order_with_delay(&shop, async || {
+        reject_anns_repeat(&other).await;
+        end_a_bypass(&shop, &node).await;
+    })
+    .await;
+    assert!(!is_final(&answer), "{answer:?}");
+    assert_sound(node.books(), "s", 0, 0).await;
 }

@@ -39,6 +39,7 @@ static ADD_FORMER: LazyLock<Script> = script!(include_str!("add_former.lua"));
 static LOAD: LazyLock<Script> = script!(include_str!("load.lua"));
 static LOCK_LOAD: LazyLock<Script> = script!(include_str!("lock_load.lua"));
 static UNLOCK_LOAD: LazyLock<Script> = script!("return redis.call('HDEL', counts, '#loading')");
+static RESERVATION_EPOCH: LazyLock<Script> = script!(include_str!("reservation_epoch.lua"));
 static LEASE: LazyLock<Script> = script!(include_str!("lease.lua"));
 static CORRECT: LazyLock<Script> = script!(include_str!("correct.lua"));
 static SET_HOURS: LazyLock<Script> = script!(include_str!("set_hours.lua"));
@@ -235,6 +236,12 @@ impl Cache for RedisCache {
         self.run(&self.call(&UNLOCK_LOAD, sale)).await.map(drop)
     }
 
+    async fn reservation_epoch(&self, wish: &Wish, admitted: i64) -> Result<Option<i64>, CacheError> {
+        let mut call = self.call(&RESERVATION_EPOCH, &wish.sale);
+        call.arg(reservation_field(&Open::by(wish))).arg(admitted);
+        Ok(self.0.connection.invoke(&call).await?)
+    }
+
     fn has_lost_a_reply(&self) -> bool {
         self.0.batches.has_lost_a_reply.load(Ordering::Relaxed)
     }
@@ -350,7 +357,8 @@ impl Cache for RedisCache {
         call.arg(number_or_nothing(changes))
             .arg(retention(sale))
             .arg(number_or_nothing(epoch.map(|epoch| epoch.number)))
-            .arg(millis(*hold));
+            .arg(millis(*hold))
+            .arg(number_or_nothing(epoch.and_then(|epoch| epoch.previous)));
         call.arg((truth.available.len() + 2) * 2);
         call.arg("#opens").arg(sale.opens_at).arg("#closes").arg(sale.closes_at);
         for (item, available) in &truth.available {

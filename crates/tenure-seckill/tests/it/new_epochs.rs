@@ -9,6 +9,7 @@ use tenure_seckill::reconcile;
 use tenure_seckill::sale::{Order, Wish};
 use tenure_seckill::service::{Refusal, Service};
 use tenure_testkit::proxy::{Direction, Kind, Verdict};
+use tokio::time::sleep;
 
 use crate::support::retries::{final_answer, is_final, open_books};
 use crate::support::shop::{Shop, with_redis};
@@ -135,4 +136,21 @@ async fn a_fenced_request_gets_no_order_after_another_cache_has_answered_sold_ou
     .await;
     assert!(!is_final(&answer), "{answer:?}");
     assert_sound(node.books(), "s", 0, 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_late_buyer_is_told_sold_out_by_a_node_that_has_missed_the_end_of_a_bypass() {
+    with_redis(async |shop| {
+        let node = open(shop.layers().await, 1).await;
+        let other = Service::new(shop.layers().await);
+        buy(&node, "ann").await.unwrap();
+        shop.database.run("update seckill_epochs set bypass_until = 9999999999999");
+        // This request waits half a second for the flags of the other nodes, and its epoch ends meanwhile.
+        let end = async {
+            sleep(Duration::from_millis(200)).await;
+            end_a_bypass(shop, &other).await;
+        };
+        assert_eq!(tokio::join!(buy(&node, "bob"), end).0, Err(Refusal::SoldOut), "{shop}");
+    })
+    .await;
 }

@@ -331,10 +331,13 @@ impl Batch<'_> {
             }
             let mut rows =
                 request.wish.basket.lines().iter().filter_map(|line| stock.get(line.item.as_str()));
-            if rows.any(|row| request.epoch.is_some_and(|epoch| epoch < row.epoch)) {
+            let is_fenced = rows.any(|row| request.epoch.is_some_and(|epoch| epoch < row.epoch));
+            let shortage = request.wish.basket.shortage(|item| available(&stock, item));
+            // A shortage is true in every epoch. It would end a reservation, though, which may be a later request's.
+            if is_fenced && (shortage.is_none() || request.is_reserved) {
                 return Some(OrderFailure::Fenced);
             }
-            request.wish.basket.shortage(|item| available(&stock, item)).map(OrderFailure::Shortage)
+            shortage.map(OrderFailure::Shortage)
         };
         if self.undecided.iter().any(|job| failure(&job.request).is_some()) {
             // A repeated request must get its order even though its units are no longer available.

@@ -39,15 +39,17 @@ enum KeyCheck {
     Done,
 }
 
-/// Compares a cache with the database, including the buyers. Returns `None` if the cache fails. The result is
-/// meaningful only while nobody buys.
+/// Compares a cache with the database, including the buyers. Returns `None` if the cache fails or does not know
+/// the sale. The result is meaningful only while nobody buys.
 ///
 /// # Errors
 /// If the database fails.
 pub async fn agrees(cache: &dyn Cache, books: &Books, sale: &Name) -> Result<Option<bool>, BooksError> {
-    let Ok(known) = cache.known(sale).await else { return Ok(None) };
+    let Ok(Some(known)) = cache.known(sale).await else { return Ok(None) };
     // Reading all buyers is expensive, and cannot change the result while there are reservations.
-    let Some(known) = known.filter(|known| known.open.is_empty()) else { return Ok(Some(false)) };
+    if !known.open.is_empty() {
+        return Ok(Some(false));
+    }
     let Ok(buyers) = cache.buyers(sale).await else { return Ok(None) };
     let truth = books.truth(sale).await?;
     Ok(Some(known.agrees(&truth.tally()) && buyers == truth.buyers))

@@ -174,7 +174,7 @@ impl Service {
     }
 
     /// Whether the cache agrees with the database, as it must once purchases have stopped. Returns `None` if there is
-    /// no cache, or if it fails.
+    /// no cache, or if it fails or does not know the sale.
     pub async fn cache_agrees(&self, sale: &Name) -> Result<Option<bool>, Refusal> {
         self.wait_for_settlements().await;
         match self.cache() {

@@ -199,6 +199,17 @@ async fn an_audit_gives_no_false_alarm_during_a_purchase() {
 }
 
 #[test]
+fn both_audits_leave_out_a_cache_that_does_not_know_the_sale() {
+    let database = Database::sqlite();
+    let [lost, empty] = [redis(), redis()];
+    Served::start(&database.url(), &redis_url(&lost)).open(5);
+    let served = Served::start(&database.url(), &redis_url(&empty));
+    let printed = report(&run(&["audit", "s"], &database.url(), &redis_url(&empty)));
+    assert_eq!(printed["cache_agrees"], Value::Null);
+    assert_eq!(served.get("/sales/s/audit").1, printed);
+}
+
+#[test]
 fn load_removes_its_sale_and_reports_an_unreachable_server() {
     let unreachable = format!("http://127.0.0.1:{}", free_port());
     assert_failed(&run(&["load", &unreachable], "", ""), "no server listens");

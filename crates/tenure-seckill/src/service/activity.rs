@@ -187,7 +187,9 @@ impl Activity {
         let mut state = self.shared.lock();
         let times = match outcome {
             Ok(Bought::New(_)) => &mut state.last_accepted,
-            Err(rejection) if rejection.refusal.is_transient() => &mut state.last_deferred,
+            Err(rejection) if rejection.refusal.is_transient() && !rejection.has_lost_race => {
+                &mut state.last_deferred
+            }
             _ => return,
         };
         let now = Instant::now();

@@ -182,7 +182,7 @@ impl Layer {
     }
 
     pub(super) fn rejects(self, refusal: Refusal) -> Rejection {
-        Rejection { refusal, evidence: None, layer: self }
+        Rejection { refusal, evidence: None, layer: self, has_lost_race: false }
     }
 }
 
@@ -192,6 +192,8 @@ pub(crate) struct Rejection {
     pub(crate) refusal: Refusal,
     pub(crate) evidence: Option<Evidence>,
     pub(super) layer: Layer,
+    /// Whether the write has lost against a concurrent change, such as units that came back. That shows no fault.
+    pub(super) has_lost_race: bool,
 }
 
 /// The facts behind a rejection, which help the buyer to decide what to do next.
@@ -208,12 +210,12 @@ impl Rejection {
     }
 
     pub(super) fn sold_out(layer: Layer, shortage: Option<Shortage>) -> Rejection {
-        Rejection { refusal: Refusal::SoldOut, evidence: shortage.map(Evidence::Shortage), layer }
+        Rejection { evidence: shortage.map(Evidence::Shortage), ..layer.rejects(Refusal::SoldOut) }
     }
 
     pub(super) fn closed(layer: Layer, hours: Option<(i64, i64)>) -> Rejection {
         let evidence = hours.map(|(opens_at, closes_at)| Evidence::Hours { opens_at, closes_at });
-        Rejection { refusal: Refusal::Closed, evidence, layer }
+        Rejection { evidence, ..layer.rejects(Refusal::Closed) }
     }
 }
 
@@ -222,6 +224,10 @@ impl From<OrderFailure> for Rejection {
         match failure {
             OrderFailure::Shortage(shortage) => Rejection::sold_out(Layer::Database, Some(shortage)),
             OrderFailure::Fenced => Layer::Database.rejects(Refusal::unavailable()),
+            OrderFailure::Locked => Layer::Database.rejects(Refusal::overloaded()),
+            OrderFailure::Books(BooksError::Contended) => {
+                Rejection { has_lost_race: true, ..Layer::Database.rejects(Refusal::overloaded()) }
+            }
             OrderFailure::Books(error) if error.is_forbidden_order() => Layer::Database
                 .rejects(Refusal::Invalid("a rule in the shop's database forbids this order".to_owned())),
             OrderFailure::Books(error) => Layer::Database.rejects(Refusal::from_logged(error)),

@@ -46,6 +46,7 @@ impl Service {
         let outcome = outcome.unwrap_or_else(|_| Err(Layer::Admission.rejects(Refusal::outcome_unknown())));
         match &outcome {
             Ok(Bought::New(_)) => self.0.failed_write.clear(),
+            Err(Rejection { has_lost_race: true, .. }) => {}
             Err(Rejection { refusal: Refusal::Busy(_), layer, .. }) if *layer != Layer::Lock => {
                 self.0.failed_write.record()
             }

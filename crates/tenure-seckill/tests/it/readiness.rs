@@ -1,10 +1,11 @@
 //! `/ready` tests what an order needs, and not only that the stores reply.
 
 use serde_json::json;
+use tenure_testkit::proxy::Kind;
 use tenure_testkit::server::{PostgresOptions, PostgresServer};
 
-use crate::support::served::{FAR_FUTURE, Served, free_port, new_sale, wait_until};
-use crate::support::{Database, HOUR, redis, redis_url};
+use crate::support::served::{FAR_FUTURE, Served, free_port, items, new_sale, wait_until};
+use crate::support::{Database, HOUR, redis, redis_url, with_long_timeout};
 
 fn selling(database: &Database, cache: &str) -> Served {
     let node = Served::start(&database.url(), cache);
@@ -135,6 +136,36 @@ fn the_figures_name_a_locked_item_and_its_overdue_orders_while_another_item_sell
     wait_until("the order has expired", || {
         overdue_ms().is_none() && node.metric("seckill_overdue_seconds") == 0
     });
+}
+
+#[test]
+fn an_order_that_is_overtaken_by_returning_units_reports_no_outage() {
+    let database = Database::postgres();
+    let (proxy, url) = database.proxy();
+    let node = Served::start(&with_long_timeout(format!("{url}?pgbouncer=false")), "none");
+    node.open(1);
+    let trap = proxy.trap(|kind, message| kind == Kind::Request && message.holds("late-key"));
+    let answer = std::thread::scope(|scope| {
+        let headers = ["x-buyer: ann", "idempotency-key: late-key"];
+        let node = &node;
+        let order = scope
+            .spawn(move || node.send("POST", "/sales/s/orders", &headers, &items(&[("tea", 1)]).to_string()));
+        wait_until("the write is on its way", || trap.first().is_some());
+        trap.stop();
+        let restock = json!({ "item": "tea", "quantity": 1 }).to_string();
+        assert_eq!(node.send("POST", "/sales/s/stock", &["idempotency-key: more"], &restock).0, 200);
+        tokio::runtime::Runtime::new().unwrap().block_on(async {
+            for message in trap.caught() {
+                message.deliver().await;
+            }
+        });
+        order.join().unwrap()
+    });
+    assert_eq!((answer.0, answer.1["code"].as_str()), (429, Some("overloaded")));
+    assert_eq!(node.get("/ready").1["database"], "ok");
+    let figures = node.get("/operator/figures").1;
+    assert_eq!(figures["stores"]["database"], "ok");
+    assert_eq!(figures["activity"]["s"]["stuck_items"], json!([]));
 }
 
 #[test]

@@ -84,6 +84,8 @@ pub(crate) enum OrderFailure {
     Shortage(Shortage),
     /// The request's epoch has ended.
     Fenced,
+    /// Another transaction has kept it from locking its rows.
+    Locked,
     Books(BooksError),
 }
 
@@ -92,6 +94,7 @@ impl From<OrderFailure> for BooksError {
         match failure {
             OrderFailure::Shortage(shortage) => BooksError::SoldOut(shortage.item),
             OrderFailure::Fenced => BooksError::Stale,
+            OrderFailure::Locked => BooksError::Contended,
             OrderFailure::Books(error) => error,
         }
     }
@@ -267,20 +270,23 @@ impl Batch<'_> {
             Ok(Written::StockChanged) => {
                 self.must_read_stock = true;
                 if is_read {
-                    self.retry_later(&members, MAX_VERSION_ATTEMPTS).await;
+                    self.retry_later(&members, MAX_VERSION_ATTEMPTS, || {
+                        OrderFailure::Books(BooksError::Contended)
+                    })
+                    .await;
                 }
             }
             Err(BooksError::Failed(error)) if is_lock_timeout(&error) => {
                 self.find_locked_row(&members).await?
             }
             Err(BooksError::Failed(error)) if is_conflict(&error) => {
-                self.retry_later(&members, MAX_ATTEMPTS).await
+                self.retry_later(&members, MAX_ATTEMPTS, || OrderFailure::Locked).await
             }
             Err(BooksError::Failed(error)) if is_conflict_target_missing(&error) => {
                 return Err(self.books.name_missing_key(error).await);
             }
             Err(BooksError::Failed(error)) if may_concern_one_row(&error) => {
-                self.isolate(&members, BooksError::Failed(error));
+                self.isolate(&members, OrderFailure::Books(BooksError::Failed(error)));
             }
             Err(error) => return Err(error),
         }
@@ -294,7 +300,7 @@ impl Batch<'_> {
         let stuck = self.books.stuck_items(self.sale, &items).await?;
         if stuck.is_empty() {
             self.lock_timeout = self.lock_timeout.min(ISOLATION_LOCK_TIMEOUT);
-            self.isolate(members, BooksError::Contended);
+            self.isolate(members, OrderFailure::Locked);
         } else {
             tracing::warn!(sale = %self.sale, items = ?stuck, "another transaction keeps the stock rows locked");
             self.writer.stuck.extend(stuck);
@@ -311,7 +317,7 @@ impl Batch<'_> {
         let stuck = self.books.locked_items(self.sale, &self.writer.stuck).await?;
         let is_stuck =
             |wish: &Wish| wish.basket.lines().iter().any(|line| stuck.contains(line.item.as_str()));
-        self.answer(|request| is_stuck(&request.wish).then(contended));
+        self.answer(|request| is_stuck(&request.wish).then_some(Err(OrderFailure::Locked)));
         self.writer.stuck = stuck;
         Ok(())
     }
@@ -489,25 +495,29 @@ impl Batch<'_> {
         taken
     }
 
-    async fn retry_later(&mut self, members: &[usize], max_attempts: u32) {
+    async fn retry_later(&mut self, members: &[usize], max_attempts: u32, failure: fn() -> OrderFailure) {
         self.conflicts += 1;
         if self.conflicts < max_attempts {
             return back_off(self.conflicts).await;
         }
         self.conflicts = 0;
         for job in self.take(members) {
-            job.finish(contended());
+            job.finish(Err(failure()));
         }
     }
 
-    /// Halves the group, or fails its request with `error` if it has only one.
-    fn isolate(&mut self, members: &[usize], error: BooksError) {
+    /// Halves the group, or fails its request if it has only one.
+    fn isolate(&mut self, members: &[usize], failure: OrderFailure) {
         if members.len() > 1 {
             self.group_limit = members.len() / 2;
             return;
         }
-        tracing::warn!(%error, sale = %self.sale, "the database did not accept an order");
-        self.undecided.remove(members[0]).finish(Err(OrderFailure::Books(error)));
+        let cause = match &failure {
+            OrderFailure::Books(error) => error.to_string(),
+            _ => "another transaction keeps one of its rows locked".to_owned(),
+        };
+        tracing::warn!(error = %cause, sale = %self.sale, "the database did not accept an order");
+        self.undecided.remove(members[0]).finish(Err(failure));
         self.group_limit = usize::MAX;
     }
 }

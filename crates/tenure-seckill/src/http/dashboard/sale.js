@@ -54,11 +54,11 @@ function describeStall(backlog, oldestMs, recentSeconds, stuckItems) {
   if (oldestMs >= STUCK_MS) {
     return `Orders are stuck: ${formatNumber(backlog)} waiting, the oldest for ${formatSeconds(oldestMs)}.`;
   }
+  if (stuckItems.length === 0) return "";
   const deferred = sum(recentSeconds.map(second => second.deferred));
   if (deferred > 0 && !recentSeconds.some(second => second.accepted > 0)) {
     return `Orders are stuck: in the last ${RECENT_SECONDS} s, none was accepted and ${formatNumber(deferred)} had to retry.`;
   }
-  if (stuckItems.length === 0) return "";
   return `Orders are stuck for ${stuckItems.join(", ")}: in the last ${RECENT_SECONDS} s, buyers had to retry and none was accepted.`;
 }
 

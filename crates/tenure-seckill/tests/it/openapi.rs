@@ -44,6 +44,22 @@ async fn each_route_is_described_and_nothing_else() {
     );
 }
 
+#[test]
+fn the_description_has_nothing_that_breaks_generated_clients() {
+    let text = include_str!("../../src/openapi.json");
+    for keyword in ["\"oneOf\"", "\"uniqueItems\""] {
+        assert!(!text.contains(keyword), "{keyword}");
+    }
+    let api: Value = serde_json::from_str(text).unwrap();
+    let mut names = BTreeSet::new();
+    for (path, described) in api["paths"].as_object().unwrap() {
+        for operation in METHODS.iter().filter_map(|method| described.get(method.to_lowercase())) {
+            assert!(operation["operationId"].as_str().is_some_and(|name| names.insert(name)), "{path}");
+            assert!(operation.get("requestBody").is_none_or(|body| body["required"] == true), "{path}");
+        }
+    }
+}
+
 /// Add a line for each new route and for each new code.
 #[test]
 fn answers_are_as_described() {
@@ -91,6 +107,7 @@ fn answers_are_as_described() {
     for (method, path) in [("GET", "/nowhere"), ("PUT", "/sales")] {
         let (_, problem) = served.send(method, path, &[], "");
         api.check(&json!({ "$ref": "#/components/schemas/Problem" }), &problem, path);
+        api.seen.lock().unwrap().insert(problem["code"].as_str().unwrap().to_owned());
     }
     buy("eve", "r", "s", "tea", 1);
     buy("jim", "r", "s", "tea", 3);
@@ -129,19 +146,11 @@ fn the_schema_allows_exactly_the_requests_that_the_service_accepts() {
     let line = |item: &str, quantity: u32| json!({ "item": item, "quantity": quantity });
     let variations = [
         ("id", vec![json!("a|b"), json!("a/b"), json!("A.b_c-9"), json!("x".repeat(65))]),
-        ("opens_at", vec![json!(-1), json!(1), json!(99_999_999_999_i64), json!(100_000_000_000_i64)]),
+        ("opens_at", vec![json!(-1), json!(0), json!(100_000_000_000_i64)]),
         ("closes_at", vec![json!(0), json!(253_402_300_800_000_i64), json!(253_402_300_800_001_i64)]),
         ("most_per_order", vec![json!(0), json!(u32::MAX), json!(1_u64 << 32)]),
         ("pay_within_ms", vec![json!(999), json!(1000), json!(i64::MAX)]),
-        (
-            "stock",
-            vec![
-                json!([]),
-                json!([line("a", 0)]),
-                json!([line("a:b", 1)]),
-                json!([line("a", 1), line("a", 1)]),
-            ],
-        ),
+        ("stock", vec![json!([]), json!([line("a", 0)]), json!([line("a:b", 1)])]),
     ];
     for (field, values) in variations {
         for (number, value) in values.into_iter().enumerate() {
@@ -150,6 +159,14 @@ fn the_schema_allows_exactly_the_requests_that_the_service_accepts() {
             let status = served.send("POST", "/sales", &[], &sale.to_string()).0;
             assert_eq!(is_allowed("NewSale", &sale), status == 201, "{status}: {sale}");
         }
+    }
+    // Generators cannot handle the keywords for these rules, so only the descriptions state them.
+    let twice = json!([line("a", 1), line("a", 1)]);
+    for (field, value) in [("opens_at", json!(1)), ("opens_at", json!(99_999_999_999_i64)), ("stock", twice)]
+    {
+        let mut sale = sale_body("invalid", 0);
+        sale[field] = value;
+        assert_eq!(served.send("POST", "/sales", &[], &sale.to_string()).0, 400, "{sale}");
     }
     for character in (0..128).filter_map(char::from_u32) {
         let word = format!("a{character}");
@@ -272,11 +289,12 @@ impl Description {
     }
 
     fn assert_all_seen(&self) {
-        let codes =
-            self.api["components"]["schemas"]["Problem"]["properties"]["code"]["oneOf"].as_array().unwrap();
-        let codes = codes.iter().map(|code| code["const"].as_str().unwrap().to_owned());
-        let described: BTreeSet<_> = self.operations().into_iter().chain(codes).collect();
+        let code = &self.api["components"]["schemas"]["Problem"]["properties"]["code"];
+        let codes = code["description"].as_str().unwrap().lines().filter_map(|line| line.split('`').nth(1));
+        let described: BTreeSet<_> = self.operations().into_iter().chain(codes.map(str::to_owned)).collect();
         let seen = self.seen.lock().unwrap();
+        let undescribed: Vec<_> = seen.difference(&described).collect();
+        assert!(undescribed.is_empty(), "src/openapi.json lacks {undescribed:?}");
         let missing: Vec<_> = described.difference(&seen).collect();
         assert!(missing.is_empty(), "this test must also cover: {missing:?}");
     }
@@ -297,14 +315,10 @@ fn violations(api: &Value, schema: &Value, value: &Value) -> Vec<String> {
             "description" | "format" => true,
             "type" => listed.iter().any(|kind| has_type(kind.as_str().unwrap(), value)),
             "const" | "enum" => listed.contains(&value),
-            "oneOf" => listed.iter().filter(|schema| violations(api, schema, value).is_empty()).count() == 1,
             "minimum" | "minLength" | "minItems" => size >= expected.as_f64().unwrap(),
             "maximum" | "maxLength" | "maxItems" => size <= expected.as_f64().unwrap(),
             "pattern" => {
                 Regex::new(expected.as_str().unwrap()).unwrap().is_match(value.as_str().unwrap_or(""))
-            }
-            "uniqueItems" => {
-                parts.clone().all(|part| parts.clone().filter(|other| *other == part).count() == 1)
             }
             // `properties` already reports every field that is not described.
             "additionalProperties" if *expected == false => true,

@@ -18,6 +18,7 @@ mod flags;
 mod hours;
 mod isolation;
 mod late_writes;
+mod ledger;
 mod locked_rows;
 mod migration;
 mod new_epochs;

@@ -17,7 +17,7 @@ By default, run the checks of CI:
   minimal       Lint the README's builds: the command without features, the examples, and the library for Redis
   format        Check the formatting of the Rust code
   python        Lint and type-check the Python code
-  node          Lint the Node example
+  node          Lint the Node example and the buyer's page
 
 The nightly run also has these:
   cloud         Lint with Kubernetes and S3 too

@@ -39,7 +39,8 @@ pub(crate) struct Serve {
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:8080")]
     listen: SocketAddr,
 
-    /// Trust the identity that each client states. By default, SECKILL_SECRET and SECKILL_ADMIN_TOKEN must be set.
+    /// Trust the identity that each client states, and serve a buyer's page. By default, SECKILL_SECRET and
+    /// SECKILL_ADMIN_TOKEN must be set.
     #[arg(long)]
     dev: bool,
 
@@ -166,7 +167,12 @@ impl Serve {
         let reserved_files = SPARE_FILES + 3 * u64::from(self.writers + SPARE_CONNECTIONS);
         let max_connections = open_file_limit().saturating_sub(reserved_files).max(open_file_limit() / 2);
         let shutdown = shutdown_signal()?;
-        tracing::info!(address = %listener.local_addr()?, max_connections, "serving");
+        let address = listener.local_addr()?;
+        tracing::info!(%address, max_connections, "serving");
+        tracing::info!("the dashboard is at http://{address}/operator");
+        if self.dev {
+            tracing::info!("the buyer's page is at http://{address}/");
+        }
         Ok(frontend.handle().spawn(listen::serve(listener, api, max_connections, shutdown)).await?)
     }
 

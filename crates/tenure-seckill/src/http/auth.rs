@@ -86,6 +86,11 @@ impl Verifier {
         }
     }
 
+    /// Whether any client can act as any buyer and as the operator.
+    pub(super) fn trusts_everybody(&self) -> bool {
+        self.buyer_keys.is_none() && self.operator_tokens.is_none()
+    }
+
     /// Whether the request carries the operator's token. It is false if no token is configured.
     pub(super) fn has_operator_token(&self, headers: &HeaderMap) -> bool {
         let presented = credentials(headers, "Bearer").unwrap_or_default();

@@ -5,29 +5,27 @@ use std::sync::LazyLock;
 
 use axum::Json;
 use axum::extract::State;
-use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS};
-use axum::response::{Html, IntoResponse, Response};
+use axum::response::Response;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::Shared;
 use super::auth::Operator;
 use super::extract::Parameters;
+use super::page::Page;
 use crate::books::SaleStatus;
 use crate::now_ms;
 use crate::sale::Name;
 use crate::service::{ActivityReport, Probes};
 
-/// The page is one document, so that it also works below a proxy's path prefix.
-static PAGE: LazyLock<String> = LazyLock::new(|| {
+static PAGE: LazyLock<Page> = LazyLock::new(|| {
     let script = concat!(
         include_str!("dashboard/charts.js"),
         include_str!("dashboard/sale.js"),
         include_str!("dashboard/nodes.js"),
         include_str!("dashboard/session.js")
     );
-    let page = include_str!("dashboard/page.html");
-    page.replace("{{style}}", include_str!("dashboard/style.css")).replace("{{script}}", script)
+    Page::new(include_str!("dashboard/page.html"), include_str!("dashboard/style.css"), script)
 });
 
 /// Each node counts for itself. Behind a load balancer, the page keeps the nodes apart by this id.
@@ -35,19 +33,7 @@ static NODE_ID: LazyLock<String> = LazyLock::new(|| Uuid::now_v7().to_string());
 
 /// The page itself is public. It shows no data without the operator's token.
 pub(super) async fn page() -> Response {
-    // Only the script and the style with this nonce take effect, whatever else may get into the page.
-    let nonce = format!("{:032x}", rand::random::<u128>());
-    let policy = format!(
-        "default-src 'none'; script-src 'nonce-{nonce}'; style-src 'nonce-{nonce}'; connect-src 'self'; \
-         base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
-    );
-    let headers = [
-        (CONTENT_SECURITY_POLICY, policy.as_str()),
-        (CACHE_CONTROL, "no-store"),
-        (REFERRER_POLICY, "no-referrer"),
-        (X_CONTENT_TYPE_OPTIONS, "nosniff"),
-    ];
-    (headers, Html(PAGE.replace("{{nonce}}", &nonce))).into_response()
+    PAGE.respond()
 }
 
 #[derive(Deserialize)]

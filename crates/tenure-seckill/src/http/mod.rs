@@ -2,11 +2,13 @@
 
 mod auth;
 mod body;
+mod buyer_page;
 mod crowd;
 mod dashboard;
 mod events;
 mod extract;
 mod orders;
+mod page;
 mod problem;
 mod sales;
 mod strictness;
@@ -157,12 +159,15 @@ fn routes(context: Shared) -> Router {
         .route("/operator/figures", get(dashboard::figures).route_layer(checked(|name| name == "sales")))
         .merge(lists)
         .route_layer(middleware::from_fn_with_state(context.clone(), run_on_backend));
+    let mut pages = Router::new().route("/operator", get(dashboard::page));
+    if context.verifier.trusts_everybody() {
+        pages = pages.route("/", get(buyer_page::page));
+    }
     // These routes answer most requests from the node's memory.
-    Router::new()
+    pages
         .route("/sales/{sale}", get(sales::show))
         .route("/sales/{sale}/orders", post(orders::buy))
         .route("/sales/{sale}/stock", get(sales::stock))
-        .route("/operator", get(dashboard::page))
         .route("/health", get(|| async { "ok\n" }))
         .route("/metrics", get(|State(context): State<Shared>| async move { context.metrics.render() }))
         .route(

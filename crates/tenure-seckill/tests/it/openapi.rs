@@ -98,6 +98,10 @@ fn answers_are_as_described() {
         get(path);
     }
     get("/operator");
+    assert_eq!(served.get("/").0, 404, "the buyer's page has no login");
+    let files = Database::sqlite();
+    let page = Served::start(&files.url(), "none").answer("GET", "/", &[], "").unwrap();
+    api.checked("GET", "/", &page, &Value::Null);
     get("/operator/figures");
 
     send("POST", "/sales", &[], sale_body("mine", 0));

@@ -1,4 +1,4 @@
-//! A real browser for the dashboard's tests.
+//! A real browser for the tests of the pages.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
@@ -6,6 +6,11 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use tenure_testkit::patience::HANG;
+
+/// Returns a script that is true if the page shows a text.
+pub(crate) fn shows(text: &str) -> String {
+    format!("document.body?.innerText.includes({text:?})")
+}
 
 /// Headless Chromium, driven by its DevTools protocol through a pipe.
 pub(crate) struct Browser {
@@ -102,6 +107,15 @@ impl Browser {
             assert!(started.elapsed() < HANG, "timed out waiting until {what}. The page reads: {page}");
             std::thread::sleep(Duration::from_millis(50));
         }
+    }
+
+    /// Clicks a button as soon as it is visible and enabled.
+    pub(crate) fn click(&mut self, id: &str) {
+        let button = format!("document.querySelector('#{id}:enabled')");
+        self.until(
+            &format!("{id} can be clicked"),
+            &format!("{button}?.checkVisibility() && !{button}.click()"),
+        );
     }
 
     /// Types a text over the selection, and presses Enter.

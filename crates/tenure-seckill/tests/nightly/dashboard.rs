@@ -5,7 +5,7 @@ use serde_json::json;
 use tenure_seckill::now_ms;
 use tenure_testkit::server::Data;
 
-use crate::browser::Browser;
+use crate::browser::{Browser, shows};
 use crate::support::served::{FAR_FUTURE, OPERATOR, Served, buyer_header, new_sale, serve};
 use crate::support::{Database, HOUR, redis, redis_url};
 
@@ -22,10 +22,6 @@ fn has_row(cells: &[&str]) -> String {
 
 fn part(name: &str) -> String {
     format!("{CARD}.querySelector('[data-part={name}]')")
-}
-
-fn shows(text: &str) -> String {
-    format!("document.body.innerText.includes({text:?})")
 }
 
 /// Opens the dashboard on a small screen with a dark color scheme, and logs in at the second attempt.

@@ -4,6 +4,7 @@
 mod support;
 
 mod browser;
+mod buyer_page;
 mod dashboard;
 mod dead_node;
 #[path = "../../../tenure-testkit/tests/support/releases.rs"]

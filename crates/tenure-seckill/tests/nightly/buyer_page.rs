@@ -1,0 +1,128 @@
+//! The buyer's page, in a browser.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use serde_json::json;
+use tenure_seckill::now_ms;
+use tenure_testkit::proxy::{Kind, Opaque, Proxy};
+
+use crate::browser::{Browser, shows};
+use crate::support::served::{FAR_FUTURE, Served, new_sale, serve, wait_until};
+use crate::support::{Database, HOUR};
+
+/// Opens the page on a phone's screen.
+pub(crate) fn visit(url: &str) -> Browser {
+    let mut browser = Browser::start();
+    let screen = json!({ "width": 360, "height": 640, "deviceScaleFactor": 1, "mobile": true });
+    browser.call("Emulation.setDeviceMetricsOverride", screen);
+    browser.call("Page.navigate", json!({ "url": url }));
+    browser
+}
+
+fn enter_name(browser: &mut Browser, name: &str) {
+    browser.until("the form is shown", "document.getElementById('buyer')?.checkVisibility()");
+    browser.evaluate("document.getElementById('buyer').select()");
+    browser.call("Input.insertText", json!({ "text": name }));
+}
+
+fn reload(browser: &mut Browser) {
+    browser.evaluate("window.isOld = true");
+    browser.call("Page.reload", json!({}));
+    browser.until("the page has been reloaded", "window.isOld === undefined");
+}
+
+#[test]
+fn a_buyer_waits_for_the_opening_and_then_buys_cancels_and_pays() {
+    let database = Database::sqlite();
+    let node = Served::start(&database.url(), "memory");
+    let mut browser = visit(&node.url);
+    browser.until("the page knows no sale", &shows("No sale has been announced"));
+    let item = "x".repeat(64);
+    node.send(
+        "POST",
+        "/sales",
+        &[],
+        &new_sale("s", (now_ms() + HOUR, FAR_FUTURE), &[(&item, 1)]).to_string(),
+    );
+    browser.until("the countdown runs", &shows("Opens in 59:"));
+    assert_eq!(browser.evaluate("document.getElementById('buy').disabled"), true);
+    let name = "<img/src=x/onerror=alert(1)>&amp";
+    enter_name(&mut browser, name);
+
+    node.send("PATCH", "/sales/s", &[], &json!({ "opens_at": now_ms() + 2000 }).to_string());
+    browser.click("buy");
+    browser.until("the order is shown", &shows(&format!("for {name}")));
+    browser.until("the stock is gone", &shows("Sold out"));
+    assert_eq!(browser.evaluate(&shows("stands for your payment provider")), true);
+    assert_eq!(browser.evaluate("document.images.length"), 0, "the name has become markup");
+    assert_eq!(browser.evaluate("document.documentElement.scrollWidth"), 360);
+
+    browser.click("cancel");
+    browser.until("the cancellation is shown", &shows("is cancelled"));
+    let mut other = None;
+    wait_until("another buyer has the unit", || {
+        other = node.buy_of("s", &[(&item, 1)], "x-buyer: bob").filter(|answer| answer.0 == 201);
+        other.is_some()
+    });
+    browser.click("buy");
+    browser.until("the rejection is explained", &shows("is sold out"));
+
+    node.send("DELETE", &format!("/orders/{}", other.unwrap().1["number"].as_str().unwrap()), &[], "");
+    browser.click("buy");
+    browser.click("pay");
+    browser.until("the payment is shown", &shows("is paid"));
+    reload(&mut browser);
+    browser.until("the order is still shown", &shows("is paid"));
+    assert_eq!(database.value("select buyer from seckill_orders where state = 'paid'").unwrap(), name);
+    assert!(browser.urls.iter().all(|url| url.starts_with(&node.url)), "{:?}", browser.urls);
+    assert_eq!(browser.errors, [""; 0], "the script failed, or the page violates its own security policy");
+}
+
+#[test]
+fn an_order_whose_reply_is_lost_is_repeated_with_its_key_after_a_reload() {
+    let database = Database::sqlite();
+    let node = Served::start(&database.url(), "memory");
+    node.open(5);
+    let proxy = Proxy::start(SocketAddr::from(([127, 0, 0, 1], node.port)), Opaque).unwrap();
+    let trap = proxy.trap(|kind, message| kind == Kind::Reply && message.holds("201 Created"));
+    let mut browser = visit(&format!("http://{}/", proxy.address()));
+    browser.click("buy");
+    wait_until("the reply is held back", || trap.first().is_some());
+    trap.stop();
+    reload(&mut browser);
+    browser.until("the order is shown", &shows("You got it"));
+    // Another key would have been answered with `already-bought`.
+    let outcomes = &node.get("/operator/figures").1["counted"]["seckill_orders_total"];
+    assert_eq!(*outcomes, json!({ "accepted": 1, "repeated": 1 }));
+}
+
+#[test]
+fn a_buyer_who_must_retry_waits_for_retry_after_even_across_reloads() {
+    let database = Database::sqlite();
+    let node = Served::ready(serve(&database.url(), "memory").args(["--dev", "--per-buyer", "1"]));
+    node.open(5);
+    let mut browser = visit(&node.url);
+    enter_name(&mut browser, "ann");
+    let limited = || node.metric("seckill_orders_total{outcome=\"too-often\"}");
+    let mut clicked = Instant::now();
+    // A slow browser may click only after the limit has recovered, and then gets an order.
+    wait_until("the page meets the rate limit", || {
+        node.buy_of("s", &[("none", 1)], "x-buyer: ann");
+        let before = limited();
+        clicked = Instant::now();
+        browser.click("buy");
+        browser.until("the click is answered", &format!("{} || {}", shows("too often"), shows("You got it")));
+        let is_limited = limited() > before;
+        if !is_limited {
+            browser.click("cancel");
+            browser.until("the order is cancelled", &shows("is cancelled"));
+        }
+        is_limited
+    });
+    let rejections = limited();
+    reload(&mut browser);
+    browser.until("the retry has succeeded", &shows("You got it"));
+    assert!(clicked.elapsed() >= Duration::from_secs(1));
+    assert_eq!(limited(), rejections, "a retry came too early");
+}

@@ -2,7 +2,7 @@
 
 use std::io::Write;
 use std::net::TcpStream;
-use std::process::{Command, Output};
+use std::process::{Command, Output, Stdio};
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -220,6 +220,24 @@ fn load_removes_its_sale_and_reports_an_unreachable_server() {
     assert!(end.status.success(), "{printed}");
     let path = format!("/sales/{}", printed["sale"].as_str().unwrap());
     assert_eq!(served.get(&path).0, 404, "the sale was removed");
+}
+
+#[test]
+fn load_adds_a_summary_only_on_a_terminal() {
+    let (_database, served) = served();
+    let arguments =
+        ["load", &served.url, "--stock", "5", "--buyers", "20", "--rate", "100", "--twice", "100"];
+    let in_terminal = "import pty, sys; pty.spawn(sys.argv[1:])";
+    let mut python = Command::new("python3");
+    python.args(["-c", in_terminal, env!("CARGO_BIN_EXE_seckill")]).args(arguments).stdin(Stdio::null());
+    let screen = String::from_utf8(python.output().unwrap().stdout).unwrap();
+    for text in
+        ["\"accepted\":10", "5 of 5 units", "5 created an order and 5 repeated one", "cache 75.0%", "passed"]
+    {
+        assert!(screen.contains(text), "{text}: {screen}");
+    }
+    let end = run(&arguments, "", "");
+    assert!(end.status.success() && end.stderr.is_empty(), "{end:?}");
 }
 
 /// The service starts before its database, and sells as soon as that is up. A command that cannot wait names the

@@ -1,15 +1,17 @@
 //! `seckill load`: sends buyers to a running service in an open loop, and reports what they got.
 
 mod run;
+mod summary;
 mod tally;
 
 use std::collections::BTreeMap;
+use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
 use clap::Args;
-use serde_json::json;
+use serde_json::{Value, json};
 use tenure::unpoisoned::Mutex;
 use tenure_seckill::http::Secrets;
 use tenure_seckill::now_ms;
@@ -22,6 +24,7 @@ use super::shop::Shop;
 use crate::Result;
 
 const REJECTIONS_METRIC: &str = "seckill_stopped_total";
+const OUTCOMES_METRIC: &str = "seckill_orders_total";
 const MAX_WARM_CONNECTIONS: u32 = 1000;
 
 #[derive(Args)]
@@ -97,7 +100,7 @@ impl Load {
         shop.create_sale(&sale, self.most, stock).await?;
         let run = Arc::new(Run { options: self, shop, sale, tally: Mutex::new(Tally::new()) });
         tokio::select! {
-            is_sound = measure(&run) => return is_sound,
+            is_sound = measure_and_report(&run) => return is_sound,
             () = shutdown_signal()? => show_progress(""),
         }
         if run.options.keep {
@@ -120,8 +123,15 @@ impl Load {
     }
 }
 
-async fn measure(run: &Arc<Run>) -> Result<bool> {
+/// The result of a run, for programs and for people.
+struct Measurement {
+    report: Value,
+    summary: String,
+}
+
+async fn measure(run: &Arc<Run>) -> Result<Measurement> {
     let options = &run.options;
+    let answered_before = run.shop.counters(OUTCOMES_METRIC).await;
     let rejected_before = run.shop.counters(REJECTIONS_METRIC).await;
     // Opening a connection costs more CPU time than an order. A shop's proxy has done that before the sale.
     run.shop
@@ -132,13 +142,13 @@ async fn measure(run: &Arc<Run>) -> Result<bool> {
     sent.and(restocked)?;
     let duration = run.tally().start.elapsed();
     let rejected_by = increase(run.shop.counters(REJECTIONS_METRIC).await, &rejected_before);
+    let answered = increase(run.shop.counters(OUTCOMES_METRIC).await, &answered_before);
     let rejected: u64 = rejected_by.values().sum();
     let rejected_by_database = rejected_by.get("database").copied().unwrap_or(0);
 
     let settling = Instant::now();
     let audit = run.audit_when_settled().await?;
     let settled_after = settling.elapsed();
-    let removed = if options.keep { Ok(()) } else { run.remove_sale().await };
     let tally = run.tally();
     let latencies = tally.latencies()?;
     let report = json!({
@@ -151,7 +161,7 @@ async fn measure(run: &Arc<Run>) -> Result<bool> {
         "given_up": tally.cancellations,
         "early_buyers": tally.early_buyers,
         "early_buyers_lost": tally.early_buyers_without_order.len(),
-        "last_winner": tally.last_winner.map(|buyer| buyer + 1),
+        "last_winner": tally.winners.last().map(|buyer| buyer + 1),
         "stopped_by": rejected_by,
         "stopped_before_database": (rejected > 0).then(|| 1.0 - rejected_by_database as f64 / rejected as f64),
         "accepted_p50_us": latencies.value_at_quantile(0.5),
@@ -160,7 +170,19 @@ async fn measure(run: &Arc<Run>) -> Result<bool> {
         "settled_after_ms": u64::try_from(settled_after.as_millis()).unwrap_or(u64::MAX),
         "audit": audit,
     });
+    Ok(Measurement { summary: summary::describe(&report, &answered), report })
+}
+
+/// Returns whether the invariants hold.
+async fn measure_and_report(run: &Arc<Run>) -> Result<bool> {
+    let options = &run.options;
+    let Measurement { report, summary } = measure(run).await?;
+    let removed = if options.keep { Ok(()) } else { run.remove_sale().await };
     println!("{report}");
+    if std::io::stderr().is_terminal() {
+        eprintln!("\n{summary}");
+    }
+    let tally = run.tally();
     if let Some(file) = &options.plot {
         plot::write(file, &tally.charts())?;
     }
@@ -174,6 +196,7 @@ async fn measure(run: &Arc<Run>) -> Result<bool> {
         )
         .into());
     }
+    let audit = &report["audit"];
     let units = u64::from(options.stock) * u64::from(options.items);
     Ok(audit["sound"] == true && audit["cache_agrees"] != false && audit["units_given"] == units)
 }

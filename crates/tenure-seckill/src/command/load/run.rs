@@ -85,7 +85,8 @@ impl Run {
             let has_chance = |percent: u8| rand::random_range(0..100) < percent;
             let basket = Arc::new(basket.into_iter().map(|(item, quantity)| line(item, quantity)).collect());
             let visit = Visit { buyer, due, basket, cancels: has_chance(options.give_up) };
-            for visit in std::iter::repeat_n(visit, if has_chance(options.twice) { 2 } else { 1 }) {
+            let second_click = has_chance(options.twice).then(|| Visit { cancels: false, ..visit.clone() });
+            for visit in std::iter::once(visit).chain(second_click) {
                 let Ok(permit) = in_flight.clone().try_acquire_owned() else {
                     self.tally().count_final(NOT_SENT);
                     continue;
@@ -105,11 +106,11 @@ impl Run {
 
     fn report_progress(&self, sent: u32, in_flight: usize) {
         let count = |outcome: &str| self.tally().outcomes.get(outcome).copied().unwrap_or(0);
-        let accepted = count("accepted");
+        let winners = self.tally().winners.len();
         let sold_out = count("sold-out");
         let buyers = self.options.buyers;
         show_progress(&format!(
-            "{sent} of {buyers} buyers sent, {in_flight} waiting, {accepted} accepted, {sold_out} sold out"
+            "{sent} of {buyers} buyers sent, {in_flight} waiting, {winners} got an order, {sold_out} came too late"
         ));
     }
 

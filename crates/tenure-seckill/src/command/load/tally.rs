@@ -42,8 +42,8 @@ pub(super) struct Tally {
     /// The buyers who would win if all were served in the order in which they were sent, and who have no order yet.
     pub(super) early_buyers_without_order: BTreeSet<u32>,
     pub(super) early_buyers: u64,
-    /// The latest buyer who got an order.
-    pub(super) last_winner: Option<u32>,
+    /// The buyers who got an order.
+    pub(super) winners: BTreeSet<u32>,
     seconds: Vec<Second>,
 }
 
@@ -62,7 +62,7 @@ impl Tally {
             cancellations: 0,
             early_buyers_without_order: BTreeSet::new(),
             early_buyers: 0,
-            last_winner: None,
+            winners: BTreeSet::new(),
             seconds: Vec::new(),
         }
     }
@@ -84,7 +84,7 @@ impl Tally {
 
     pub(super) fn count_order(&mut self, buyer: u32, latency: Duration) {
         self.early_buyers_without_order.remove(&buyer);
-        self.last_winner = self.last_winner.max(Some(buyer));
+        self.winners.insert(buyer);
         // The histogram grows as needed, so recording cannot fail.
         let _ = self.current_second().latencies.record(micros(latency));
     }

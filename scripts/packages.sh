@@ -2,6 +2,8 @@
 # Installs the Debian packages that a kind of run needs and that are missing, as root or through sudo.
 #
 #     scripts/packages.sh quick|linters|nightly|windows
+#
+# With the argument `list-for-sale`, it only prints the packages that `cargo xtask sale` lacks.
 set -euo pipefail
 
 say() { printf 'packages.sh: %s\n' "$*" >&2; }
@@ -18,14 +20,18 @@ has_postgres() {
 # Some servers are in /usr/sbin, which is not on every user's path.
 has_server() { PATH="${TENURE_MARIADB_BIN:-/usr/sbin}:$PATH:/usr/local/sbin:/usr/sbin" command -v "$1" >/dev/null 2>&1; }
 
+missing_for_sale() {
+    command -v redis-server >/dev/null 2>&1 || echo redis-server
+    command -v etcd >/dev/null 2>&1 || echo etcd-server
+    has_postgres || echo postgresql
+}
+
 # Some packages start a service on its default port. The tests leave it alone, and start their own servers.
 missing_for_quick() {
     command -v cc >/dev/null 2>&1 || echo build-essential
-    command -v redis-server >/dev/null 2>&1 || echo redis-server
-    has_postgres || echo postgresql
+    missing_for_sale
     has_server mariadbd || echo mariadb-server
     has_server pgbouncer || echo pgbouncer
-    command -v etcd >/dev/null 2>&1 || echo etcd-server
     [ -e "${TENURE_ZOOKEEPER_JAR:-/usr/share/java/zookeeper.jar}" ] || echo zookeeper
     /usr/bin/python3 -c 'import yaml' >/dev/null 2>&1 || echo python3-yaml
     command -v systemd-analyze >/dev/null 2>&1 || echo systemd
@@ -98,5 +104,6 @@ install_packages() { # KIND
 
 case ${1:-} in
     quick | linters | nightly | windows) install_packages "$1" ;;
-    *) say 'the argument must be quick, linters, nightly or windows' && exit 64 ;;
+    list-for-sale) missing_for_sale ;;
+    *) say 'the argument must be quick, linters, nightly, windows or list-for-sale' && exit 64 ;;
 esac

@@ -10,6 +10,7 @@ mod dependencies;
 mod full_check;
 mod package;
 mod process;
+mod sale;
 mod steady;
 mod store;
 mod tidy;
@@ -24,6 +25,7 @@ Usage: cargo xtask TASK
   check     Run the linters, or other checks
   nightly   Run every test in its strict form, with new seeds
   release   Check the packages, and what else the nightly run omits
+  sale      Run a whole flash sale on Redis, etcd and PostgreSQL
   store     Start a temporary store, and run a command with its URL
   download  Download another server version, and run a command that uses it
   bench     Measure Tenure against other libraries and the servers' baselines
@@ -45,6 +47,7 @@ fn main() -> ExitCode {
         ["nightly", "--help" | "-h"] => print_help(&nightly::CHECK.help()),
         ["release", "--help" | "-h"] => print_help(&release::CHECK.help()),
         ["package", "--help" | "-h"] => print_help(package::HELP),
+        ["sale", "--help" | "-h"] => print_help(sale::HELP),
         ["ci"] => {
             run_steps(&root, &[Step::new("scripts/test.sh", &[])]).and_then(|()| check::run(&root, &[]))
         }
@@ -53,6 +56,7 @@ fn main() -> ExitCode {
         ["release", ref arguments @ ..] => release::CHECK.run(&root, arguments),
         ["download", ref arguments @ ..] => download(&root, arguments),
         ["bench", ref arguments @ ..] => bench::run(&root, arguments),
+        ["sale"] => sale::run(&root),
         ["store", ref arguments @ ..] => store::run(&root, arguments),
         ["manual"] => run_steps(&root, &[package::manual()]),
         ["package"] => package::build(&root, "x86_64"),

@@ -1,10 +1,13 @@
 //! Builds and runs the test kit's launcher, which starts a temporary store for a command.
 
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use crate::process::{clean_command, output};
+
+/// The path of the launcher in the output folder.
+pub(crate) const LAUNCHER: &str = "examples/store";
 
 const HELP: &str = "\
 Usage: cargo xtask store KIND COMMAND...
@@ -34,16 +37,22 @@ pub(crate) fn run(root: &Path, arguments: &[&str]) -> Result<(), String> {
         print!("{HELP}");
         return Ok(());
     }
+    let launcher = build(root, &["--quiet"])?.join(LAUNCHER);
+    let error = clean_command(&launcher).args(arguments).exec();
+    Err(format!("{}: {error}", launcher.display()))
+}
+
+/// Builds the launcher, with further arguments for Cargo. Returns the output folder.
+pub(crate) fn build(root: &Path, arguments: &[&str]) -> Result<PathBuf, String> {
     // The profile and the features are those of scripts/test.sh, so that both share one build.
     let mut build = clean_command("cargo");
-    build.args(["build", "--quiet", "--locked", "--profile=test", "--example=store"]);
+    build.args(["build", "--locked", "--profile=test", "--example=store"]).args(arguments);
     build.args(["--workspace", "--exclude=tenure-kubernetes", "--no-default-features"]);
     build.arg("--features=tenure/full,tenure/tls-ring,tenure-cli/lab,tenure-cli/_server-tests");
     output(build.current_dir(root).stdin(Stdio::null()))?;
 
     // The test profile and xtask's own profile have the same output folder.
-    let xtask = std::env::current_exe().map_err(|error| format!("failed to locate xtask: {error}"))?;
-    let launcher = xtask.with_file_name("examples").join("store");
-    let error = clean_command(&launcher).args(arguments).exec();
-    Err(format!("{}: {error}", launcher.display()))
+    let mut folder = std::env::current_exe().map_err(|error| format!("failed to locate xtask: {error}"))?;
+    folder.pop();
+    Ok(folder)
 }

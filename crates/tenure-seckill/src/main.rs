@@ -35,6 +35,9 @@ enum Command {
     Bench(bench::Bench),
     /// Check the stock, orders and ledger of a sale, while it runs or afterwards.
     Audit(audit::Audit),
+    /// Internal to `cargo xtask sale`.
+    #[command(hide = true)]
+    Demo,
 }
 
 /// The system's allocator takes a fifth of the CPU time of a rejected request.
@@ -51,6 +54,7 @@ impl Command {
             Command::Bench(bench) => {
                 Builder::new_current_thread().enable_all().build()?.block_on(bench.run()).map(|()| true)
             }
+            Command::Demo => threads::generator()?.block_on(load::demo::run()).map(|()| true),
             Command::Audit(audit) => Runtime::new()?.block_on(audit.run()),
         }
     }

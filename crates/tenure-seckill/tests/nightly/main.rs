@@ -19,6 +19,7 @@ mod compatibility {
 
 mod load {
     mod bench;
+    mod demo;
 }
 
 mod release {

@@ -1,5 +1,6 @@
 //! `seckill load`: sends buyers to a running service in an open loop, and reports what they got.
 
+pub(crate) mod demo;
 mod run;
 mod summary;
 mod tally;
@@ -16,7 +17,7 @@ use tenure::unpoisoned::Mutex;
 use tenure_seckill::http::Secrets;
 use tenure_seckill::now_ms;
 
-use self::run::{Run, line, show_progress};
+use self::run::{Run, show_progress};
 use self::tally::Tally;
 use super::plot;
 use super::process::shutdown_signal;
@@ -95,10 +96,15 @@ impl Load {
             token.as_deref().map(Secrets::unwrapped),
         );
         shop.check_health().await?;
-        let sale = format!("load-{}", now_ms());
-        let stock = (0..self.items as usize).map(|item| line(item, self.initial_stock())).collect();
-        shop.create_sale(&sale, self.most, stock).await?;
-        let run = Arc::new(Run { options: self, shop, sale, tally: Mutex::new(Tally::new()) });
+        let run = Arc::new(Run {
+            sale: format!("load-{}", now_ms()),
+            items: (0..self.items).map(|item| format!("item-{item}")).collect(),
+            winners_pay: false,
+            options: self,
+            shop,
+            tally: Mutex::new(Tally::new()),
+        });
+        run.shop.create_sale(&run.sale, run.options.most, run.initial_stock()).await?;
         tokio::select! {
             is_sound = measure_and_report(&run) => return is_sound,
             () = shutdown_signal()? => show_progress(""),

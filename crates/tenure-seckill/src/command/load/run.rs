@@ -22,6 +22,8 @@ use crate::command::shop::{RETRY_DELAY, RETRY_TIMEOUT, Shop};
 /// The most requests in flight. Further ones are counted but not sent.
 const MAX_IN_FLIGHT: u32 = 20_000;
 const CONCURRENT_CANCELLATIONS: usize = 16;
+/// How long a winner takes to pay, so that the dashboard shows unpaid orders.
+const PAYMENT_DELAY: Duration = Duration::from_secs(5);
 
 /// The quantity of each item, by the item's index.
 type Basket = BTreeMap<usize, u32>;
@@ -30,6 +32,9 @@ pub(super) struct Run {
     pub(super) options: Load,
     pub(super) shop: Shop,
     pub(super) sale: String,
+    pub(super) items: Vec<String>,
+    /// Whether the winners who do not cancel pay. A paid order prevents the removal of its sale.
+    pub(super) winners_pay: bool,
     pub(super) tally: Mutex<Tally>,
 }
 
@@ -39,11 +44,14 @@ struct Visit {
     buyer: u32,
     due: Instant,
     basket: Arc<Value>,
-    cancels: bool,
+    follow_up: Option<FollowUp>,
 }
 
-pub(super) fn line(item: usize, quantity: u32) -> Value {
-    json!({ "item": format!("item-{item}"), "quantity": quantity })
+/// What a winner does with the order.
+#[derive(Clone, Copy)]
+enum FollowUp {
+    Cancel,
+    Pay,
 }
 
 /// Overwrites the last line of a terminal.
@@ -56,6 +64,15 @@ pub(super) fn show_progress(text: &str) {
 impl Run {
     pub(super) fn tally(&self) -> MutexGuard<'_, Tally> {
         self.tally.lock()
+    }
+
+    /// Returns the stock with which the sale is created.
+    pub(super) fn initial_stock(&self) -> Value {
+        (0..self.items.len()).map(|item| self.line(item, self.options.initial_stock())).collect()
+    }
+
+    fn line(&self, item: usize, quantity: u32) -> Value {
+        json!({ "item": self.items[item], "quantity": quantity })
     }
 
     /// Sends each buyer when due, whether or not earlier buyers have been answered. Returns when all have their
@@ -83,9 +100,15 @@ impl Run {
                 self.tally().add_early_buyer(buyer);
             }
             let has_chance = |percent: u8| rand::random_range(0..100) < percent;
-            let basket = Arc::new(basket.into_iter().map(|(item, quantity)| line(item, quantity)).collect());
-            let visit = Visit { buyer, due, basket, cancels: has_chance(options.give_up) };
-            let second_click = has_chance(options.twice).then(|| Visit { cancels: false, ..visit.clone() });
+            let basket =
+                Arc::new(basket.into_iter().map(|(item, quantity)| self.line(item, quantity)).collect());
+            let follow_up = if has_chance(options.give_up) {
+                Some(FollowUp::Cancel)
+            } else {
+                self.winners_pay.then_some(FollowUp::Pay)
+            };
+            let visit = Visit { buyer, due, basket, follow_up };
+            let second_click = has_chance(options.twice).then(|| Visit { follow_up: None, ..visit.clone() });
             for visit in std::iter::once(visit).chain(second_click) {
                 let Ok(permit) = in_flight.clone().try_acquire_owned() else {
                     self.tally().count_final(NOT_SENT);
@@ -110,7 +133,7 @@ impl Run {
         let sold_out = count("sold-out");
         let buyers = self.options.buyers;
         show_progress(&format!(
-            "{sent} of {buyers} buyers sent, {in_flight} waiting, {winners} got an order, {sold_out} came too late"
+            "{sent} of {buyers} buyers sent, {in_flight} in progress, {winners} orders, {sold_out} sold out"
         ));
     }
 
@@ -122,14 +145,24 @@ impl Run {
         basket
     }
 
-    async fn visit(&self, Visit { buyer, due, basket, cancels }: Visit) {
+    async fn visit(&self, Visit { buyer, due, basket, follow_up }: Visit) {
         let purchase =
             self.shop.buy(&self.sale, buyer, &basket, |outcome| self.tally().count_retry(outcome)).await;
         self.tally().count_final(&purchase.outcome);
         let Some(number) = purchase.order else { return };
         self.tally().count_order(buyer, due.elapsed());
-        if cancels && self.shop.cancel(buyer, &number).await {
-            self.tally().cancellations += 1;
+        match follow_up {
+            Some(FollowUp::Cancel) if self.shop.cancel(buyer, &number).await => {
+                self.tally().cancellations += 1
+            }
+            Some(FollowUp::Pay) => {
+                sleep(PAYMENT_DELAY).await;
+                let path = format!("/orders/{number}/payment");
+                if let Err(error) = self.shop.as_operator(Method::POST, &path, "", &Value::Null).await {
+                    tracing::warn!(%error, "an order stays unpaid");
+                }
+            }
+            _ => {}
         }
     }
 
@@ -146,7 +179,7 @@ impl Run {
             sleep_until((start + duration * part / options.parts).into()).await;
             for item in 0..options.items as usize {
                 let key = format!("part-{part}-{item}");
-                self.shop.as_operator(Method::POST, &path, &key, &line(item, options.part())).await?;
+                self.shop.as_operator(Method::POST, &path, &key, &self.line(item, options.part())).await?;
             }
         }
         Ok(())

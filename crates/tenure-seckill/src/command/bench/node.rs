@@ -11,6 +11,8 @@ use clap::ValueEnum;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tenure_seckill::books::Guard;
+use tenure_seckill::now_ms;
+use tokio::time::sleep;
 
 use super::Stores;
 use super::traffic::open_loop;
@@ -26,6 +28,8 @@ pub(super) const SOLD_OUT_ITEM: &str = "gone";
 pub(super) const PLENTY: u32 = 1_000_000;
 /// The client connections that are opened before a measurement, as a proxy in front of the node would have them.
 const WARM_CONNECTIONS: usize = 256;
+/// How long before its opening a sale is announced.
+const NOTICE_MS: i64 = 3000;
 
 pub(super) struct Node {
     child: Child,
@@ -43,6 +47,10 @@ pub(super) struct Buyers {
 
 pub(super) fn one_unit_of(item: &str) -> Value {
     json!([{ "item": item, "quantity": 1 }])
+}
+
+fn stock(units: u32) -> Value {
+    json!([{ "item": ITEM, "quantity": units }, { "item": SOLD_OUT_ITEM, "quantity": 0 }])
 }
 
 /// Returns the value of `--guard` that selects a guard.
@@ -101,10 +109,17 @@ impl Node {
     /// Creates a sale with `units` of [`ITEM`] and none of [`SOLD_OUT_ITEM`]. Returns its id.
     pub(super) async fn create_sale(&self, stores: &Stores, units: u32) -> Result<String> {
         let sale = stores.new_sale_id();
-        let stock = json!([{ "item": ITEM, "quantity": units }, { "item": SOLD_OUT_ITEM, "quantity": 0 }]);
-        self.shop.create_sale(&sale, 1, stock).await?;
+        self.shop.create_sale(&sale, 1, stock(units)).await?;
         self.open_connections().await;
         Ok(sale)
+    }
+
+    /// Like [`create_sale`](Node::create_sale), for a sale that opens shortly. Returns when it has opened.
+    pub(super) async fn announce_sale_and_await_opening(&self, sale: &str, units: u32) -> Result<()> {
+        let opens_at = now_ms() + NOTICE_MS;
+        self.shop.create_sale_opening_at(sale, opens_at, 1, stock(units)).await?;
+        sleep(Duration::from_millis(u64::try_from(opens_at - now_ms()).unwrap_or(0))).await;
+        Ok(())
     }
 
     pub(super) async fn open_connections(&self) {

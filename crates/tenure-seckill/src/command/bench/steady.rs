@@ -1,5 +1,8 @@
 //! Orders at a steady rate among sold-out requests, and the floor that the stores set.
+//!
+//! The load begins at the opening of a new node's first sale. Nothing is warmed up for it.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::num::NonZeroU32;
 use std::path::Path;
@@ -26,6 +29,8 @@ use crate::command::threads::HTTP_THREAD;
 /// The share of 100,000 requests per second that the cache lets through.
 pub(super) const ORDERS_PER_SECOND: u32 = 700;
 pub(super) const DURATION: Duration = Duration::from_secs(30);
+/// The orders of this first period are the winners of a real sale.
+const OPENING: Duration = Duration::from_millis(100);
 /// The intervals of the dashboard's script.
 const FIGURES_INTERVAL: Duration = Duration::from_secs(1);
 const AUDIT_INTERVAL: Duration = Duration::from_secs(30);
@@ -72,11 +77,10 @@ impl Steady<'_> {
         let guard_option = format!("--guard={}", guard_name(guard));
         let limit = self.per_buyer.map(|rate| format!("--per-buyer={rate}"));
         let arguments: Vec<&str> = limit.as_deref().into_iter().chain([&*guard_option]).collect();
-        let node = Node::start(stores, self.lock, &arguments).await?;
-        let sale = node.create_sale(stores, PLENTY).await?;
+        let node = Node::start_cold(stores, self.lock, &arguments).await?;
+        let sale = stores.new_sale_id();
         let generator = Generator::prepare(&node, &sale, self.mix, self.duration).await?;
-        let degraded_before = node.degraded_orders().await;
-        let outcomes_before = node.outcomes().await;
+        node.announce_sale_and_await_opening(&sale, PLENTY).await?;
         let cpu = CpuTimes::now(node.process_id());
         let http_seconds = || named_threads_seconds(node.process_id(), HTTP_THREAD);
         let http_seconds_before = http_seconds();
@@ -97,6 +101,7 @@ impl Steady<'_> {
             "p50_us": orders.latency_us(500),
             "p99_us": orders.latency_us(990),
             "p999_us": orders.latency_us(999),
+            "slowest_at_opening_us": orders.slowest_us_within(OPENING),
             "sold_out_p50_us": rejections.value_at_quantile(0.5),
             "sold_out_p99_us": rejections.value_at_quantile(0.99),
             "send_delay_p99_us": orders.send_delay_p99_us(),
@@ -104,8 +109,8 @@ impl Steady<'_> {
             "http_cpu_us_per_request": (http_seconds() - http_seconds_before) * 1e6 / answered,
             "accepted": orders.successes(),
             "not_accepted": orders.failures(),
-            "unexpected_outcomes": node.unexpected_outcomes(&outcomes_before, &["accepted", "sold-out"]).await,
-            "degraded": node.degraded_orders().await - degraded_before,
+            "unexpected_outcomes": node.unexpected_outcomes(&BTreeMap::new(), &["accepted", "sold-out"]).await,
+            "degraded": node.degraded_orders().await,
             "audit": audit(&node, &sale).await?,
         });
         Ok(SteadyRun { guard, answers, figures })

@@ -49,6 +49,10 @@ fn rows_by_guard(report: &Value) -> Vec<Row> {
             format!("{} ms (floor: {} ms)", ms(run, "/p99_us"), ms(run, "/floor_p99_us")),
         ));
         rows.push((
+            "  the slowest order of the first 100 ms".to_owned(),
+            format!("{} ms", ms(run, "/slowest_at_opening_us")),
+        ));
+        rows.push((
             format!("  p99 of the rejections, over {}", run["protocol"].as_str().unwrap_or(MISSING)),
             format!("{} ms (audit sound: {})", ms(run, "/sold_out_p99_us"), run["audit"]["sound"]),
         ));

@@ -116,7 +116,12 @@ impl Samples {
         latency_us(self.0.iter(), per_mille)
     }
 
-    /// Returns the same latency for each second of the schedule, in milliseconds.
+    /// Returns the highest latency of the successful requests that were due in the first `period`, in microseconds.
+    pub(super) fn slowest_us_within(&self, period: Duration) -> u64 {
+        latency_us(self.0.iter().filter(|sample| sample.due < period), 1000)
+    }
+
+    /// Returns the latency for each second of the schedule, in milliseconds.
     pub(super) fn latency_ms_by_second(&self, per_mille: usize) -> Vec<f64> {
         let last = self.0.iter().map(|sample| sample.due.as_secs()).max().unwrap_or(0);
         let of_second =

@@ -48,6 +48,7 @@ fn the_benchmark_measures_each_guard_a_new_node_and_each_crowd() {
     for guard in ["decrement", "version"] {
         assert_measured(format!("/steady_by_guard/{guard}/p99_us"));
         assert_measured(format!("/peak/{guard}/sold_out_p99_us"));
+        assert_measured(format!("/peak/{guard}/slowest_at_opening_us"));
         let peak = &printed["peak"][guard];
         assert!(peak["accepted"] == 700 && peak["audit"]["orders"] == 700, "{peak}");
         assert_measured(format!("/cold/{guard}/p99_us"));

@@ -70,21 +70,28 @@ impl<Request, Reply> Batcher<Request, Reply> {
         Worker: Future<Output = ()> + Send + 'static,
     {
         let (job, reply) = Job::new(request);
-        if let Some(new_queue) = self.push(sale, job) {
+        if let Some(new_queue) = self.push(sale, Some(job)) {
             tokio::spawn(worker(new_queue));
         }
         reply.await.ok()
     }
 
-    fn push(&self, sale: &Name, job: Job<Request, Reply>) -> Option<Queue<Request, Reply>> {
+    /// Returns an empty queue for a new worker, if the sale is idle.
+    pub(crate) fn open_queue(&self, sale: &Name) -> Option<Queue<Request, Reply>> {
+        self.push(sale, None)
+    }
+
+    fn push(&self, sale: &Name, job: Option<Job<Request, Reply>>) -> Option<Queue<Request, Reply>> {
         let mut queues = self.queues.lock();
         if let Some(waiting) = queues.get_mut(sale) {
-            waiting.jobs.push_back(job);
-            waiting.arrival.notify_waiters();
+            if let Some(job) = job {
+                waiting.jobs.push_back(job);
+                waiting.arrival.notify_waiters();
+            }
             return None;
         }
         let arrival = Arc::new(Notify::new());
-        queues.insert(sale.clone(), Waiting { jobs: VecDeque::from([job]), arrival: arrival.clone() });
+        queues.insert(sale.clone(), Waiting { jobs: VecDeque::from_iter(job), arrival: arrival.clone() });
         Some(Queue { sale: sale.clone(), queues: self.queues.clone(), arrival, is_removed: false })
     }
 }

@@ -118,6 +118,9 @@ impl<'a> Reconciler<'a> {
             return result;
         }
         let sales = self.service.books().sales().await?;
+        if self.has_later_rounds {
+            self.service.prepare_openings(&sales);
+        }
         let mut last_visits = std::mem::take(&mut self.visits);
         for sale in sales {
             let start = Instant::now();

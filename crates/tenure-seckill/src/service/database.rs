@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use metrics::histogram;
 use tokio::sync::Semaphore;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::{Refusal, Service};
 use crate::batcher::{Batcher, Queue};
-use crate::books::{BuyerOrders, OrderOutcome, OrderRequest, SaleWriter};
+use crate::books::{BuyerOrders, Items, OrderOutcome, OrderRequest, SaleWriter};
 use crate::sale::{Name, Wish};
 
 /// The connections for all requests of buyers other than new orders.
@@ -24,6 +24,15 @@ const KEEP_CONNECTION_FOR: Duration = Duration::from_millis(200);
 const KEEP_WRITER_FOR: Duration = Duration::from_secs(10);
 
 type Lookup = Result<Arc<BuyerOrders>, Refusal>;
+
+/// What the writer of a sale needs to be ready at the opening.
+pub(super) struct Opening {
+    pub(super) items: Items,
+    /// A request for a sale that cannot exist.
+    pub(super) rehearsal: Wish,
+    /// Until when the writer keeps its connection without an order.
+    pub(super) wait_until: Instant,
+}
 
 pub(super) struct DatabaseQueues {
     writes: Batcher<OrderRequest, OrderOutcome>,
@@ -47,14 +56,35 @@ impl Service {
     /// Writes an order in its sale's next batch. Returns `None` if the outcome is unknown.
     pub(super) async fn write_in_batch(&self, request: OrderRequest) -> Option<OrderOutcome> {
         let wish = request.wish.clone();
-        self.0.database.writes.submit(&wish.sale, request, |queue| self.clone().write_batches(queue)).await
+        self.0
+            .database
+            .writes
+            .submit(&wish.sale, request, |queue| self.clone().write_batches(queue, None))
+            .await
     }
 
-    async fn write_batches(self, mut queue: Queue<OrderRequest, OrderOutcome>) {
+    /// Starts the writer of a sale before its first order, unless it is running.
+    pub(super) fn prepare_writer(&self, sale: &Name, opening: Opening) {
+        if let Some(queue) = self.0.database.writes.open_queue(sale) {
+            tokio::spawn(self.clone().write_batches(queue, Some(opening)));
+        }
+    }
+
+    async fn write_batches(self, mut queue: Queue<OrderRequest, OrderOutcome>, mut opening: Option<Opening>) {
         let connections = &self.0.database.write_connections;
         let mut limit = INITIAL_BATCH_LINES;
         let mut writer = SaleWriter::default();
         while let Ok(permit) = connections.acquire().await {
+            if let Some(Opening { items, rehearsal, wait_until }) = opening.take() {
+                if let Err(error) = writer.prepare(self.books(), queue.sale(), &items, &rehearsal).await {
+                    tracing::debug!(%error, sale = %queue.sale(), "the first orders will be slower");
+                }
+                while Instant::now() < wait_until && connections.available_permits() > 0 {
+                    if queue.linger(KEEP_CONNECTION_FOR).await {
+                        break;
+                    }
+                }
+            }
             // The sale keeps its permit and its connection while it is busy and no other sale needs them.
             loop {
                 let weight = |request: &OrderRequest| request.wish.basket.lines().len();

@@ -17,6 +17,7 @@ mod flags;
 mod health;
 mod intake;
 mod orders;
+mod preparation;
 mod purchase;
 mod read_mostly;
 mod recent_failure;

@@ -25,6 +25,7 @@ mod new_epochs;
 mod openapi;
 mod permanent_errors;
 mod pipelining;
+mod preparation;
 mod readiness;
 mod released;
 mod removal;

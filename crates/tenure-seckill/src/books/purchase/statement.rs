@@ -6,14 +6,21 @@ use std::fmt::{Display, Write};
 use sqlx::any::AnyRow;
 use sqlx::pool::PoolConnection;
 use sqlx::{Any, Row, query};
+use uuid::Uuid;
 
-use super::writer::ClockReading;
-use super::{Group, Receipt, Written};
+use super::writer::{ClockReading, StockRows};
+use super::{Draft, Group, Receipt, Written};
 use crate::books::error::has_code;
 use crate::books::schema::Dialect;
 use crate::books::{Books, BooksError, Guard, Query};
 use crate::crash_points::reached;
+use crate::sale::Wish;
 
+const STATEMENT: &str = include_str!("statement.sql");
+/// PostgreSQL plans this many executions of a prepared statement, before it keeps the last plan.
+const PLANNED_EXECUTIONS: u32 = 6;
+/// It keeps that plan only if the earlier ones were not much cheaper, so a rehearsal has the size of a real group.
+const REHEARSED_ORDERS: u32 = 8;
 /// The SQLSTATE of the invalid cast with which the statement aborts itself.
 const STOCK_CHANGED: &str = "22P02";
 
@@ -53,7 +60,7 @@ pub(super) async fn write(
     group: &Group<'_>,
     connection: &mut KeptConnection,
 ) -> Result<Written, BooksError> {
-    let query = bind(query(include_str!("statement.sql")).persistent(!books.is_pooled()), group);
+    let query = bind(query(STATEMENT).persistent(!books.is_pooled()), group);
     reached("before-commit");
     let read = |row: &AnyRow| Ok((row.try_get(0)?, row.try_get(1)?, row.try_get(2)?));
     let rows: Vec<ResultRow> = match connection.fetch(books, query, read).await {
@@ -73,6 +80,31 @@ pub(super) async fn write(
         }
     }
     Ok(Written::Committed(receipt))
+}
+
+/// Runs the statement until the kept connection has a plan for it. Writes nothing, because the sale does not exist.
+pub(super) async fn rehearse(
+    books: &Books,
+    wish: &Wish,
+    connection: &mut KeptConnection,
+) -> Result<(), BooksError> {
+    if connection.0.is_none() {
+        return Ok(());
+    }
+    let draft = |_| Draft { number: Uuid::now_v7().to_string(), wish, token: None };
+    let group = Group {
+        sale: &wish.sale,
+        drafts: (0..REHEARSED_ORDERS).map(draft).collect(),
+        expected: &StockRows::new(),
+        guard: books.guard,
+        epoch: 0,
+        deadline: i64::MAX,
+        lock_timeout: books.operation_timeout() / 4,
+    };
+    for _ in 0..PLANNED_EXECUTIONS {
+        connection.fetch(books, bind(query(STATEMENT), &group), |_| Ok(())).await?;
+    }
+    Ok(())
 }
 
 fn bind<'q>(query: Query<'q>, group: &Group<'_>) -> Query<'q> {

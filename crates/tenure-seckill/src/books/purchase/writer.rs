@@ -8,7 +8,7 @@ use std::time::Instant;
 use sqlx::Row;
 use sqlx::any::AnyRow;
 
-use super::statement::KeptConnection;
+use super::statement::{self, KeptConnection};
 use super::{OrderJob, available};
 use crate::books::schema::placeholders;
 use crate::books::{Books, BooksError, Guard, Items, read_text};
@@ -55,6 +55,18 @@ impl SaleWriter {
     /// Must precede any other use of the pool, so that a batch never needs two connections.
     pub(crate) fn release_connection(&mut self) {
         self.connection = KeptConnection::default();
+    }
+
+    /// Reads the stock, and makes the database plan the write. `rehearsal` must be for a sale that cannot exist.
+    pub(crate) async fn prepare(
+        &mut self,
+        books: &Books,
+        sale: &Name,
+        items: &Items,
+        rehearsal: &Wish,
+    ) -> Result<(), BooksError> {
+        self.read_stock(books, sale, items).await?;
+        books.with_timeout(statement::rehearse(books, rehearsal, &mut self.connection)).await
     }
 
     /// Whether a write of these jobs would probably succeed without a read.

@@ -107,15 +107,21 @@ pub trait Cache: Send + Sync {
         false
     }
 
-    /// Locks the replacement of the epoch `outdated`, until a new one is installed or `ttl` has passed.
+    /// Locks the replacement of the epoch `outdated` for the load with the ID `load`.
     #[doc(hidden)]
-    async fn lock_load(&self, _sale: &Name, _outdated: i64, _ttl: Duration) -> Result<LoadLock, CacheError> {
+    async fn lock_load(
+        &self,
+        _sale: &Name,
+        _outdated: i64,
+        _load: u64,
+        _ttl: Duration,
+    ) -> Result<LoadLock, CacheError> {
         Ok(LoadLock::Acquired)
     }
 
-    /// Releases the lock of a load that has failed.
+    /// Releases that lock, if the load still holds it.
     #[doc(hidden)]
-    async fn unlock_load(&self, _sale: &Name) -> Result<(), CacheError> {
+    async fn unlock_load(&self, _sale: &Name, _load: u64) -> Result<(), CacheError> {
         Ok(())
     }
 

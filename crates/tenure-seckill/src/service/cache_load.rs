@@ -12,7 +12,7 @@ use super::Service;
 use super::cache_updates::log_cache_failure;
 use super::epoch::MAX_LEASE;
 use crate::books::{BooksError, NewEpoch, Truth};
-use crate::cache::{Cache, CacheError, Contents, LoadLock};
+use crate::cache::{Cache, Contents, LoadLock};
 use crate::reconcile::RepairError;
 use crate::sale::Name;
 
@@ -47,17 +47,7 @@ impl Service {
         match reason {
             LoadReason::WrongCounts { changes } => self.install(cache, id, Some(changes), None).await,
             LoadReason::MissedOrders { epoch } if cache.has_epochs() => {
-                // If this load fails and the cache lacks the sale, the reconciler repeats it.
-                self.seen_epochs().record(id, 0);
-                let lock = self.await_load_lock(cache, id, epoch.unwrap_or(0)).await?;
-                if lock == LoadLock::Needless {
-                    return Ok(None);
-                }
-                let result = self.install_new_epoch(cache, id).await;
-                if lock == LoadLock::Acquired && matches!(result, Err(RepairError::Books(_))) {
-                    log_cache_failure(cache.unlock_load(id).await);
-                }
-                result
+                self.replace_epoch(cache, id, epoch.unwrap_or(0)).await
             }
             LoadReason::MissedOrders { .. } => {
                 // A write of this node's previous process may still be in flight.
@@ -87,22 +77,31 @@ impl Service {
         }
     }
 
-    /// Waits while another load is in progress, but only for a bounded time, because its node may keep failing.
-    async fn await_load_lock(
+    async fn replace_epoch(
         &self,
         cache: &dyn Cache,
         id: &Name,
         outdated: i64,
-    ) -> Result<LoadLock, CacheError> {
-        let allowance = self.load_allowance(id);
-        let give_up = Instant::now() + allowance.min(self.max_queue_wait());
+    ) -> Result<Option<Truth>, RepairError> {
+        // If this load fails and the cache lacks the sale, the reconciler repeats it.
+        self.seen_epochs().record(id, 0);
+        let load = rand::random();
+        let ttl = self.load_allowance(id).min(self.max_queue_wait());
+        // The wait outlasts the lock of a dead node, so that one waiter takes over instead of all.
+        let give_up = Instant::now() + ttl * 3 / 2;
         loop {
-            let lock = cache.lock_load(id, outdated, allowance).await?;
-            if lock != LoadLock::Busy || Instant::now() >= give_up {
-                return Ok(lock);
+            match cache.lock_load(id, outdated, load, ttl).await? {
+                LoadLock::Needless => return Ok(None),
+                LoadLock::Busy if Instant::now() < give_up => sleep(LOCK_POLL_INTERVAL).await,
+                LoadLock::Busy | LoadLock::Acquired => break,
             }
-            sleep(LOCK_POLL_INTERVAL).await;
         }
+        let result = self.install_new_epoch(cache, id).await;
+        // A cache that has failed would only cost another timeout.
+        if !matches!(result, Err(RepairError::Cache(_))) {
+            log_cache_failure(cache.unlock_load(id, load).await);
+        }
+        result
     }
 
     async fn install_new_epoch(&self, cache: &dyn Cache, id: &Name) -> Result<Option<Truth>, RepairError> {

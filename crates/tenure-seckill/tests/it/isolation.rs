@@ -191,6 +191,6 @@ fn the_reconciler_repeats_the_failed_load_of_a_sale_that_it_has_never_seen() {
 
 fn wait_until_the_sale_is_cached(cache: &RedisServer) {
     wait_until("the sale is loaded again without a buyer", || {
-        !cache.raw(0).unwrap().demand(&["KEYS", "seckill:{s}*"]).unwrap().texts().is_empty()
+        !cache.raw(0).unwrap().demand(&["KEYS", "seckill:{s}:counts"]).unwrap().texts().is_empty()
     });
 }

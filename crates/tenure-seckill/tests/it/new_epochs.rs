@@ -31,14 +31,18 @@ async fn all_winners_get_their_orders_after_the_cache_and_the_nodes_have_restart
         let books = open(shop.layers().await, 20).await.books().clone();
         flush(shop);
         let nodes = join_all((0..3).map(async |_| shop.node_with_cache_proxy().await)).await;
-        // Every node finds the cache empty before the first load arrives.
-        for (_, proxy) in &nodes {
-            proxy.delay(Direction::Request, Duration::from_millis(50));
+        // Loading the script would take further round trips.
+        nodes[0].0.cache().unwrap().take(&tea("nobody")).await.unwrap();
+        // Every node finds the cache empty, but the others learn that only after the first has reserved all units.
+        for ((_, proxy), delay_ms) in nodes.iter().zip([10, 100, 150]) {
+            proxy.delay(Direction::Reply, Duration::from_millis(delay_ms));
         }
         let answers = join_all((0..60).map(|buyer| buy(&nodes[buyer % 3].0, buyer))).await;
         let rejections: Vec<Refusal> = answers.into_iter().filter_map(Result::err).collect();
         assert_eq!(rejections, vec![Refusal::SoldOut; 40], "{shop}");
         assert_sound(&books, "s", 20, 20).await;
+        let replaced = shop.redis().raw(0).unwrap().demand(&["HGET", "seckill:{s}:counts", "#from"]).unwrap();
+        assert_eq!(replaced.text(), None, "{shop}: a second epoch was opened");
     })
     .await;
 }

@@ -30,6 +30,12 @@ impl SaleKeys {
         keys
     }
 
+    /// Returns the key of the lock for loading a new epoch. It is not a field of the counts, because versions up to
+    /// 0.1.1 take that hash for a loaded sale.
+    pub(super) fn load_lock(sale: &Name, shop: &str) -> String {
+        format!("seckill:{{{sale}}}:loading:{shop}")
+    }
+
     fn with_prefix(prefix: &str) -> SaleKeys {
         SaleKeys {
             counts: format!("{prefix}:counts"),

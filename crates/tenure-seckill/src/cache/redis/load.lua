@@ -31,7 +31,6 @@ elseif tonumber(ARGV[6]) == sale.epoch then
 end
 add_former_buyers(last_buyer + 2, #ARGV)
 if is_replaced then restart_log() end
-if ARGV[4] ~= '' then redis.call('HDEL', counts, '#loading') end
 redis.call('HSET', counts, '#epoch', integer(epoch))
 redis.call('HINCRBY', counts, '#revision', 1)
 align_keys()

@@ -38,7 +38,9 @@ static ADD: LazyLock<Script> = script!(include_str!("add.lua"));
 static ADD_FORMER: LazyLock<Script> = script!(include_str!("add_former.lua"));
 static LOAD: LazyLock<Script> = script!(include_str!("load.lua"));
 static LOCK_LOAD: LazyLock<Script> = script!(include_str!("lock_load.lua"));
-static UNLOCK_LOAD: LazyLock<Script> = script!("return redis.call('HDEL', counts, '#loading')");
+static UNLOCK_LOAD: LazyLock<Script> = LazyLock::new(|| {
+    Script::new("return redis.call('GET', KEYS[1]) == ARGV[1] and redis.call('DEL', KEYS[1]) or 0")
+});
 static RESERVATION_EPOCH: LazyLock<Script> = script!(include_str!("reservation_epoch.lua"));
 static LEASE: LazyLock<Script> = script!(include_str!("lease.lua"));
 static CORRECT: LazyLock<Script> = script!(include_str!("correct.lua"));
@@ -222,9 +224,15 @@ impl Cache for RedisCache {
         true
     }
 
-    async fn lock_load(&self, sale: &Name, outdated: i64, ttl: Duration) -> Result<LoadLock, CacheError> {
+    async fn lock_load(
+        &self,
+        sale: &Name,
+        outdated: i64,
+        load: u64,
+        ttl: Duration,
+    ) -> Result<LoadLock, CacheError> {
         let mut call = self.call(&LOCK_LOAD, sale);
-        call.arg(outdated).arg(millis(ttl));
+        call.key(SaleKeys::load_lock(sale, self.shop())).arg(outdated).arg(load).arg(millis(ttl).max(1));
         Ok(match self.0.connection.invoke::<String>(&call).await?.as_str() {
             "needless" => LoadLock::Needless,
             "busy" => LoadLock::Busy,
@@ -232,8 +240,8 @@ impl Cache for RedisCache {
         })
     }
 
-    async fn unlock_load(&self, sale: &Name) -> Result<(), CacheError> {
-        self.run(&self.call(&UNLOCK_LOAD, sale)).await.map(drop)
+    async fn unlock_load(&self, sale: &Name, load: u64) -> Result<(), CacheError> {
+        self.run(UNLOCK_LOAD.key(SaleKeys::load_lock(sale, self.shop())).arg(load)).await.map(drop)
     }
 
     async fn reservation_epoch(&self, wish: &Wish, admitted: i64) -> Result<Option<i64>, CacheError> {

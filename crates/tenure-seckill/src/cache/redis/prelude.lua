@@ -16,7 +16,6 @@
 --   #filled, #returns grow with every load, and whenever units may have come back or the hours have changed
 --   #epoch            the fencing token for the orders that this cache admits
 --   #from, #to        the last two consecutive epochs across which this cache has kept its reservations
---   #loading          until when a node holds the lock for loading a new epoch, even if the sale is unknown
 --   #held             until when no order may be written, because the leases of lost data may still be valid
 --   #lease:ITEM       until when nodes may reject orders for more than #ceiling:ITEM units by themselves
 --   #lease:           until when they may reject orders because the sale is closed

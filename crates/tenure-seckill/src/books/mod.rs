@@ -53,7 +53,7 @@ pub use self::identity::ShopId;
 pub(crate) use self::list::{BuyerOrders, OrderFilter};
 pub(crate) use self::orders::Payment;
 pub use self::purchase::Bought;
-pub(crate) use self::purchase::{OrderFailure, OrderOutcome, OrderRequest, SaleWriter};
+pub(crate) use self::purchase::{Barriers, OrderFailure, OrderOutcome, OrderRequest, SaleWriter};
 pub(crate) use self::row_locks::Items;
 pub(crate) use self::stock::{Restock, RestockError};
 pub use self::stock::{Tally, Truth};

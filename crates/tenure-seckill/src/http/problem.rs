@@ -140,7 +140,7 @@ impl From<Rejection> for Problem {
                 problem.describe_hours(opens_at, closes_at);
                 problem
             }
-            None => refusal.into(),
+            Some(Evidence::Fence(_)) | None => refusal.into(),
         }
     }
 }

@@ -24,8 +24,8 @@ use crate::cache::{Cache, Decision, Taken};
 use crate::sale::Wish;
 
 /// The first and the longest pause before a request asks the cache again.
-const FIRST_POLL_DELAY: Duration = Duration::from_millis(5);
-const MAX_POLL_DELAY: Duration = Duration::from_millis(250);
+pub(super) const FIRST_POLL_DELAY: Duration = Duration::from_millis(5);
+pub(super) const MAX_POLL_DELAY: Duration = Duration::from_millis(250);
 /// How often a request asks a cache that fails it but passes the probes.
 const MAX_CACHE_ATTEMPTS: u32 = 2;
 
@@ -81,7 +81,8 @@ impl Service {
         let epoch = epoch.unwrap_or_else(|_| Err(Refusal::unavailable()));
         let epoch = epoch.map_err(|refusal| Layer::Database.rejects(refusal))?;
         drop(precedence);
-        self.place_order(offer, wish, Entitlement { epoch: Some(epoch), is_reserved: false }, deadline).await
+        let entitlement = Entitlement { epoch: Some(epoch), is_reserved: false, barriers: None };
+        self.place_order(offer, wish, entitlement, deadline).await
     }
 
     /// Returns the order that an earlier, identical request got, and otherwise the rejection.
@@ -201,7 +202,7 @@ impl Attempt<'_> {
         let received = Instant::now();
         let outcome =
             Reservation { service, cache, offer, wish, decision, received, deadline }.place_order().await;
-        if outcome.as_ref().is_err_and(Rejection::is_fenced)
+        if let Err(Rejection { evidence: Some(Evidence::Fence(_)), .. }) = outcome
             && let Some(epoch) = decision.epoch
             && Box::pin(service.is_left_behind(offer, epoch)).await
         {

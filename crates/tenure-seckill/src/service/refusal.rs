@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::admission::Rejected;
-use crate::books::{BooksError, OrderFailure};
+use crate::books::{Barriers, BooksError, OrderFailure};
 use crate::sale::{Name, Sale, Shortage, State};
 
 /// Retry delays are spread over this range, so that buyers who were rejected together do not return together.
@@ -196,19 +196,19 @@ pub(crate) struct Rejection {
     pub(super) has_lost_race: bool,
 }
 
-/// The facts behind a rejection, which help the buyer to decide what to do next.
+/// The facts behind a rejection, which decide what to do next.
 #[derive(Clone, Debug)]
 pub(crate) enum Evidence {
     Shortage(Shortage),
-    Hours { opens_at: i64, closes_at: i64 },
+    Hours {
+        opens_at: i64,
+        closes_at: i64,
+    },
+    /// The write's epoch had ended when it read these barriers.
+    Fence(Barriers),
 }
 
 impl Rejection {
-    /// Whether the database has rejected a write because its epoch has ended.
-    pub(super) fn is_fenced(&self) -> bool {
-        matches!(self, Rejection { refusal: Refusal::Away(_), layer: Layer::Database, .. })
-    }
-
     pub(super) fn sold_out(layer: Layer, shortage: Option<Shortage>) -> Rejection {
         Rejection { evidence: shortage.map(Evidence::Shortage), ..layer.rejects(Refusal::SoldOut) }
     }
@@ -223,7 +223,10 @@ impl From<OrderFailure> for Rejection {
     fn from(failure: OrderFailure) -> Rejection {
         match failure {
             OrderFailure::Shortage(shortage) => Rejection::sold_out(Layer::Database, Some(shortage)),
-            OrderFailure::Fenced => Layer::Database.rejects(Refusal::unavailable()),
+            OrderFailure::Fenced(barriers) => Rejection {
+                evidence: Some(Evidence::Fence(barriers)),
+                ..Layer::Database.rejects(Refusal::unavailable())
+            },
             OrderFailure::Locked => Layer::Database.rejects(Refusal::overloaded()),
             OrderFailure::Books(BooksError::Contended) => {
                 Rejection { has_lost_race: true, ..Layer::Database.rejects(Refusal::overloaded()) }

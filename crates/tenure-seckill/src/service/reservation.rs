@@ -10,12 +10,13 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::cache_updates::log_cache_failure;
 use super::catalog::Offer;
+use super::decision::{FIRST_POLL_DELAY, MAX_POLL_DELAY};
 use super::purchase::Outcome;
 use super::refusal::{Evidence, Rejection, retry_after_seconds};
 use super::settlements::Settlement;
 use super::write::Entitlement;
 use super::{Refusal, Service};
-use crate::books::Bought;
+use crate::books::{Barriers, Bought};
 use crate::cache::{Cache, CacheError, Decision, Open, Taken};
 use crate::crash_points::reached;
 use crate::millis;
@@ -25,8 +26,6 @@ use crate::sale::{Line, Shortage, Wish};
 const RETRY_MARGIN: Duration = Duration::from_secs(3);
 /// The shortest time between two loads of a sale's customers, each of which reads all of its orders.
 const CUSTOMERS_LOAD_INTERVAL: Duration = Duration::from_secs(1);
-/// How often a fenced request asks whether the new epoch has been loaded.
-const EPOCH_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Service {
     /// Renews the reservation that a request may have, because a rate limit has told its buyer to retry.
@@ -80,11 +79,11 @@ impl Reservation<'_> {
         if let Some(wait) = self.decision.wait {
             sleep_until(self.received + wait).await;
         }
-        let mut outcome = self.write(self.decision.epoch).await;
-        if outcome.as_ref().is_err_and(Rejection::is_fenced)
+        let mut outcome = self.write(self.decision.epoch, None).await;
+        if let Err(Rejection { evidence: Some(Evidence::Fence(barriers)), .. }) = outcome
             && let Some(epoch) = Box::pin(self.next_epoch()).await
         {
-            outcome = Box::pin(self.write(Some(epoch))).await;
+            outcome = Box::pin(self.write(Some(epoch), Some(barriers))).await;
         }
         match &mut outcome {
             Ok(Bought::New(order) | Bought::Before(order)) if order.state.has_units() => {
@@ -103,8 +102,8 @@ impl Reservation<'_> {
         outcome
     }
 
-    async fn write(&self, epoch: Option<i64>) -> Outcome {
-        let entitlement = Entitlement { epoch, is_reserved: true };
+    async fn write(&self, epoch: Option<i64>, barriers: Option<Barriers>) -> Outcome {
+        let entitlement = Entitlement { epoch, is_reserved: true, barriers };
         self.service.place_order(self.offer, self.wish, entitlement, self.deadline).await
     }
 
@@ -114,6 +113,7 @@ impl Reservation<'_> {
     async fn next_epoch(&self) -> Option<i64> {
         let admitted = self.decision.epoch?;
         let give_up = self.deadline.min(Instant::now() + self.service.max_queue_wait());
+        let mut delay = FIRST_POLL_DELAY;
         while Instant::now() < give_up {
             let epoch = self.cache.reservation_epoch(self.wish, admitted).await.ok()??;
             if epoch != admitted {
@@ -122,7 +122,8 @@ impl Reservation<'_> {
             if self.service.is_left_behind(self.offer, admitted).await {
                 break;
             }
-            sleep(EPOCH_POLL_INTERVAL).await;
+            sleep(delay).await;
+            delay = (delay * 2).min(MAX_POLL_DELAY);
         }
         None
     }

@@ -14,7 +14,7 @@ use super::purchase::Outcome;
 use super::refusal::{Layer, Rejection};
 use super::settlements::Settlement;
 use super::{Refusal, Service};
-use crate::books::{BooksError, Bought, OrderFailure, OrderOutcome, OrderRequest};
+use crate::books::{Barriers, BooksError, Bought, OrderFailure, OrderOutcome, OrderRequest};
 use crate::sale::Wish;
 use crate::turns::NoTurn;
 
@@ -25,6 +25,8 @@ pub(super) struct Entitlement {
     pub(super) epoch: Option<i64>,
     /// Whether the cache has reserved the request's units. Otherwise the request bypasses the cache.
     pub(super) is_reserved: bool,
+    /// For the repeat of a fenced write, the barriers that must be unchanged.
+    pub(super) barriers: Option<Barriers>,
 }
 
 impl Service {
@@ -69,7 +71,7 @@ impl Service {
         entitlement: Entitlement,
         deadline: Instant,
     ) -> Outcome {
-        let Entitlement { epoch, is_reserved } = entitlement;
+        let Entitlement { epoch, is_reserved, barriers } = entitlement;
         let lease = self.lock_buyer(wish).await?;
         let token = lease.as_ref().and_then(|lease| i64::try_from(lease.token().get()).ok());
         let request = |token| OrderRequest {
@@ -77,6 +79,7 @@ impl Service {
             token,
             epoch,
             is_reserved,
+            barriers,
             deadline: Some(deadline.into_std()),
         };
         let start = Instant::now();
@@ -95,7 +98,7 @@ impl Service {
         }
         match (&outcome, lease) {
             (Ok(Bought::New(_)), Some(lease)) => self.settle_later(Settlement::Lock(lease)),
-            (Err(OrderFailure::Fenced), _) => offer.runtime.epoch.invalidate(),
+            (Err(OrderFailure::Fenced(_)), _) => offer.runtime.epoch.invalidate(),
             _ => {}
         }
         let bought = outcome?;

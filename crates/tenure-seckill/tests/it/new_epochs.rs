@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tenure_seckill::books::Guard;
+use tenure_seckill::books::{BooksError, Guard};
 use tenure_seckill::cache::Open;
 use tenure_seckill::reconcile;
-use tenure_seckill::sale::{Order, Wish};
+use tenure_seckill::sale::{Order, State, Wish};
 use tenure_seckill::service::{Refusal, Service};
 use tenure_testkit::proxy::{Direction, Kind, Verdict};
 use tokio::time::sleep;
@@ -14,8 +14,8 @@ use tokio::time::sleep;
 use crate::support::retries::{final_answer, is_final, open_books};
 use crate::support::shop::{Shop, with_redis};
 use crate::support::{
-    Database, LOCALHOST, assert_sound, buy, on_redis, open, redis, tea, until, wish, with_cache,
-    with_long_timeout,
+    Database, LOCALHOST, assert_sound, buy, name, new_order, on_redis, open, redis, tea, until, wish,
+    with_cache, with_long_timeout,
 };
 
 /// Ann's idempotency key, by which a proxy recognizes her write.
@@ -101,6 +101,38 @@ async fn a_reserved_order_is_written_although_a_bypass_ends_while_it_is_in_fligh
     let answer = order_with_delay(&shop, async || end_a_bypass(&shop, &node).await).await;
     assert!(answer.is_ok(), "{answer:?}");
     assert_sound(node.books(), "s", 1, 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_fenced_write_is_not_repeated_after_the_database_has_answered_sold_out() {
+    let shop = Shop::on_redis(Database::postgres());
+    let other = open(shop.layers().await, 1).await;
+    let books = other.books();
+    // The cache has missed this order.
+    let bobs = new_order(books.buy(&tea("bob"), None).await);
+    let (node, proxy) = shop.node_with_cache_proxy().await;
+    let (loader, loaders_proxy) = shop.node_with_cache_proxy().await;
+    let load = loaders_proxy.trap(|kind, message| kind == Kind::Request && message.holds("\r\nbob\r\n"));
+    // Of the requests before her second write, only the question about her reservation names its field.
+    let question = proxy.trap(|kind, message| kind == Kind::Request && message.holds(&format!("ann:{KEY}")));
+    let fenced = async {
+        until("the new epoch is open", async || load.first().is_some()).await;
+        node.buy(anns_request(), LOCALHOST).await
+    };
+    let meanwhile = async {
+        until("ann's write is fenced", async || question.first().is_some()).await;
+        assert!(matches!(books.buy(&anns_request(), None).await, Err(BooksError::SoldOut(_))));
+        books.end(&bobs, State::Cancelled).await.unwrap();
+        for trap in [&load, &question] {
+            trap.stop();
+            for message in trap.caught() {
+                message.deliver().await;
+            }
+        }
+    };
+    let (answer, (), ()) = tokio::join!(fenced, meanwhile, end_a_bypass(&shop, &loader));
+    assert!(matches!(answer, Err(Refusal::Overloaded(_))), "{answer:?}");
+    assert_eq!(books.order_of(&bobs.sale, &name("ann"), &name(KEY)).await.unwrap(), None);
 }
 
 /// Bob's reservation makes the node's cache reject ann's repeat, and then ends without an order.

@@ -28,7 +28,8 @@
 //! | the rows' `barrier` | the database may have rejected a repeat of its request: units have come back, or the sale was found closed |
 //!
 //! A batch does not retry a request for an item whose barrier has changed since the batch first read it. A request
-//! without a reservation is therefore never written before a read.
+//! without a reservation is therefore never written before a read. Nor is the repeat of a fenced write, which compares
+//! the barriers that its first write has read.
 
 mod statement;
 mod transaction;
@@ -74,16 +75,22 @@ pub(crate) struct OrderRequest {
     pub(crate) epoch: Option<i64>,
     /// Whether the cache has reserved the request's units.
     pub(crate) is_reserved: bool,
+    /// For the repeat of a fenced write, the barriers that the first write has read.
+    pub(crate) barriers: Option<Barriers>,
     /// When the request's reservation stops protecting it.
     pub(crate) deadline: Option<Instant>,
 }
+
+/// The sum of the barriers of a request's items. Barriers only grow, so it changes if any of them does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Barriers(i64);
 
 /// Why a request got no order.
 #[derive(Debug)]
 pub(crate) enum OrderFailure {
     Shortage(Shortage),
     /// The request's epoch has ended.
-    Fenced,
+    Fenced(Barriers),
     /// Another transaction has kept it from locking its rows.
     Locked,
     Books(BooksError),
@@ -93,7 +100,7 @@ impl From<OrderFailure> for BooksError {
     fn from(failure: OrderFailure) -> BooksError {
         match failure {
             OrderFailure::Shortage(shortage) => BooksError::SoldOut(shortage.item),
-            OrderFailure::Fenced => BooksError::Stale,
+            OrderFailure::Fenced(_) => BooksError::Stale,
             OrderFailure::Locked => BooksError::Contended,
             OrderFailure::Books(error) => error,
         }
@@ -181,6 +188,7 @@ impl Books {
                 token: *token,
                 epoch: None,
                 is_reserved: false,
+                barriers: None,
                 deadline: None,
             });
             jobs_by_sale.entry(&wish.sale).or_default().push(job);
@@ -332,16 +340,19 @@ impl Batch<'_> {
             }
         }
         let failure = |request: &OrderRequest| {
-            if request.wish.basket.lines().iter().any(|line| raised.contains(line.item.as_str())) {
+            let lines = request.wish.basket.lines();
+            let rows = || lines.iter().filter_map(|line| stock.get(line.item.as_str()));
+            let barriers = Barriers(rows().map(|row| row.barrier).sum());
+            if lines.iter().any(|line| raised.contains(line.item.as_str()))
+                || request.barriers.is_some_and(|earlier| earlier != barriers)
+            {
                 return Some(OrderFailure::Books(BooksError::Contended));
             }
-            let mut rows =
-                request.wish.basket.lines().iter().filter_map(|line| stock.get(line.item.as_str()));
-            let is_fenced = rows.any(|row| request.epoch.is_some_and(|epoch| epoch < row.epoch));
+            let is_fenced = rows().any(|row| request.epoch.is_some_and(|epoch| epoch < row.epoch));
             let shortage = request.wish.basket.shortage(|item| available(&stock, item));
             // A shortage is true in every epoch. It would end a reservation, though, which may be a later request's.
             if is_fenced && (shortage.is_none() || request.is_reserved) {
-                return Some(OrderFailure::Fenced);
+                return Some(OrderFailure::Fenced(barriers));
             }
             shortage.map(OrderFailure::Shortage)
         };

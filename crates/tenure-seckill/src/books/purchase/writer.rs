@@ -73,7 +73,7 @@ impl SaleWriter {
     pub(super) fn can_predict(&self, jobs: &[OrderJob], guard: Guard) -> bool {
         let fits =
             |job: &OrderJob| job.request.wish.basket.shortage(|item| available(&self.stock, item)).is_none();
-        jobs.iter().all(|job| job.request.is_reserved && fits(job))
+        jobs.iter().all(|job| job.request.is_reserved && job.request.barriers.is_none() && fits(job))
             && !(guard == Guard::Version && self.is_stock_shared)
     }
 

@@ -74,6 +74,26 @@ async fn a_slow_prune_on_mysql_blocks_no_held_new_or_pruned_key() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_prunes_on_mysql_do_not_deadlock_on_the_token_floor() {
+    let h = MysqlHarness::plain();
+    let server = h.server();
+    insert(server, "tenure_keys (name, raw, used_us)", "order/", 200, "1, 1");
+    let mut blocker = MySqlConnection::connect(&server.url()).await.unwrap();
+    blocker.execute("begin; select 1 from tenure_meta lock in share mode").await.unwrap();
+    // The engine would hide a deadlock by repeating the call.
+    let prune = async || {
+        let mut connection = MySqlConnection::connect(&server.url()).await.unwrap();
+        connection.execute("call tenure_prune(0, 200)").await.map(drop)
+    };
+    let waiting = "select 1 from information_schema.processlist where info like 'update tenure_meta%'";
+    let release = async {
+        until("both prunes wait", HANG, async || server.sql(waiting).len() == 2).await;
+        blocker.execute("commit").await.map(drop)
+    };
+    tokio::try_join!(prune(), prune(), release).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_search_on_postgres_blocks_no_new_or_idle_key() {
     let h = PostgresHarness::plain();
     let tenure = connect(h.url() + "&timeout=60s").await;

@@ -11,7 +11,7 @@ pub(super) const VERSION: i64 = 1;
 ///
 /// Each procedure stores the revision in its comment. An older `tenure init` replaces the comment together with the
 /// procedure, whereas it would keep a table row. Procedures of revision 1 have no comment.
-pub(super) const REVISION: u32 = 11;
+pub(super) const REVISION: u32 = 12;
 pub(super) const REVISION_PREFIX: &str = "tenure revision ";
 
 /// The names of the tables and views. Released clients compare their number, so `tenure_rates` is reported apart.

@@ -19,7 +19,7 @@ begin
     declare v_start varbinary(1280) default p_after;
     declare v_done int default 0;
     declare v_max_token bigint default 0;
-    declare v_token, v_used, v_entries bigint;
+    declare v_token, v_used, v_entries, v_floors bigint;
     declare v_name varbinary(1280);
     -- Unlike `not exists`, a count never becomes a join, which could make every chunk read and sort the whole table.
     declare candidates cursor for select key_row.name from tenure_keys key_row
@@ -58,7 +58,9 @@ begin
     -- A transaction that inserts a key keeps a shared lock on the floor that it has read, so no deletion can
     -- commit between that read and the insert. New keys wait from here until the commit, so this comes last.
     if p_pruned > 0 then
-        if not exists (select 1 from tenure_meta) then
+        -- A subquery in the condition would take a shared lock, and two prunes would deadlock on the update.
+        select count(*) into v_floors from tenure_meta;
+        if v_floors = 0 then
             signal sqlstate '42S02' set mysql_errno = 1146, message_text = 'the table tenure_meta is empty';
         end if;
         update tenure_meta set floor_raw = greatest(floor_raw, v_max_token) where one = 1;

@@ -108,10 +108,13 @@ begin
                     select sum(take) into v_taken from tenure_holds where name = v_name and until_us > v_now;
                     if v_taken <= v_total then
                         set v_counted_name = v_name;
-                    -- The newest holders that fit keep their permits.
-                    elseif v_total < (select sum(take) from tenure_holds
-                            where name = v_name and until_us > v_now and raw >= v_token) then
-                        set v_expiry = null, v_token = null;
+                    else
+                        -- The newest holders that fit keep their permits.
+                        select sum(take) into v_taken from tenure_holds
+                            where name = v_name and until_us > v_now and raw >= v_token;
+                        if v_taken > v_total then
+                            set v_expiry = null, v_token = null;
+                        end if;
                     end if;
                 end if;
                 set v_verdict = if(v_expiry is null, @LOST@, null);

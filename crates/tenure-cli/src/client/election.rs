@@ -10,7 +10,7 @@ pub(crate) fn is_final(error: &Error, guarantees: &Guarantees) -> bool {
     match error.kind() {
         ErrorKind::Denied | ErrorKind::NotALock | ErrorKind::Closed => true,
         // The help promises an exit if the queue is full. Without a queue, it is the store that is out of space.
-        ErrorKind::Full => guarantees.fifo,
+        ErrorKind::Full => guarantees.fifo && !error.is_quota_exceeded(),
         _ => error.is_mode_conflict(),
     }
 }

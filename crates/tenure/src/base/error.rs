@@ -96,6 +96,7 @@ struct Inner {
     inconclusive: bool,
     schema_missing: bool,
     mode_conflict: bool,
+    quota_exceeded: bool,
     request_timeout: bool,
     what: String,
     advice: Option<String>,
@@ -125,6 +126,7 @@ impl Error {
             inconclusive: false,
             schema_missing: false,
             mode_conflict: false,
+            quota_exceeded: false,
             request_timeout: false,
             what: what.into(),
             advice: None,
@@ -212,6 +214,19 @@ impl Error {
     #[must_use]
     pub fn is_mode_conflict(&self) -> bool {
         self.0.mode_conflict
+    }
+
+    /// Marks that a store with queues is full itself.
+    #[cfg(feature = "zookeeper")]
+    pub(crate) fn quota_exceeded(self) -> Error {
+        self.with(|inner| inner.quota_exceeded = true)
+    }
+
+    /// Returns whether an error of the kind `Full` concerns the store's quota instead of a queue.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_quota_exceeded(&self) -> bool {
+        self.0.quota_exceeded
     }
 
     /// Sets the advice, which tells the reader what to do.

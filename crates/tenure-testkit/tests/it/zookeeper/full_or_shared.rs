@@ -45,7 +45,9 @@ async fn locks_are_inspected_released_and_handed_off_at_a_hard_quota() {
     use_up_quota(&mut raw, "/locks");
 
     let operator = client(&server, "/locks").await;
-    assert_refused(&operator.mutex("c").acquire().await.unwrap_err(), ErrorKind::Full, "quota");
+    let error = operator.mutex("c").acquire().await.unwrap_err();
+    assert_refused(&error, ErrorKind::Full, "quota");
+    assert!(error.is_quota_exceeded(), "a candidate would take it for a full queue");
     assert_eq!(operator.list_held("", 10).await.unwrap().keys, ["a", "b"].map(|key| Key::new(key).unwrap()));
     let holders = operator.inspect("b").await.unwrap().holders;
     assert_eq!(operator.force_release("b", &holders).await.unwrap().len(), 1);

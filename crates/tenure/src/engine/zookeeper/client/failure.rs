@@ -69,7 +69,8 @@ pub(crate) fn rejection(code: i32) -> Error {
             (ErrorKind::Unsupported, "the server is too old", "use ZooKeeper 3.6 or later")
         }
         code::QUOTA_EXCEEDED => {
-            (ErrorKind::Full, "a quota on the server is exceeded", "raise the quota, or delete nodes")
+            let error = Error::new(ErrorKind::Full, "a quota on the server is exceeded");
+            return error.quota_exceeded().advice("raise the quota, or delete nodes");
         }
         code::NOT_READ_ONLY => {
             (ErrorKind::Unavailable, "the server has no quorum and is read-only", TRY_AGAIN)

@@ -14,8 +14,9 @@ use crate::output::log;
 
 /// The delay between retries while the store is unavailable.
 pub(crate) const OUTAGE_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// An attempt that lasts this long has probably waited for the lock, so its error belongs to a new outage.
-const LONG_ATTEMPT: Duration = Duration::from_secs(10);
+/// An attempt that lasts this long has probably waited for the lock, so its error belongs to a new outage. It
+/// exceeds any usual request timeout, or a silent store would be reported after every attempt.
+const LONG_ATTEMPT: Duration = Duration::from_secs(90);
 /// The bounds of the exponential backoff while the server is at its connection limit.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(15);

@@ -163,7 +163,9 @@ impl Sentinels {
             Some(error) => error.kind(),
             None => ErrorKind::Unavailable,
         };
-        let messages: Vec<&str> = errors.iter().map(Error::what).collect();
+        let mut messages: Vec<&str> = errors.iter().map(Error::what).collect();
+        // The order of the replies must not turn one fault into different errors.
+        messages.sort_unstable();
         let what = format!("no Sentinel reports the primary \"{}\": {}", self.master, messages.join(", "));
         Error::new(kind, what).advice(match kind {
             ErrorKind::Invalid if errors.iter().any(is_caused_by::<NotResp>) => {

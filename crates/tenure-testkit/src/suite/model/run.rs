@@ -14,7 +14,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use tenure::engine::{AcquireRequest, Answer, Engine, Grant, LockEntry, Mode, Released, Renewed, Woken};
-use tenure::{ErrorKind, Owner, Wakes};
+use tenure::{Ends, ErrorKind, Owner, Wakes};
 use tokio::time::{Instant, sleep_until};
 
 use super::Played;
@@ -123,6 +123,11 @@ impl<'a> Run<'a> {
         let dies = self.random.random_bool(0.1);
         let join = self.random.random_bool(0.75);
         let model = &mut self.models[index];
+        // An engine that binds locks to connections takes a lock for its waiter as soon as that is free. A waiter
+        // therefore cannot play dead behind a participant that expires just before it.
+        let is_kept_alive = self.clients[client].promises().ends == Ends::Connection
+            && model.participants().any(|participant| participant.expiry.is_some());
+        let dies = dies && !is_kept_alive;
         let ttl = if dies { SHORT_TTL } else { LONG_TTL };
         let request =
             AcquireRequest { key: model.key.clone(), owner, mode, term: ttl, value: Vec::new(), join };

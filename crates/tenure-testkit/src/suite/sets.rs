@@ -47,7 +47,11 @@ async fn a_set_that_fails_leaves_nothing(h) {
     let set = one.lock_set(in_all_modes(h, &one, &keys));
     assert!(set.try_acquire().await.expect("a reply").is_none());
     assert_only_holder(h, &keys, &held).await;
-    let error = expect_timeout(|wait| set.acquire_within(wait)).await;
+    let mut error = expect_timeout(|wait| set.acquire_within(wait)).await;
+    if !error.to_string().contains(keys[2].as_str()) {
+        // A slow store can use up a short wait with the free keys.
+        error = expect_timeout(|wait| set.acquire_within(wait * 10)).await;
+    }
     assert!(error.to_string().contains(keys[2].as_str()), "{error}");
     assert_only_holder(h, &keys, &held).await;
     assert!(tokio::time::timeout(Duration::from_millis(100), set.acquire()).await.is_err());

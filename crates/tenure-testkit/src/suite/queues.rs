@@ -433,10 +433,13 @@ async fn r14_a_queue_has_a_bound(h) needs [Queue, Processors] {
             joins.spawn(async move {
                 let request = waiting_request(&key, LONG_TTL);
                 match engine.claim(&request).await {
-                    // An overloaded store has not queued the request.
-                    Err(error)
-                        if error.kind() == ErrorKind::Unavailable && !error.may_have_taken_effect() =>
-                    {
+                    // The store is overloaded. An unknown outcome is undone, as the core does.
+                    Err(error) if error.kind() == ErrorKind::Unavailable => {
+                        if error.may_have_taken_effect() {
+                            let entry = request.lock_entry();
+                            let is_undone = || async { engine.release(&entry).await.is_ok() };
+eventually(HANG, "the undo", true, is_undone).await;
+                        }
                         None
                     }
                     reply => Some((request.lock_entry(), busy_of(reply))),

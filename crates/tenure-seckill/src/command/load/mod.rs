@@ -176,7 +176,8 @@ async fn measure(run: &Arc<Run>) -> Result<Measurement> {
         "settled_after_ms": u64::try_from(settled_after.as_millis()).unwrap_or(u64::MAX),
         "audit": audit,
     });
-    Ok(Measurement { summary: summary::describe(&report, &answered), report })
+    let summary = summary::describe(&report, answered.values().sum(), tally.winners.len() as u64);
+    Ok(Measurement { report, summary })
 }
 
 /// Returns whether the invariants hold.

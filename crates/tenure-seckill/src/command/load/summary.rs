@@ -1,7 +1,5 @@
 //! Describes the report of a load run in a few plain lines.
 
-use std::collections::BTreeMap;
-
 use serde_json::Value;
 
 /// The layers in their order, each with the labels under which the service counts its rejections.
@@ -13,11 +11,10 @@ const LAYERS: [(&str, &[&str]); 5] = [
     ("database", &["database"]),
 ];
 
-/// `answered` has the number of requests that the nodes have answered with each outcome.
-pub(super) fn describe(report: &Value, answered: &BTreeMap<String, u64>) -> String {
+/// `requests` is the number of requests that the nodes have answered, and `winners` that of the buyers with an order.
+pub(super) fn describe(report: &Value, requests: u64, winners: u64) -> String {
     let audit = &report["audit"];
-    let count = |outcome| answered.get(outcome).copied().unwrap_or(0);
-    let requests: u64 = answered.values().sum();
+    let repeats = report["outcomes"]["accepted"].as_u64().unwrap_or(0).saturating_sub(winners);
     let stopped = LAYERS.map(|(layer, labels)| {
         let stopped: u64 = labels.iter().filter_map(|label| report["stopped_by"][label].as_u64()).sum();
         format!("{layer} {:.1}%", 100.0 * stopped as f64 / requests.max(1) as f64)
@@ -28,11 +25,7 @@ pub(super) fn describe(report: &Value, answered: &BTreeMap<String, u64>) -> Stri
             "Sold:      {} of {} units, after {} cancelled orders",
             audit["units_sold"], audit["units_given"], report["given_up"]
         ),
-        format!(
-            "Requests:  {requests}, of which {} created an order and {} repeated one",
-            count("accepted"),
-            count("repeated")
-        ),
+        format!("Requests:  {requests}, of which {winners} created an order and {repeats} repeated one"),
         format!("Stopped:   {}", stopped.join(", ")),
         format!("Orders:    p50 {:.0} ms, p99 {:.0} ms", ms("accepted_p50_us"), ms("accepted_p99_us")),
         format!("Audit:     {}", describe_audit(audit)),

@@ -1,7 +1,7 @@
 //! Prepares a node for a sale that is about to open, because its first orders are its winners.
 //!
-//! Each store gets a request like an order's, for a sale that cannot exist. Nothing depends on the result, so the
-//! orders report any failure.
+//! Redis, the lock store and PostgreSQL get a request like an order's, for a sale that cannot exist. Nothing depends on
+//! the result, so the orders report any failure.
 
 use std::time::Duration;
 

@@ -14,7 +14,7 @@ has_postgres() {
     for program in "${TENURE_POSTGRES_BIN:-}"/postgres /usr/lib/postgresql/*/bin/postgres; do
         [ -x "$program" ] && return
     done
-    return 1
+    command -v initdb >/dev/null 2>&1
 }
 
 # Some servers are in /usr/sbin, which is not on every user's path.

@@ -438,7 +438,7 @@ async fn r14_a_queue_has_a_bound(h) needs [Queue, Processors] {
                         if error.may_have_taken_effect() {
                             let entry = request.lock_entry();
                             let is_undone = || async { engine.release(&entry).await.is_ok() };
-eventually(HANG, "the undo", true, is_undone).await;
+                            eventually(HANG, "the undo", true, is_undone).await;
                         }
                         None
                     }

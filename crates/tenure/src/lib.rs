@@ -34,7 +34,7 @@
 //! | Run a closure under it | [`Lock::run`] waits, [`run_within`](Lock::run_within) waits with a timeout, and [`try_run`](Lock::try_run) skips the work if the lock is held. |
 //! | Keep a lease instead | [`Lock::acquire`], [`acquire_within`](Lock::acquire_within) or [`try_acquire`](Lock::try_acquire), and [`Lease::release`] |
 //! | Work under a lease | [`Lease::token`] for a [`fence`], [`watch`](Lease::watch) for other tasks, and [`spawn_blocking`](Lease::spawn_blocking) with [`should_stop`](Lease::should_stop) for threads |
-//! | Run a job once | [`Tenure::once`] with [`every`](Once::every), `daily_at`, `schedule` or [`tick`](Once::tick), and [`run`](Once::run), which returns a [`JobOutcome`] |
+//! | Run a job once | [`Tenure::once`] with [`every`](Once::every), `daily_at`, `schedule` or [`tick`](Once::tick), and [`next_run`](Once::next_run) in a service, or else [`run`](Once::run) |
 //! | Share a rate limit | [`Tenure::rate_limit`], and [`take`](RateLimit::take) or [`try_take`](RateLimit::try_take) |
 //! | Handle errors | [`Error::kind`] |
 //!
@@ -175,6 +175,7 @@ pub use {
     base::text_file::text as decode_text,
     base::url::{environment::url_in_file, password::check_login, redact, schemes::spelled},
     base::{duration, unpoisoned},
+    primitives::once::backoff as job_backoff,
 };
 
 /// The examples in the README and the manual run as doctests.

@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 
 use super::tools::assertions::assert_only_run_records;
 use super::tools::clients::within;
-use super::tools::keys::{LONG_TTL, key};
+use super::tools::keys::{LONG_TTL, key, short_ttl};
 use super::tools::requests::{acquire_free, release};
 use super::tools::scenarios::wait_until_queued;
 use crate::patience::HANG;
@@ -42,6 +42,30 @@ async fn callers_of_a_job_wait_in_order(h) needs [Notes, Queue] {
     within(HANG, "the runs", callers.join_all()).await;
     assert_eq!(*ran.lock(), [1, 2, 3, 4, 5]);
     assert_only_run_records(h).await;
+}
+
+/// The server is paused from before the job is due until after that. One of the waiting replicas then runs it.
+async fn a_service_runs_its_job_after_an_outage_across_the_due_time(h) needs [Notes, Faults] is [Disruptive] {
+    let faults = h.faults().expect("the case needs faults");
+    let period = Duration::from_secs(3);
+    let key = key("service");
+    let mut jobs = Vec::new();
+    for _ in 0..3 {
+        jobs.push(h.tenure().await.once(&key).every(period).ttl(short_ttl(h).max(period * 3)));
+    }
+    let first = within(HANG, "the first run", jobs[0].next_run()).await.expect("a job without a record is due");
+    let first_token = first.lease().token();
+    let _ = first.succeed().await.expect("ended");
+    let mut replicas: JoinSet<_> = jobs.iter().map(Once::next_run).collect();
+    faults.pause().await;
+    tokio::time::sleep(period * 2).await;
+    faults.resume().await;
+
+    let second = within(HANG, "the second run", replicas.join_next()).await.expect("three replicas");
+    let second = second.expect("no panic").expect("an outage is no error");
+    assert!(second.lease().token() > first_token);
+    // The others keep waiting, because runs never overlap.
+    assert!(tokio::time::timeout(period, replicas.join_next()).await.is_err() || !second.lease().is_held());
 }
 
 /// A caller leaves the queue once it can skip the job, although the lock is still held.

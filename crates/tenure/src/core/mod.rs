@@ -36,6 +36,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use tokio::sync::Notify;
+
 use self::hold::LossCause;
 use self::local_queue::LocalQueues;
 use self::rate::RateLimits;
@@ -89,6 +91,7 @@ pub(crate) struct Core {
     default_meters: Arc<ClassMeters>,
     meters: Mutex<HashMap<&'static str, Arc<ClassMeters>>>,
     closed: AtomicBool,
+    closing: Notify,
 }
 
 impl Core {
@@ -117,11 +120,21 @@ impl Core {
             running_work: RunningWork::default(),
             meters: Mutex::default(),
             closed: AtomicBool::new(false),
+            closing: Notify::new(),
         })
     }
 
     pub(crate) fn is_closed(&self) -> bool {
         self.closed.load(Ordering::Acquire)
+    }
+
+    /// Resolves when the client has been closed.
+    pub(crate) async fn closed(&self) {
+        // A `Notified` receives `notify_waiters` from its creation on, so no close falls between it and the check.
+        let closing = self.closing.notified();
+        if !self.is_closed() {
+            closing.await;
+        }
     }
 
     /// Fails if the client has been closed, or has no runtime for its requests any more.
@@ -146,6 +159,7 @@ impl Core {
     /// [running work](work) uses. Returns whether a lock was held.
     pub(crate) fn close(self: &Arc<Self>) -> bool {
         self.closed.store(true, Ordering::Release);
+        self.closing.notify_waiters();
         self.rate_limits.close();
         let mut queues: Vec<_> = self.queues.lock().values().filter_map(Weak::upgrade).collect();
         // A fixed order keeps simulations deterministic.

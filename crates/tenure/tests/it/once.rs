@@ -5,6 +5,7 @@ mod catch_up;
 mod faults;
 mod faulty_store;
 mod model;
+mod next_run;
 mod records;
 
 use std::time::Duration;

@@ -9,16 +9,13 @@
 
 use std::time::{Duration, SystemTime};
 
+use tenure::job_backoff::{self, SHORT_DELAY};
 use tenure::{CronSchedule, Moment};
 
 use super::attempt::{ClockReading, Outcome, Report};
 use super::crontab::Job;
 use crate::output::names::{escape_controls, quoted};
 
-const FIRST_DELAY: Duration = Duration::from_secs(1);
-/// The longest delay during an outage. The other delays grow further, up to a tenth of the catch-up.
-const MAX_OUTAGE_DELAY: Duration = Duration::from_secs(10);
-const CATCH_UP_DIVISOR: u32 = 10;
 /// Another schedule is attempted for at least this long, because a deployment can span the job's own next time.
 const MIN_DEPLOYMENT_TIME: Duration = Duration::from_secs(3600);
 
@@ -140,19 +137,15 @@ impl Planner {
         lines.extend(self.explain(job, report, began <= deadline));
 
         let remaining = deadline.min(next_time).saturating_sub(now);
-        let backoff = FIRST_DELAY.saturating_mul(2_u32.saturating_pow(self.retries));
-        let backoff = backoff.min(MAX_OUTAGE_DELAY.max(job.catch_up / CATCH_UP_DIVISOR));
-        // The delay must not use up the time that is left.
-        let in_time = |delay: Duration| {
-            if remaining.is_zero() { delay } else { delay.min(FIRST_DELAY.max(remaining / 2)) }
-        };
+        let backoff = job_backoff::delay(self.retries, job.catch_up);
+        let in_time = |delay| if remaining.is_zero() { delay } else { job_backoff::within(delay, remaining) };
         let delay = match report.outcome {
             Outcome::Failed if job.retry_failed && backoff < remaining => Some(backoff),
             Outcome::Busy(_) if began <= deadline => Some(in_time(backoff)),
             // Even without an open time, the job must be registered and the store's clock read.
-            Outcome::Unavailable(_) | Outcome::Cancelled => Some(in_time(backoff.min(MAX_OUTAGE_DELAY))),
+            Outcome::Unavailable(_) | Outcome::Cancelled => Some(in_time(backoff.min(SHORT_DELAY))),
             // Only the holder of the job's lock can register a schedule.
-            _ => still_other.map(|_| backoff.min(MAX_OUTAGE_DELAY)),
+            _ => still_other.map(|_| backoff.min(SHORT_DELAY)),
         };
         self.retries = self.retries.saturating_add(delay.is_some().into());
         let other_time = self.other_schedule.as_ref().and_then(|(schedule, _)| schedule.time_after(began));

@@ -13,7 +13,7 @@ use std::time::Duration;
 use super::decision::{Amendment, Decision, MAX_MISSED_TIMES, Plan, Request, Skip, Upcoming, decide};
 use super::record::{JobLock, RunRecord};
 use super::recorder::{Previous, Recorder};
-use super::run::{Begun, Run};
+use super::run::Run;
 use super::schedule::Rule;
 use super::withdrawal::Unstarted;
 use super::{LOG_TARGET, Once};
@@ -66,7 +66,8 @@ enum Wait {
     Failed(Error),
 }
 
-pub(super) async fn begin(once: &Once, timeout: Option<Duration>) -> Result<Begun> {
+/// Returns the run that has begun, or else the reason to skip the job.
+pub(super) async fn begin(once: &Once, timeout: Option<Duration>) -> Result<Result<Run, Skip>> {
     let Once { lock, request } = once;
     let deadline = timeout.map(|timeout| lock.tenure().core().background.now() + timeout);
     let caller = Caller { request, lock, deadline, has_been_due: false, has_lost_place: false };
@@ -104,12 +105,12 @@ impl Caller<'_> {
         self.deadline.map_or(delay, |deadline| delay.min(deadline.since(self.now())))
     }
 
-    async fn begin(mut self) -> Result<Begun> {
+    async fn begin(mut self) -> Result<Result<Run, Skip>> {
         let mut restarts = 0;
         let mut awaited_time = None;
         loop {
             let skip = match self.attempt_through_outage().await? {
-                Attempt::Started(run) => return Ok(Begun::Now(run)),
+                Attempt::Started(run) => return Ok(Ok(run)),
                 Attempt::Skipped(skip) => skip,
                 Attempt::Withdrawn(_) if restarts < MAX_RESTARTS => {
                     restarts += 1;
@@ -126,7 +127,7 @@ impl Caller<'_> {
                 {
                     self.sleep(self.limited(delay)).await?;
                 }
-                _ => return Ok(Begun::Already(skip.last)),
+                _ => return Ok(Err(skip)),
             }
         }
     }

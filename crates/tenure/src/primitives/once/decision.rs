@@ -5,11 +5,13 @@
 
 #[cfg(feature = "daily")]
 mod by_calendar;
+mod paced;
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::time::Duration;
 
+pub(super) use self::paced::{NextCheck, Pace};
 #[cfg(feature = "daily")]
 use super::calendar;
 use super::record::{Details, LastRun, RunState, StoredRun};
@@ -25,9 +27,10 @@ pub(super) struct Request {
     pub(super) rewind: bool,
     #[cfg(feature = "daily")]
     pub(super) change_zone: bool,
-    #[cfg(feature = "daily")]
     pub(super) only_registers: bool,
     pub(super) force: bool,
+    /// Set for a caller of `next_run`.
+    pub(super) pace: Option<Pace>,
 }
 
 pub(super) enum Decision {
@@ -55,6 +58,8 @@ pub(super) struct Skip {
     pub(super) amendment: Option<Box<Amendment>>,
     /// The next scheduled time, if it is near enough to wait for.
     pub(super) upcoming: Option<Upcoming>,
+    /// Meaningful only for a request with a [`Pace`].
+    pub(super) next_check: NextCheck,
 }
 
 /// A record that a caller writes although it skips the job. It has the same last run.
@@ -88,6 +93,9 @@ pub(super) fn decide(
     stored: Option<&StoredRun>,
     now: Option<Duration>,
 ) -> Result<Decision> {
+    if let Some(pace) = request.pace {
+        return paced::decide(request, pace, stored, now);
+    }
     let schedule = &*request.schedule_after(stored)?;
     let last = stored.and_then(StoredRun::as_run);
     let (tick, coverage) = match &schedule.rule {
@@ -156,7 +164,13 @@ impl Plan {
 impl Skip {
     fn after(last: Option<&StoredRun>) -> Skip {
         let last = last.map_or_else(LastRun::placeholder, StoredRun::last_run);
-        Skip { last, is_for_later_tick: false, amendment: None, upcoming: None }
+        Skip {
+            last,
+            is_for_later_tick: false,
+            amendment: None,
+            upcoming: None,
+            next_check: NextCheck::default(),
+        }
     }
 }
 

@@ -7,11 +7,13 @@
 //!
 //! | Modules | Purpose |
 //! | --- | --- |
-//! | [`decision`], [`schedule`], [`tick`], `calendar`, [`overdue`] | The rules, which perform no I/O |
+//! | [`decision`], [`schedule`], [`tick`], `calendar`, [`overdue`], [`backoff`] | The rules, which perform no I/O |
 //! | [`record`] | The stored format |
 //! | [`begin`], [`run`], [`complete`], [`recorder`], [`withdrawal`] | A run, from the wait for its lock to its outcome |
+//! | [`next_run`] | The loop in which a service waits for its job |
 //! | [`status`], [`listing`] | What an operator sees |
 
+pub mod backoff;
 mod begin;
 #[cfg(feature = "daily")]
 mod calendar;
@@ -20,6 +22,7 @@ mod complete;
 pub(crate) mod cron_schedule;
 mod decision;
 mod listing;
+mod next_run;
 mod overdue;
 mod record;
 mod recorder;
@@ -55,6 +58,9 @@ const LOG_TARGET: &str = "tenure::once";
 /// A mutex alone is not enough: if the first machine finishes quickly, the second one runs the job again. So the store
 /// also keeps a run record, which says which host ran the job, when, and with what outcome. The store's clock measures
 /// the record's age, so the machines' clocks may differ.
+///
+/// A service waits for its job with [`next_run`](Once::next_run). A program that a scheduler has started calls
+/// [`run`](Once::run), which skips a job that is not due.
 ///
 /// # Examples
 /// ```
@@ -272,6 +278,62 @@ impl Once {
         Once { lock: self.lock.class(class), ..self }
     }
 
+    /// Waits until the job is due, and begins its run. Every replica of a service calls this in a loop, and one of them
+    /// gets each run.
+    ///
+    /// No run starts early, whatever the [slack](Once::slack) is:
+    ///
+    /// - A daily or cron job is due at its scheduled times. If a time has passed, it still runs within the time to
+    ///   `catch_up`, which is five minutes by default.
+    /// - A job with a [period](Once::every) is due one whole period after its last start, or immediately if it has no
+    ///   record.
+    /// - With [`retry_failed`](Once::retry_failed), a failed run is repeated after 1 s, 2 s, 4 s and so on. The delay
+    ///   grows to a tenth of the time to catch up or of the period, or to 10 s if that is longer. It grows faster
+    ///   while a failure for an earlier scheduled time stands.
+    ///
+    /// The caller checks the store at least once a minute, and holds no lock in between. It logs an outage as a
+    /// warning, and waits through it.
+    ///
+    /// # Examples
+    /// ```
+    /// # async fn clean_up() {}
+    /// # async fn example(tenure: tenure::Tenure, stop: impl Future<Output = ()>) -> tenure::Result<()> {
+    /// let job = tenure.once("cleanup").every(std::time::Duration::from_secs(3600));
+    /// let mut stop = std::pin::pin!(stop);
+    /// loop {
+    ///     let run = tokio::select! {
+    ///         biased;
+    ///         () = &mut stop => return Ok(()),
+    ///         run = job.next_run() => run?,
+    ///     };
+    ///     let recorded = match run.run(clean_up()).await {
+    ///         Ok(()) => run.succeed().await,
+    ///         Err(lost) => Err(lost),
+    ///     };
+    ///     if let Err(error) = recorded {
+    ///         eprintln!("the cleanup may count as failed: {error}");
+    ///     }
+    /// }
+    /// # }
+    /// ```
+    ///
+    /// # Cancel safety
+    /// As for [`begin`](Once::begin).
+    ///
+    /// # Errors
+    /// `Invalid` for a [tick](Once::tick) and with [`force`](Once::force). Otherwise as for [`begin`](Once::begin), but
+    /// never `Unavailable`, `TimedOut` or `Lost`. Some others can pass too, such as
+    /// [missing tables](crate::Error::is_schema_missing) during a restore, so a service should pause and call it again.
+    #[doc(alias("scheduler", "wait_until_due", "interval"))]
+    pub fn next_run(&self) -> impl Future<Output = Result<Run>> + Send + use<> {
+        let once = self.clone();
+        async move {
+            Box::pin(next_run::next_run(&once))
+                .await
+                .map_err(|error| once.lock.with_context("next_run", error))
+        }
+    }
+
     /// Runs `job` and records its outcome, unless the job has already run. The run has succeeded if `job` returns `Ok`.
     ///
     /// Write the job as `async |lease| …`. It is cancelled if the lease is lost. See [`Once`] for an example. For
@@ -385,10 +447,14 @@ impl Once {
         let begun = Box::pin(begin::begin(&self, wait))
             .await
             .map_err(|error| self.lock.with_context(operation, error))?;
-        if let (Begun::Already(last), Ok(key)) = (&begun, self.lock.key()) {
+        let last = match begun {
+            Ok(run) => return Ok(Begun::Now(run)),
+            Err(skip) => skip.last,
+        };
+        if let Ok(key) = self.lock.key() {
             let reason = if last.exists() { "has already run, or is running" } else { "is not due yet" };
             tracing::info!(target: LOG_TARGET, %key, outcome = "skipped", "the job {reason}");
         }
-        Ok(begun)
+        Ok(Begun::Already(last))
     }
 }

@@ -179,7 +179,8 @@ impl Run {
     /// Withdraws a run whose job could not start, and releases the lock. The previous record is restored, so the next
     /// caller runs the job. Do not call this if the job has done anything, because it would then run twice.
     ///
-    /// A caller that arrived during this run has skipped the job, unless it retries failed runs.
+    /// A caller that arrived during this run has skipped the job, unless it retries failed runs. The job is due again
+    /// immediately, so pause before you call [`next_run`](super::Once::next_run).
     ///
     /// # Errors
     /// As for [`succeed`](Run::succeed). Other clients may then see a failed run, but this client does not.

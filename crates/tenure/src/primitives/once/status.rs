@@ -180,7 +180,8 @@ impl Tenure {
     }
 
     /// Discards the run record of a job, and returns whether there was one. The next caller runs the job, whatever its
-    /// schedule or tick. [`prune`](Tenure::prune) frees the record's space.
+    /// schedule or tick. A call of [`next_run`](super::Once::next_run) that is already waiting for a later scheduled
+    /// time only registers the job again. [`prune`](Tenure::prune) frees the record's space.
     ///
     /// # Errors
     /// `TimedOut` if the job's lock is still held after `wait`. Otherwise as for [`Once::begin`](super::Once::begin).

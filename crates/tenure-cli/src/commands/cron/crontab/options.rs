@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::Args as _;
 use tenure::DEFAULT_TTL;
+use tenure::job_backoff::DEFAULT_CATCH_UP;
 
 use crate::args;
 use crate::client::session::validate_key;
@@ -11,7 +12,6 @@ use crate::commands::run::Run;
 use crate::exit::Failure;
 use crate::output::names::quoted;
 
-const DEFAULT_CATCH_UP: &str = "--catch-up=5m";
 const MIN_CATCH_UP: Duration = Duration::from_secs(1);
 
 /// The other options of `run` would replace the schedule, the store or the retries, or set an unused exit status.
@@ -58,7 +58,7 @@ impl Options {
         }
         let mut arguments = vec![format!("--schedule={schedule}"), format!("--tz={zone}")];
         if names().all(|name| name != "--catch-up") {
-            arguments.push(DEFAULT_CATCH_UP.to_owned());
+            arguments.push(format!("--catch-up={}s", DEFAULT_CATCH_UP.as_secs()));
         }
         arguments.extend(words.iter().cloned());
         arguments.push("--".to_owned());

@@ -1,0 +1,68 @@
+//! Waits until a job is due, by checking it whenever the last [decision](super::decision) says.
+//!
+//! Each check is a single attempt to [`begin`], so the caller has no lock and no queue entry while it sleeps. The
+//! store's clock decides at each check, so a sleep that ends too early or too late starts no wrong run.
+
+use std::time::Duration;
+
+use super::backoff::{DEFAULT_CATCH_UP, FIRST_DELAY, SHORT_DELAY};
+use super::begin::begin;
+use super::decision::Pace;
+use super::run::Run;
+use super::schedule::Rule;
+use super::{LOG_TARGET, Once};
+use crate::base::error::{Error, ErrorKind, Result};
+
+/// A timer misses a suspend and a step of the store's clock, so the job is checked at least this often.
+const MAX_SLEEP: Duration = Duration::from_secs(60);
+
+pub(super) async fn next_run(once: &Once) -> Result<Run> {
+    let mut once = without_early_starts(once.clone())?;
+    let core = once.lock.tenure().core().clone();
+    let mut logged = None;
+    loop {
+        let delay = match begin(&once, Some(Duration::ZERO)).await {
+            Ok(Ok(run)) => return Ok(run),
+            // Only the holder of the job's lock can register a schedule, and the lock was busy.
+            Ok(Err(skip)) if skip.amendment.is_some() => skip.next_check.delay.min(SHORT_DELAY),
+            Ok(Err(skip)) => {
+                logged = None;
+                once.request.pace = Some(skip.next_check.pace);
+                skip.next_check.delay.min(MAX_SLEEP)
+            }
+            // Another caller is beginning a run, or holds the key as an ordinary lock.
+            Err(error) if error.is_timed_out() => FIRST_DELAY,
+            // A lock that is lost before the start leaves the job due.
+            Err(error) if error.is_unavailable() || error.is_lost() => {
+                if logged.replace(error.what().to_owned()) != logged {
+                    let key = once.lock.key()?;
+                    tracing::warn!(target: LOG_TARGET, %key, %error, "the job could not be checked or started; retrying");
+                }
+                core.background.jitter(FIRST_DELAY / 2..FIRST_DELAY)
+            }
+            Err(error) => return Err(error),
+        };
+        let _ = tokio::time::timeout(delay, core.closed()).await;
+        core.check_open()?;
+    }
+}
+
+fn without_early_starts(mut once: Once) -> Result<Once> {
+    let invalid = |what: &str, advice: &str| Err(Error::new(ErrorKind::Invalid, what).advice(advice));
+    let request = &mut once.request;
+    match request.schedule.rule {
+        _ if request.force => {
+            return invalid("a forced job is always due", "call `run` or `begin` once instead");
+        }
+        Rule::Tick(_) => {
+            return invalid("a tick has no time to wait for", "call `run` or `begin` once instead");
+        }
+        Rule::Unset => return invalid("the job has no schedule", "set `every`, `daily_at` or `schedule`"),
+        _ if request.schedule.is_calendar() => {
+            request.schedule.catch_up.get_or_insert(DEFAULT_CATCH_UP);
+        }
+        _ => request.schedule.slack = Some(Duration::ZERO),
+    }
+    request.pace = Some(Pace::default());
+    Ok(once)
+}

@@ -21,7 +21,7 @@ use axum::routing::{get, post};
 use sqlx::PgPool;
 use tenure::fence::FenceError;
 use tenure::fence::sql::Fence;
-use tenure::{Builder, ErrorKind, Lease, Retry, Tenure};
+use tenure::{Builder, ErrorKind, Lease, Retry, Run, Tenure};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
@@ -30,8 +30,8 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// How long a request waits for its lock. This does not limit the work that follows.
 const LOCK_WAIT: Duration = Duration::from_secs(1);
-/// How often each replica checks whether the nightly job is due.
-const JOB_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// How long after 02:00 a report that was missed or has failed is still written.
+const CATCH_UP: Duration = Duration::from_secs(6 * 3600);
 const ELECTION: &str = "shop/leader";
 
 #[derive(Clone)]
@@ -166,31 +166,28 @@ async fn lead(token: tenure::Token) {
     std::future::pending().await
 }
 
-/// Writes one report per day. Every replica tries, and the store remembers whether the job has run since 02:00. A run
-/// that was missed or has failed is therefore made up for.
+/// Writes one report per night, on one of the replicas. A shutdown interrupts only the wait, so a running job finishes.
 async fn run_nightly_job(app: App, mut stopping: watch::Receiver<()>) {
-    let job = app.tenure.once("shop/report").daily_at("02:00 UTC").retry_failed(true);
+    let job = app.tenure.once("shop/report").daily_at("02:00 UTC").catch_up(CATCH_UP).retry_failed(true);
     loop {
-        let database = app.database.clone();
-        let outcome = job.run(async move |_| write_report(&database).await).await;
-        match outcome.map(|outcome| outcome.into_result()) {
-            Ok(Ok(Some(()))) => println!("wrote the nightly report"),
-            Ok(Ok(None)) => {}
-            Ok(Err(error)) => eprintln!("the nightly report failed: {error}"),
-            Err(error) => eprintln!("the nightly job was not completed: {error}"),
-        }
-        // Only this pause is interrupted, so a shutdown lets a running job finish.
-        if tokio::time::timeout(JOB_CHECK_INTERVAL, stopping.changed()).await.is_ok() {
-            return;
+        let run = tokio::select! {
+            _ = stopping.changed() => return,
+            run = job.next_run() => run,
+        };
+        if let Err(error) = async { write_report(&app.database, run?).await }.await {
+            eprintln!("the nightly report failed: {error}");
+            tokio::time::sleep(Duration::from_secs(1)).await;
         }
     }
 }
 
-/// A failed run is repeated, so the job must be idempotent.
-async fn write_report(database: &PgPool) -> sqlx::Result<()> {
-    let report = "insert into reports select current_date, count(*) from prices
-                  on conflict (day) do update set products = excluded.products";
-    sqlx::query(report).execute(database).await.map(drop)
+/// A failed run is repeated, so the job is idempotent, and takes its date from the scheduled time.
+async fn write_report(database: &PgPool, run: Run) -> Result<(), BoxError> {
+    let report = "insert into reports select $1::date, count(*) from prices on conflict (day) do nothing";
+    let query = sqlx::query(report).bind(run.scheduled_at().map(ToString::to_string));
+    let written = run.run(query.execute(database)).await?;
+    if written.is_ok() { run.succeed().await } else { run.fail().await }?.or_lost()?;
+    Ok(written.map(drop)?)
 }
 
 /// The reply to a failed request. The details go to the log, and not to the HTTP client.

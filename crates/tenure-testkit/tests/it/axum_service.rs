@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use sqlx::PgPool;
-use tenure::{Builder, RunState, Tenure};
+use tenure::{Builder, Tenure};
 use tenure_raw::dial;
 use tenure_raw::http::Request;
 use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::server::{PostgresOptions, PostgresServer};
+use tenure_testkit::server::{PostgresOptions, PostgresServer, RedisOptions, RedisServer};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -29,12 +29,12 @@ struct Replica {
 }
 
 impl Replica {
-    async fn start(name: &str, database: &PgPool) -> Replica {
+    async fn start(name: &str, locks: Builder, database: &PgPool) -> Replica {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (stop, stopped) = oneshot::channel();
         let stopped = async { drop(stopped.await) };
-        let serving = example::serve(name.to_owned(), locks(database), database.clone(), listener, stopped);
+        let serving = example::serve(name.to_owned(), locks, database.clone(), listener, stopped);
         Replica { address, stop, task: tokio::spawn(async { serving.await.unwrap() }) }
     }
 }
@@ -67,21 +67,15 @@ async fn until_replies(address: SocketAddr, request: &str, expected: &str) {
 }
 
 #[tokio::test]
-async fn the_example_service_locks_fences_schedules_elects_and_shuts_down() {
+async fn the_example_service_locks_fences_elects_and_shuts_down() {
     let server = PostgresServer::start(PostgresOptions::default()).unwrap();
     let database = PgPool::connect(&server.url()).await.unwrap();
-    let first = Replica::start("first", &database).await;
+    let first = Replica::start("first", locks(&database), &database).await;
     assert_eq!(ask(first.address, "GET /leader").await, "200 first");
     let observer = locks(&database).connect().await.unwrap();
-    until("the report is written", HANG, async || {
-        let view = observer.inspect("shop/report").await.unwrap();
-        view.last_run().is_some_and(|run| run.state == RunState::Done)
-    })
-    .await;
-    assert_eq!(server.value("select products from reports").as_deref(), Some("0"));
 
     until_replies(first.address, REFRESH, "200 1007").await;
-    let second = Replica::start("second", &database).await;
+    let second = Replica::start("second", locks(&database), &database).await;
     assert_eq!(ask(second.address, "GET /leader").await, "200 first");
 
     let lease = observer.mutex(LOCK).acquire().await.unwrap();
@@ -114,9 +108,35 @@ async fn the_example_service_locks_fences_schedules_elects_and_shuts_down() {
     second.stop.send(()).unwrap();
     in_time(second.task).await.unwrap();
     assert_eq!(observer.list_held("", 10).await.unwrap().keys, []);
-    // A second run would have counted the product. It is legitimate only if 02:00 came during the test.
-    let is_near_two = "select (now() at time zone 'UTC')::time between '01:50' and '02:10'";
-    if server.value(is_near_two).as_deref() == Some("f") {
-        assert_eq!(server.value("select max(products) from reports").as_deref(), Some("0"));
-    }
+}
+
+/// The locks are in a Redis server, whose clock the test sets.
+#[tokio::test]
+async fn the_example_service_writes_its_report_at_two_and_not_before() {
+    let server = PostgresServer::start(PostgresOptions::default()).unwrap();
+    let database = PgPool::connect(&server.url()).await.unwrap();
+    let redis = RedisServer::start(RedisOptions { own_clock: true, ..RedisOptions::default() }).unwrap();
+    let locks = || Tenure::builder().url(format!("redis://{}", redis.address())).parameter("timeout", "60s");
+    let two: jiff::Timestamp = "2040-03-01T02:00:00Z".parse().unwrap();
+    let set_clock_before_two = |seconds: i64| {
+        redis.step_clock(two.as_second() - seconds - jiff::Timestamp::now().as_second()).unwrap()
+    };
+
+    // A deployment shortly before the time neither runs the job, nor has to wait for it at its shutdown.
+    set_clock_before_two(240);
+    let early = Replica::start("early", locks(), &database).await;
+    let observer = locks().connect().await.unwrap();
+    let status = async || observer.job_status("shop/report").await.unwrap();
+    until("the job is registered", HANG, async || status().await.is_some()).await;
+    early.stop.send(()).unwrap();
+    in_time(early.task).await.unwrap();
+    assert!(!status().await.unwrap().has_run);
+
+    set_clock_before_two(2);
+    let _replicas =
+        [Replica::start("one", locks(), &database).await, Replica::start("other", locks(), &database).await];
+    until("the report is written", HANG, async || status().await.unwrap().succeeded_at.is_some()).await;
+    let started = observer.inspect("shop/report").await.unwrap().last_run().unwrap().tick.unwrap();
+    assert!(started.starts_with("2040-03-01T02:0"), "{started}");
+    assert_eq!(server.value("select day from reports").as_deref(), Some("2040-03-01"));
 }

@@ -24,6 +24,7 @@ mod transactions;
 
 on_each_database!(
     a_stale_holder_is_rejected,
+    a_former_leader_is_rejected,
     permits_degraded_leases_and_invalid_names_are_rejected,
     another_lock_is_a_mismatch,
     a_rollback_restores_the_high_water_mark,
@@ -83,6 +84,17 @@ async fn a_stale_holder_is_rejected<DB: Kind>() {
     assert!(DB::run(&mut *transaction, "select 1").await.is_ok());
     // Each resource has its own high-water mark.
     db.fence.enter(&mut *transaction, "account/8", &early).await.unwrap();
+}
+
+async fn a_former_leader_is_rejected<DB: Kind>() {
+    let db = TestDb::<DB>::new().await;
+    let tenure = tenure::connect("memory:").await.unwrap();
+    let first = tenure.election("leader").campaign("first").await.unwrap();
+    let former = Stamp::from(&first);
+    first.resign().await.unwrap().or_lost().unwrap();
+    let second = tenure.election("leader").campaign("second").await.unwrap();
+    enter(&db, "outbox", &second).await.unwrap();
+    assert!(enter(&db, "outbox", former).await.unwrap_err().is_stale());
 }
 
 async fn permits_degraded_leases_and_invalid_names_are_rejected<DB: Kind>() {

@@ -8,6 +8,7 @@ use std::str::FromStr;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::{Key, Token};
 use crate::contract::Mode;
+use crate::primitives::election::Leadership;
 use crate::primitives::lease::Lease;
 
 /// The maximum length of a realm name or an engine name, in bytes.
@@ -15,8 +16,9 @@ pub const MAX_REALM_BYTES: usize = 128;
 
 /// A fencing token together with its lock mode and the identity of its lock (engine, realm and key).
 ///
-/// Create a stamp with `Stamp::from(&lease)`. Most fence methods also accept `&lease` directly. The text form of a
-/// stamp is the value of the HTTP header `Fencing-Token`, which is a structured field item with parameters (RFC 8941).
+/// Create a stamp with `Stamp::from(&lease)`. Most fence methods also accept `&lease` or `&leadership` directly. The
+/// text form of a stamp is the value of the HTTP header `Fencing-Token`, which is a structured field item with
+/// parameters (RFC 8941).
 ///
 /// # Examples
 ///
@@ -123,6 +125,12 @@ impl From<&Lease> for Stamp {
             mode: lease.mode(),
             token: lease.token(),
         }
+    }
+}
+
+impl From<&Leadership> for Stamp {
+    fn from(leadership: &Leadership) -> Stamp {
+        leadership.lease().into()
     }
 }
 

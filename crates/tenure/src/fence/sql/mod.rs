@@ -34,6 +34,7 @@ mod column;
 #[cfg(any(feature = "sqlx-postgres", feature = "sqlx-mysql", feature = "sqlx-sqlite"))]
 mod guard;
 mod text;
+mod verdict;
 
 pub use column::{Fragment, TokenColumn};
 #[cfg(any(feature = "sqlx-postgres", feature = "sqlx-mysql", feature = "sqlx-sqlite"))]

@@ -69,6 +69,7 @@ pub fn script(dialect: Dialect, schema: Option<&str>) -> Result<String> {
 }
 
 const SCHEMA: &str = "tenure";
+pub(super) const COLUMNS: &str = "name, engine, realm, lock_key, writers, readers";
 
 /// Returns the quoted and qualified name of the table.
 pub(super) fn table(dialect: Dialect, schema: Option<&str>) -> Result<String> {

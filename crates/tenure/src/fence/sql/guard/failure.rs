@@ -1,8 +1,9 @@
 //! Classification of the database errors that a fence encounters.
 
-use super::{CREATE, ENTER, RESET};
+use super::{CREATE, RESET};
 use crate::base::error::{Error, ErrorKind};
 use crate::fence::FenceError;
+use crate::fence::sql::verdict::{ENTER, missing_key};
 
 /// The codes for serialization failures, deadlocks and lock timeouts on PostgreSQL and MySQL, followed by SQLite's
 /// codes for a busy or locked database.
@@ -83,13 +84,6 @@ pub(super) fn failure(operation: &'static str, table: &str, error: sqlx::Error) 
     let failure = Error::new(kind, what).advice(advice).operation(operation).source_error(error);
     let failure = if is_outcome_unknown { failure.maybe() } else { failure };
     if contended { FenceError::Contended(failure) } else { FenceError::Store(failure) }
-}
-
-/// The error for a table whose names are not unique. Its kind is that of a missing table.
-pub(super) fn missing_key(table: &str) -> Error {
-    Error::new(ErrorKind::Invalid, format!("the table {table} lacks its unique key on (name)"))
-        .operation(ENTER)
-        .advice("roll back; unless a restore is running, get the repair from: tenure init URL --only fence")
 }
 
 /// Returns whether `on conflict` found no usable index. Only the message tells on SQLite, and for a deferrable key.

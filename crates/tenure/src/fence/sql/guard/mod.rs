@@ -12,7 +12,7 @@ use std::sync::Arc;
 pub use self::database::Database;
 use self::database::{Outcome, Value};
 pub(crate) use self::failure::is_contention;
-use self::failure::{failure, is_key_missing, missing_key};
+use self::failure::{failure, is_key_missing};
 pub use self::gate::Gate;
 use self::statements::Statements;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -20,6 +20,7 @@ use crate::base::key::Key;
 use crate::contract::Mode;
 use crate::fence::mark::check_fenceable;
 use crate::fence::sql::Dialect;
+use crate::fence::sql::verdict::{ENTER, admit, lock_of, missing_key, no_transaction, unconfirmed};
 use crate::fence::stamp::check_name;
 use crate::fence::{FenceError, Mark, Stamp};
 
@@ -159,11 +160,11 @@ impl<DB: Database> Fence<DB> {
         check_fenceable(stamp.mode(), stamp.token()).map_err(|error| error.at(name))?;
         Key::new(name).map_err(|error| error.operation(ENTER))?;
         if !DB::is_in_transaction(transaction) {
-            return Err(no_transaction().into());
+            let advice = "start a transaction with sqlx's begin or begin_with, and write in that transaction";
+            return Err(no_transaction().advice(advice).into());
         }
         let token = Value::Number(i64::try_from(stamp.token().get()).unwrap_or(i64::MAX));
-        let realm = stamp.realm().unwrap_or_default();
-        let lock = [Value::Text(stamp.engine()), Value::Text(realm), Value::Text(stamp.key().as_str())];
+        let lock = lock_of(&stamp).map(Value::Text);
         let mut values = vec![Value::Text(name)];
         values.extend(lock);
         values.push(token);
@@ -212,11 +213,7 @@ impl<DB: Database> Fence<DB> {
             Err(error) => return failure(ENTER, &self.statements.table, error),
         };
         let Some(shown) = shown else { return unconfirmed().into() };
-        let lock = (stamp.engine(), stamp.realm().unwrap_or_default(), stamp.key().as_str());
-        if lock != (&*shown.engine, &*shown.realm, &*shown.key) {
-            return FenceError::mismatch(&shown.engine, Some(&shown.realm), &shown.key, stamp);
-        }
-        match shown.mark.enter(stamp.mode(), stamp.token()) {
+        match admit([&shown.engine, &shown.realm, &shown.key], shown.mark, stamp) {
             Err(error) => error,
             Ok(_) => unconfirmed().into(),
         }
@@ -348,24 +345,8 @@ impl<DB: Database> Fence<DB> {
     }
 }
 
-const ENTER: &str = "fence enter";
 const CREATE: &str = "fence create";
 const RESET: &str = "fence reset";
-
-fn no_transaction() -> Error {
-    Error::new(
-        ErrorKind::Invalid,
-        "there is no open transaction, so the high-water mark would be committed before the write",
-    )
-    .operation(ENTER)
-    .advice("start a transaction with sqlx's begin or begin_with, and write in that transaction")
-}
-
-fn unconfirmed() -> Error {
-    Error::new(ErrorKind::Internal, "the database did not confirm that the high-water mark was raised")
-        .operation(ENTER)
-        .advice("roll back, and check whether a proxy rewrites statements or replies")
-}
 
 impl<DB: Database> Default for Fence<DB> {
     fn default() -> Self {

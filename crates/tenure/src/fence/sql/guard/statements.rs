@@ -4,9 +4,7 @@ use std::sync::Arc;
 
 use crate::base::error::Result;
 use crate::fence::sql::Dialect;
-use crate::fence::sql::text::{script, table};
-
-const COLUMNS: &str = "name, engine, realm, lock_key, writers, readers";
+use crate::fence::sql::text::{COLUMNS, script, table};
 
 /// The placeholder for text that may be empty. With `sql_mode = EMPTY_STRING_IS_NULL`, MariaDB reads empty text as
 /// null.

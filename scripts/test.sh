@@ -88,7 +88,7 @@ done
 features=tenure/full,tenure/tls-ring,tenure-cli/lab,tenure-cli/_server-tests
 exclusions=()
 if [ -n "${TENURE_CLOUD:-}" ]; then
-    features+=,tenure-cli/kubernetes,tenure-cli/s3,tenure-testkit/s3
+    features+=,tenure-cli/kubernetes,tenure-cli/s3,tenure-testkit/s3,tenure-testkit/mysql-async
 elif [ ${#cargo_arguments[@]} -eq 0 ] || [[ " ${cargo_arguments[*]} " = *" --workspace "* ]]; then
     exclusions=(--exclude tenure-kubernetes)
 fi

@@ -42,7 +42,7 @@ These run only on demand:
 pub(crate) const ALL_FEATURES: [&str; 3] = [
     "--no-default-features",
     "--features=tenure/full,tenure/tls-ring,tenure-cli/lab,tenure-cli/_server-tests",
-    "--features=tenure-cli/kubernetes,tenure-cli/s3,tenure-testkit/s3",
+    "--features=tenure-cli/kubernetes,tenure-cli/s3,tenure-testkit/s3,tenure-testkit/mysql-async",
 ];
 
 /// Selects the features of the quick tests.

@@ -202,6 +202,7 @@ struct JobsGuide;
 /// The guide whose examples need databases and web servers.
 #[cfg(all(
     doctest,
+    feature = "postgres",
     feature = "sqlx-postgres",
     feature = "sqlx-sqlite",
     feature = "fence-redis",

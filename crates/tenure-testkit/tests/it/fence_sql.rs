@@ -19,6 +19,7 @@ macro_rules! on_each_database {
     };
 }
 
+mod any_driver;
 mod databases;
 mod transactions;
 

@@ -303,6 +303,10 @@ impl Error {
         self.with(|inner| inner.source = Some(Arc::new(source)))
     }
 
+    pub(crate) fn boxed_source(self, source: Box<dyn StdError + Send + Sync>) -> Error {
+        self.with(|inner| inner.source = Some(source.into()))
+    }
+
     /// Returns the kind of the failure.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {

@@ -7,7 +7,7 @@
 //!
 //! | Protected resource | Fence | Features |
 //! | --- | --- | --- |
-//! | Rows in PostgreSQL, MySQL, MariaDB or SQLite | [`fence::sql`](sql), inside your transaction | `sqlx-postgres`, `sqlx-mysql`, `sqlx-sqlite` |
+//! | Rows in PostgreSQL, MySQL, MariaDB or SQLite | [`fence::sql`](sql), inside your transaction | None for any driver. For sqlx 0.9: `sqlx-postgres`, `sqlx-mysql`, `sqlx-sqlite` |
 //! | Data in Redis | `fence::redis` | `fence-redis` |
 //! | An HTTP service | `fence::http`, with the header `Fencing-Token` (checked before the write, not atomically) | `http`, `axum` |
 //!

@@ -14,7 +14,7 @@ use tenure_testkit::server::{MariadbOptions, MariadbServer, PostgresOptions, Pos
 pub(super) struct TestDb<DB: Database> {
     pub(super) pool: Pool<DB>,
     pub(super) fence: Fence<DB>,
-    url: String,
+    pub(super) url: String,
     _server: Box<dyn Debug + Send + Sync>,
 }
 

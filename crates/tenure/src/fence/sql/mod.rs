@@ -1,7 +1,7 @@
 //! Fencing for rows of a SQL database, inside the caller's own transaction.
 //!
-//! `Fence` needs one of the features `sqlx-postgres`, `sqlx-mysql` and `sqlx-sqlite`. [`TokenColumn`] works with any
-//! driver.
+//! `Fence` needs one of the features `sqlx-postgres`, `sqlx-mysql` and `sqlx-sqlite`. [`Check`] is the same fence for
+//! any other driver. [`TokenColumn`] protects a single row, with any driver.
 //!
 //! ```no_run
 //! # #[cfg(feature = "sqlx-postgres")]
@@ -30,12 +30,14 @@
 //!
 //! A rollback restores the previous mark. This is safe, because it also undoes every write that the new mark protected.
 
+mod check;
 mod column;
 #[cfg(any(feature = "sqlx-postgres", feature = "sqlx-mysql", feature = "sqlx-sqlite"))]
 mod guard;
 mod text;
 mod verdict;
 
+pub use check::Check;
 pub use column::{Fragment, TokenColumn};
 #[cfg(any(feature = "sqlx-postgres", feature = "sqlx-mysql", feature = "sqlx-sqlite"))]
 pub(crate) use guard::is_contention;

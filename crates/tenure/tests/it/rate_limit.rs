@@ -1,5 +1,7 @@
 //! How callers wait for a rate limit. The test kit tests the arithmetic on every engine.
 
+mod middleware;
+
 use std::time::Duration;
 
 use futures_util::future::join_all;

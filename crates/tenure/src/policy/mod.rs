@@ -34,7 +34,7 @@ pub enum Outage {
     /// `acquire_retrying`.
     Wait(Duration),
     /// **The caller continues without the lock.** It gets a [degraded](crate::Lease::is_degraded) lease, which excludes
-    /// no other holder. Other clients that cannot reach the store get one at the same time. The lease has token 0,
+    /// no other holder. Every task that cannot reach the store gets one, even within one client. The lease has token 0,
     /// which every [fence](crate::fence) rejects, and it is [lost](crate::Lease::lost) after this long at the latest.
     ///
     /// Use this only for work that may be done twice, and that is worse to skip than to repeat.

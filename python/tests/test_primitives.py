@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import datetime
+import functools
 import inspect
 import io
 import pickle
 import queue
+import warnings
 from typing import TYPE_CHECKING
 
 from support import HANG, HOUR, Case, on_a_thread, until
@@ -57,6 +60,36 @@ class Decorators(Case):
         self.assertEqual(report(datetime.date(2026, 1, 1)), self.key + "/2026/{main}")
         self.assertEqual(self.locks.synchronized(lambda end: self.key + end)(lambda _: self.is_locked())(""), True)
         self.assertRaisesRegex(tenure.Invalid, "order", self.locks.synchronized("{order}"), lambda: None)
+
+    def test_a_set_in_a_key_causes_a_warning(self) -> None:
+        def key_of(field: str, tags: object) -> str:
+            return self.locks.synchronized(self.key + field)(lambda tags: tenure.current_lease().key)(tags)
+
+        for field, tags in (
+            ("{tags}", {"a", "b"}),
+            ("{tags!r}", frozenset("ab")),
+            ("{tags[0]}", [{"a"}]),
+            ("{tags}", dataclasses.make_dataclass("Filter", ["tags"])({"a", "b"})),
+            ("{tags}", (1, {"x": [{"a", "b"}]})),
+        ):
+            with self.assertWarnsRegex(RuntimeWarning, "sorted"):
+                self.assertEqual(key_of(field, tags), self.key + field.format(tags=tags))
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            cycle: list[object] = ["a"]
+            cycle.append(cycle)
+            for tags in (cycle, {"a": 1}, "{'a', 'b'}"):
+                key_of("{tags}", tags)
+        self.assertEqual(caught, [])
+
+    def test_a_template_that_does_not_fit_the_signature_recommends_a_function(self) -> None:
+        def pay(order: int, *, session: str) -> str:
+            return f"{order} {session} {tenure.current_lease().key}"
+
+        with_session = functools.wraps(pay)(lambda order: pay(order, session="s"))
+        self.assertRaisesRegex(TypeError, "session.*pass a function", self.locks.synchronized("{order}")(with_session), 7)
+        self.assertRaisesRegex(tenure.Invalid, "pass a function", self.locks.synchronized("{pk}"), lambda *args, **kwargs: None)
+        self.assertEqual(self.locks.synchronized(lambda order: self.key)(with_session)(7), f"7 s {self.key}")
 
     def test_a_key_must_not_contain_an_address(self) -> None:
         class Named:

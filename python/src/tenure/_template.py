@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import dataclasses
 import inspect
 import re
 import string
-from typing import Any, Callable
+from typing import TYPE_CHECKING, Any, Callable
 
 from . import _arguments
 from ._errors import Invalid, WrongType, quoted
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
 
 #: The end of the default text of an object, a function or a generator.
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+>")
 #: The name with which a field begins. Unlike a template, a literal key need not have balanced braces.
 _FIELD_NAME = re.compile(r"\{(\w+)(?:[.\[!:][^}]*)?\}")
+_USE_A_FUNCTION = "if another decorator hides or adds parameters, pass a function as the key, which gets the call's arguments"
 
 
 def warn_of_fields(keys: tuple[str, ...], function: Callable[..., Any]) -> None:
@@ -45,10 +50,13 @@ def key_of_call(template: str, function: Callable[..., Any]) -> Callable[[tuple[
     for _, field, _, _ in string.Formatter().parse(template):
         name = None if field is None else re.split(r"[.\[]", field)[0]
         if name is not None and name not in signature.parameters:
-            raise Invalid(f"the key refers to {{{name}}}, but the decorated function has no parameter of that name")
+            raise Invalid(f"the key refers to {{{name}}}, which the function's signature lacks; {_USE_A_FUNCTION}")
 
     def fill(args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
-        bound = signature.bind(*args, **kwargs)
+        try:
+            bound = signature.bind(*args, **kwargs)
+        except TypeError as error:
+            raise TypeError(f"the call does not fit the function's signature: {error}; {_USE_A_FUNCTION}") from None
         bound.apply_defaults()
         return _KeyFormatter().vformat(template, (), bound.arguments)
 
@@ -56,19 +64,41 @@ def key_of_call(template: str, function: Callable[..., Any]) -> Callable[[tuple[
 
 
 class _KeyFormatter(string.Formatter):
-    """Rejects a field that contains an address. Two objects for the same thing would get different locks."""
+    """Checks for fields whose text can differ between equal calls, which would then get different locks."""
 
     def convert_field(self, value: object, conversion: str | None) -> object:
-        return value if conversion is None else _without_address(value, super().convert_field(value, conversion))
+        return value if conversion is None else _checked(value, super().convert_field(value, conversion))
 
     def format_field(self, value: object, format_spec: str) -> str:
-        return _without_address(value, format(value, format_spec))
+        return _checked(value, format(value, format_spec))
 
 
-def _without_address(value: object, text: str) -> str:
+def _checked(value: object, text: str) -> str:
     if not isinstance(value, (str, bytes)) and _ADDRESS.search(text):
         raise WrongType(
             f"the key would contain the memory address of an object of type {type(value).__name__}; "
             "name one of its attributes in the template, as in {order.id}"
         )
+    if _contains_set(value, set()):
+        _arguments.warn_and_continue(
+            "the key contains a set, whose order differs between processes, so equal calls can get different locks; "
+            "pass a sorted list, or a function as the key"
+        )
     return text
+
+
+def _contains_set(value: object, visited: set[int]) -> bool:
+    if isinstance(value, (set, frozenset)):
+        return True
+    if id(value) in visited:
+        return False
+    visited.add(id(value))
+    return any(_contains_set(part, visited) for part in _printed_parts(value))
+
+
+def _printed_parts(value: object) -> Iterable[object]:
+    if isinstance(value, dict):
+        return (*value, *value.values())
+    if dataclasses.is_dataclass(value) and type(value).__str__ is object.__str__:
+        return [getattr(value, field.name, None) for field in dataclasses.fields(value) if field.repr]
+    return value if isinstance(value, (list, tuple)) else ()

@@ -303,6 +303,58 @@ class Nesting(Case):
             self.assertGreater(later.result(HANG).token, lease.token)
 
 
+class LeaseAsABlock(Case):
+    def misuses(self) -> list:
+        def enter(lease: tenure.Lease) -> None:
+            with lease:
+                self.fail("the block was entered")
+
+        async def enter_async(lease: tenure.Lease) -> None:
+            async with lease:
+                self.fail("the block was entered")
+
+        async def wait(lease: tenure.Lease) -> None:
+            await lease
+
+        return [enter, lambda lease: enter_async(lease).send(None), lambda lease: wait(lease).send(None)]
+
+    def test_the_callers_own_acquire_is_released(self) -> None:
+        lock = self.locks.lock(self.key)
+        for misuse in self.misuses():
+            for acquire in (lock.acquire, lock.try_acquire, self.locks.election(self.key).campaign().acquire):
+                lease = acquire()
+                self.assertRaisesRegex(TypeError, "with", misuse, lease)
+                self.assertFalse(lease.is_held)
+                until(lambda: not self.is_locked())
+
+    def test_a_tasks_own_acquire_is_released(self) -> None:
+        async def main() -> None:
+            lock = self.locks.lock(self.key)
+            for acquire in (lock.acquire_async, lambda: asyncio.to_thread(lock.acquire)):
+                lease = await acquire()
+                with self.assertRaises(TypeError):
+                    async with lease:
+                        pass
+                self.assertFalse(lease.is_held)
+            for wrap in (asyncio.gather, asyncio.shield, lambda lease: asyncio.wait_for(lease, HANG)):
+                lease = lock.acquire()
+                with self.assertRaises(TypeError):
+                    await wrap(lease)
+                self.assertFalse(lease.is_held)
+
+        asyncio.run(main())
+
+    def test_the_lease_of_a_block_or_of_another_caller_is_kept(self) -> None:
+        lock = self.locks.lock(self.key)
+        for misuse in self.misuses():
+            with lock as lease:
+                self.assertRaises(TypeError, misuse, lease)
+                self.assertTrue(lease.is_held)
+            lease = self.worker().call(lock.acquire)
+            self.assertRaises(TypeError, misuse, lease)
+            self.assertTrue(lease.release())
+
+
 class SilentMistakes(Case):
     def test_a_deadlock_without_a_block_does_not_advise_reentrancy(self) -> None:
         lock = self.locks.lock(self.key)

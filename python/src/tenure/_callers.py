@@ -157,6 +157,12 @@ def is_shielded() -> bool:
     return _has_callback(current_task(), "shield.")
 
 
+def is_wrapping_an_awaitable() -> bool:
+    """Whether asyncio has created the current task to await an object for another, as in ``gather`` or ``wait_for``."""
+    task = current_task()
+    return task is not None and getattr(task.get_coro(), "__name__", None) == "_wrap_awaitable"
+
+
 def _is_wrapper(task: asyncio.Task[Any]) -> bool:
     """Whether a task only makes a call for another, as those of ``asyncio.shield`` and ``asyncio.wait_for`` do."""
     is_one_call = getattr(task.get_coro(), "cr_code", None) is asyncio.to_thread.__code__

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import datetime
+import threading
 from typing import TYPE_CHECKING, Any, Callable, NoReturn
 
-from . import _arguments
+from . import _arguments, _callers
 from ._connection import boot_clock_ms, encode_fields
 from ._errors import Invalid, Lost, quoted
 from ._release import Release
@@ -37,8 +38,25 @@ class Lease:
     if not TYPE_CHECKING:
 
         def __await__(self) -> NoReturn:
+            self._reject("acquire() blocks the event loop and cannot be awaited; use acquire_async() or `async with`")
+
+        def __enter__(self, *_: object) -> NoReturn:
+            self._reject("a lease is not a context manager; use the lock as the block, as in `with locks.lock(key, wait=5):`")
+
+        # Python looks for the exit method before it calls the enter method.
+        __exit__ = __aenter__ = __aexit__ = __enter__
+
+    def _reject(self, message: str) -> NoReturn:
+        """Raises for a misuse. The caller may have no name for its own lease, but any other lease has an owner at work."""
+        if not self._entry.is_block and self._is_callers_own():
             self._entry.abandon()
-            raise TypeError("acquire() blocks the event loop and cannot be awaited; use acquire_async() or `async with`")
+            raise TypeError(f"{message}; {quoted(self.key)} has been released")
+        raise TypeError(message)
+
+    def _is_callers_own(self) -> bool:
+        if _callers.is_wrapping_an_awaitable():
+            return self._entry.thread is threading.current_thread()
+        return self._entry.belongs_to(_callers.current_caller())
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("a lease belongs to its process and cannot be pickled; pass lease.token instead")

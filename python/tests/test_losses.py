@@ -333,6 +333,22 @@ class LeftToExpire(OnATestStore):
         until(are_freed)
         self.assertTrue(self.locks.lock("a", reentrant=True).acquire().release())
 
+    def test_an_unreferenced_lease_is_forgotten_after_max_hold(self) -> None:
+        def are_freed() -> bool:
+            with self.locks.lock("another"):
+                gc.collect()
+            return not any(entry() for entry in entries)
+
+        entries = [
+            weakref.ref(self.locks.lock(key, max_hold=0.3, **options).acquire()._entry)
+            for key, options in (("a", {}), ("b", {"shared": True}), ("c", {"permits": 1, "of": 2}))
+        ]
+        kept = self.locks.lock("kept", max_hold=0.3).acquire()
+        until(lambda: not kept.is_held and not self.locks.held_keys())
+        self.assertTrue(self.locks.lock("a", reentrant=True).acquire().release())
+        self.assertRaises(tenure.Lost, self.locks.lock("kept", reentrant=True).acquire)
+        until(are_freed)
+
     def test_a_reentrant_acquire_reports_the_loss_while_the_program_can_release(self) -> None:
         reentrant = self.locks.lock("k", reentrant=True)
         for dropped in ("lock", "lease"):

@@ -35,7 +35,7 @@ class Entry:
     loss: str | None = None
     #: The weak reference whose callback abandons a block, or discards an entry that was left to expire.
     guard: object = None
-    #: The lock object of an entry that has neither a block nor renewal. The lease keeps that object alive too.
+    #: The lock object of an entry that has no block, and ends by itself. The lease keeps that object alive too.
     expiring_lock: weakref.ref[Any] | None = None
     #: Whether the block belongs to a ``with`` statement, as opposed to an ``ExitStack`` or a call of the enter method.
     has_statement = False

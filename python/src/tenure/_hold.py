@@ -113,6 +113,9 @@ class Hold(Request):
         for entry in self.entries[:]:
             entry.lose(self.loss)
 
+    def ends_by_itself(self) -> bool:
+        return not self.claim.terms.is_renewed or self.held_until != math.inf
+
     def is_inherited(self) -> bool:
         return self.connection.pid != os.getpid()
 

@@ -117,7 +117,7 @@ class Section(Generic[Entered]):
         self._entries[entry] = None
         _nesting.remember(entry)
         self._ledger.admit(entry)
-        if not entry.is_block and not hold.claim.terms.is_renewed:
+        if not entry.is_block and hold.ends_by_itself():
             entry.allow_expiry(self)
         lease = self._lease_class(entry, hold, self)
         if self._claim.terms.loss_callback is not None:

@@ -356,6 +356,16 @@ class LeaseAsABlock(Case):
 
 
 class SilentMistakes(Case):
+    def test_a_release_that_only_answers_a_deadlock_is_logged(self) -> None:
+        lock = self.locks.lock(self.key)
+        lease = lock.acquire()
+        self.assertRaises(tenure.Deadlock, lock.acquire)
+        with self.assertLogs("tenure", "WARNING") as logs, warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            self.assertFalse(lock.release())
+        self.assertRegex(logs.output[0], "Deadlock.*still holds")
+        self.assertTrue(lease.is_held and not caught and lock.release())
+
     def test_a_deadlock_without_a_block_does_not_advise_reentrancy(self) -> None:
         lock = self.locks.lock(self.key)
         lock.acquire()

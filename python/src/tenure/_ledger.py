@@ -165,6 +165,7 @@ class Ledger:
         if record.deadlocks and (not own or own[-1].serial < record.deadlocks[-1]):
             release.is_counted = True
             record.deadlocks = record.deadlocks[:-1]
+            release.kept = own[-1] if own else None
             return True
         record.has_acquired = True
         if any(map(release.take, reversed(own))) or self._take_substitute(release, acquirer):

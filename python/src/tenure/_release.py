@@ -26,6 +26,8 @@ class Release:
     #: Whether the ledger has counted this call, which it must do only once.
     is_counted = False
     warning: str | None = None
+    #: The caller's own entry that stays held, because this call counts for an acquire that has raised ``Deadlock``.
+    kept: Entry | None = None
     #: The entry that the caller meant.
     _meant: Entry | None = None
 
@@ -99,6 +101,13 @@ class Release:
     def _report(self) -> bool:
         if self.warning is not None:
             _arguments.warn_and_continue(self.warning)
+        if self.kept is not None:
+            # A program that releases after every acquire is correct, so this is no RuntimeWarning.
+            log.warning(
+                "release() has counted for an acquire that raised Deadlock, so this caller still holds %s; "
+                "call Lease.release() on the lease that acquire() returns",
+                quoted(self.kept.claim.keys[0]),
+            )
         hold = None if self._meant is None else self._meant.hold
         return hold is not None and hold.grant is not None and hold.loss is None and not hold.is_inherited()
 

@@ -33,6 +33,16 @@ class TestStore(unittest.TestCase):
         with application:
             self.assertRaises(tenure.Invalid, application.inspect, "k")
 
+    def test_a_lease_that_is_left_in_one_store_does_not_affect_the_next(self) -> None:
+        lock = tenure.Client("nosuch:").lock("k", reentrant=True)
+        with self.store.capture():
+            lock.acquire()
+        for is_closed in (False, True):
+            if is_closed:
+                self.store.close()
+            with tenure.testing.Store() as store, store.capture(), lock:
+                self.assertEqual(store.holders("k"), 1)
+
     def test_a_capturing_store_works_while_subprocesses_are_mocked(self) -> None:
         with self.store.capture(), mock.patch("subprocess.Popen", side_effect=OSError), self.locks.lock("k"):
             self.assertEqual(self.store.holders("k"), 1)

@@ -60,6 +60,8 @@ class Entry:
         self.registry = registry
         self.ledger = ledger
         self.is_block = is_block
+        #: The test store that the client used at the acquire. It may use another one later.
+        self.test_store = claim.client._test_store()
         self.requested = _nesting.new_serial()
         #: Identifies the exception that was already being handled at the acquire, without keeping its frames alive.
         self.exception_id = id(sys.exc_info()[1])

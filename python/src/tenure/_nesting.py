@@ -198,6 +198,7 @@ def _stalled_entries(entry: Entry, key: str, blocks_thread: bool) -> list[Entry]
 
 def _on_the_same_store(entry: Entry, entries: list[Entry]) -> list[Entry]:
     active = [outer for outer in entries if not outer.has_left and not outer.is_inherited()]
+    active = [outer for outer in active if outer.test_store is entry.test_store]
     return [outer for outer in active if outer.claim.client._store_identity() == entry.claim.client._store_identity()]
 
 

@@ -12,7 +12,7 @@ import tempfile
 import uuid
 from datetime import datetime, timedelta
 from pathlib import PurePosixPath
-from typing import Any
+from typing import Any, get_args, get_type_hints
 from unittest import mock
 
 from support import HOUR, Case, redis_server
@@ -146,3 +146,11 @@ class Arguments(Case):
                 time.sleep(0.01)
         """
         self.assert_program_passes(text)
+
+
+class Aliases(Case):
+    def test_a_wrapper_in_another_module_can_resolve_them(self) -> None:
+        def wrapper(key: tenure.Key, wait: tenure.Duration) -> None: ...
+
+        hints = get_type_hints(wrapper, {"tenure": tenure})
+        self.assertTrue(bytes in get_args(hints["key"]) and float in get_args(hints["wait"]))

@@ -15,6 +15,7 @@ Each method that waits has a counterpart for asyncio, whose name ends in ``_asyn
 
 from . import fence as fence
 from . import testing as testing
+from ._arguments import Duration, Key
 from ._client import Client
 from ._decorator import current_lease
 from ._election import Campaign, Election, Leadership
@@ -31,11 +32,13 @@ __all__ = [
     "Campaign",
     "Client",
     "Deadlock",
+    "Duration",
     "Election",
     "Error",
     "Full",
     "Holder",
     "Invalid",
+    "Key",
     "KeyState",
     "LastRun",
     "Leader",

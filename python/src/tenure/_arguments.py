@@ -31,7 +31,7 @@ class _UrlObject(Protocol):
 
 
 Url = Union[str, bytes, "os.PathLike[str]", _SqlAlchemyUrl, _UrlObject]
-Key = Union[str, bytes, uuid.UUID, "os.PathLike[str]"]
+Key = Union[str, bytes, uuid.UUID, os.PathLike[str]]
 #: Seconds, or a ``timedelta``.
 Duration = Union[float, timedelta]
 Value = Union[str, bytes]

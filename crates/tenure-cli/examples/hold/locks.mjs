@@ -1,13 +1,10 @@
-// A Node client for `tenure hold --many`, as docs/reference/protocol.md specifies it.
-//
-//     TENURE_URL=redis://localhost node locks.mjs KEY SECONDS
+// A Node client for `tenure hold --many`, as docs/reference/protocol.md specifies it. `hold.mjs` shows its use.
 
 import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { createInterface } from "node:readline";
 import { clearInterval, setInterval } from "node:timers";
 import { setImmediate as pollInput, setTimeout as sleep } from "node:timers/promises";
-import { pathToFileURL } from "node:url";
 
 const FINAL_EVENTS = new Set(["released", "cancelled", "lost", "skipped", "done", "failed"]);
 /** The time that the helper gets to answer `check`, unless the TTL is too short for that. */
@@ -251,24 +248,5 @@ export class Client {
   async close() {
     this.#isClosed = true;
     await keepAlive(this.#helper.close());
-  }
-}
-
-if (import.meta.url === pathToFileURL(process.argv[1] ?? "").href) {
-  const [key, seconds = "0"] = process.argv.slice(2);
-  if (Number.isNaN(Number(seconds))) {
-    console.error(`SECONDS must be a number, but it is "${seconds}"`);
-    process.exit(64);
-  }
-  const locks = new Client();
-  try {
-    await locks.withLock(key, { wait_ms: 10_000 }, async ({ token, signal }) => {
-      console.log(`granted with token ${token}`);
-      await sleep(seconds * 1000, undefined, { signal });
-    });
-    console.log("released");
-  } catch (error) {
-    console.error(error.kind === "lost" ? error.message : `the lock was not acquired: ${error.message}`);
-    process.exitCode = 1;
   }
 }

@@ -25,7 +25,7 @@ struct Language {
 const LANGUAGES: [Language; 4] = [
     Language { name: "bash", program: "bash", command: |folder| script("bash", folder, "hold.sh") },
     Language { name: "python", program: "python3", command: |folder| script("python3", folder, "hold.py") },
-    Language { name: "node", program: "node", command: |folder| script("node", folder, "locks.mjs") },
+    Language { name: "node", program: "node", command: |folder| script("node", folder, "hold.mjs") },
     Language { name: "go", program: "go", command: |folder| Command::new(build_go_example(folder)) },
 ];
 

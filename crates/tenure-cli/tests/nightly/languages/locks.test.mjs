@@ -9,6 +9,7 @@ import os from "node:os";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { fileURLToPath, URL } from "node:url";
+import { Script } from "node:vm";
 
 import { Client } from "../../../examples/hold/locks.mjs";
 
@@ -218,7 +219,7 @@ test("NaN and -Infinity are rejected, and Infinity selects the default", HANG, a
 });
 
 test("the program rejects SECONDS that are not a number", HANG, () => {
-  const { status, stdout, stderr } = spawnSync(process.execPath, [fileURLToPath(EXAMPLE), randomUUID(), "5s"]);
+  const { status, stdout, stderr } = spawnSync(process.execPath, [fileURLToPath(new URL("hold.mjs", EXAMPLE)), randomUUID(), "5s"]);
   assert.equal(`${status} ${stdout}${stderr}`, '64 SECONDS must be a number, but it is "5s"\n');
 });
 
@@ -271,4 +272,11 @@ test("a program does not exit while it holds a lock", HANG, async (context) => {
     });
     console.log("released");`;
   assert.deepEqual(await start(context, randomUUID(), text).ended, [0, "released\n"]);
+});
+
+// A bundler puts the client and its application into one file, which is then the main module.
+test("the client does nothing by itself, and has no top-level await", HANG, () => {
+  const { status, stdout, stderr } = spawnSync(process.execPath, [fileURLToPath(EXAMPLE), "serve"], { encoding: "utf8" });
+  assert.deepEqual([status, stdout, stderr], [0, "", ""]);
+  assert.doesNotThrow(() => new Script(readFileSync(EXAMPLE, "utf8").replace(/^import .*|^export /gm, "")));
 });

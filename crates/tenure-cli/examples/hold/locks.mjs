@@ -11,6 +11,10 @@ const FINAL_EVENTS = new Set(["released", "cancelled", "lost", "skipped", "done"
 const CHECK_TIMEOUT_MS = 500;
 /** Timers stand still while the machine is suspended, so the clock is read at least this often. */
 const MAX_SLEEP_MS = 1000;
+/** The time that work gets to stop when its client is closed. */
+const CLOSE_GRACE_MS = 5000;
+/** The event that each open request receives when its client begins to close. */
+const CLOSING = { event: "closing", kind: "closed", message: "the client was closed" };
 
 /** Keeps the program running until `promise` has settled. */
 async function keepAlive(promise) {
@@ -66,6 +70,7 @@ class Stopwatch {
 class Helper {
   /** The reason why the helper has ended, once it has. */
   end;
+  isClosing = false;
   #process;
   #exited;
   #open = new Map();
@@ -99,6 +104,11 @@ class Helper {
 
   release(id) {
     this.#send({ id, op: "release" });
+  }
+
+  announceClose() {
+    this.isClosing = true;
+    for (const request of this.#open.values()) request.onEvent?.(CLOSING);
   }
 
   close() {
@@ -152,21 +162,23 @@ class Helper {
 /** Waits for the lock, unless `signal` is aborted first. Returns the lease, whose `ended` resolves with the final event. */
 async function acquire(helper, key, { signal, ...options }) {
   signal?.throwIfAborted();
+  if (helper.isClosing) throw new TenureError(CLOSING);
   const lease = { validUntil: 0 };
   let endWait;
   const waited = new Promise((resolve) => (endWait = resolve));
   helper.ping();
   const request = helper.request({ op: "acquire", key, ...options }, (event) => {
     noteValidity(lease, event);
-    if (event.event === "granted") endWait(event);
+    if (event.event === "granted" || event === CLOSING) endWait(event);
+    if (event === CLOSING) lease.onClosing?.();
   });
   signal?.addEventListener("abort", endWait);
   const first = await Promise.race([waited, request.ended]);
   signal?.removeEventListener("abort", endWait);
-  if (signal?.aborted) {
+  if (signal?.aborted || helper.isClosing) {
     // This also releases a grant that is already on its way.
     helper.release(request.id);
-    throw signal.reason;
+    throw signal?.aborted ? signal.reason : new TenureError(CLOSING);
   }
   if (first.event !== "granted") throw new TenureError(first);
   return Object.assign(lease, request, { grant: first });
@@ -209,8 +221,14 @@ async function hold(helper, key, options, work) {
   }
   const settled = Promise.race(outcomes).finally(() => watch.abort());
 
-  const runWork = async () => work({ token: BigInt(lease.grant.token), signal: loss.signal });
+  lease.onClosing = () => lose("closed");
+  if (helper.isClosing) lease.onClosing();
+  const runWork = async () => {
+    loss.signal.throwIfAborted();
+    return work({ token: BigInt(lease.grant.token), signal: loss.signal });
+  };
   const [result] = await Promise.allSettled([runWork()]);
+  lease.onClosing = undefined;
   workEndedAt = helper.bootMs();
   helper.release(lease.id);
   await settled;
@@ -226,7 +244,7 @@ async function hold(helper, key, options, work) {
 export class Client {
   #url;
   #helper;
-  #isClosed = false;
+  #calls = new Set();
 
   constructor(url = process.env.TENURE_URL) {
     this.#url = url;
@@ -240,13 +258,20 @@ export class Client {
    * `options` has the fields of the request `acquire`. An `AbortSignal` in `options.signal` cancels the wait for the lock.
    */
   withLock(key, options, work) {
-    if (this.#helper.end && !this.#isClosed) this.#helper = new Helper(this.#url);
-    return keepAlive(hold(this.#helper, key, options ?? {}, work));
+    if (this.#helper.end && !this.#helper.isClosing) this.#helper = new Helper(this.#url);
+    const call = hold(this.#helper, key, options ?? {}, work);
+    this.#calls.add(call);
+    return keepAlive(call).finally(() => this.#calls.delete(call));
   }
 
-  /** Releases all locks, and waits for the helper to exit. */
+  /**
+   * Ends all waits, aborts the signal of all work, and waits for the helper to exit. A lock is released when its work has
+   * ended, or else after five seconds.
+   */
   async close() {
-    this.#isClosed = true;
+    this.#helper.announceClose();
+    const grace = sleep(CLOSE_GRACE_MS, undefined, { ref: false });
+    await keepAlive(Promise.race([Promise.allSettled(this.#calls), grace]));
     await keepAlive(this.#helper.close());
   }
 }

@@ -280,3 +280,31 @@ test("the client does nothing by itself, and has no top-level await", HANG, () =
   assert.deepEqual([status, stdout, stderr], [0, "", ""]);
   assert.doesNotThrow(() => new Script(readFileSync(EXAMPLE, "utf8").replace(/^import .*|^export /gm, "")));
 });
+
+test("close aborts the work and ends the waits before it releases the lock", HANG, async (context) => {
+  const key = randomUUID();
+  const locks = new Client();
+  const other = connect(context).locks;
+  let closed;
+  let waiting;
+  const work = async ({ signal }) => {
+    waiting = assert.rejects(locks.withLock(key, {}, assert.fail), { kind: "closed" });
+    closed = locks.close();
+    assert.ok(signal.aborted);
+    await sleep(300);
+    await assert.rejects(other.withLock(key, { wait_ms: 0 }, assert.fail), { kind: "busy" });
+  };
+  await assert.rejects(locks.withLock(key, LONG, work), (error) => error.kind === "lost" && error.cause === undefined);
+  await Promise.all([waiting, closed]);
+  await other.withLock(key, {}, () => {});
+});
+
+test("close does not wait forever for work that ignores its signal", HANG, async (context) => {
+  const key = randomUUID();
+  const locks = new Client();
+  const work = async () => {
+    await locks.close();
+    await connect(context).locks.withLock(key, {}, () => {});
+  };
+  await assert.rejects(locks.withLock(key, LONG, work), { kind: "lost" });
+});

@@ -225,7 +225,7 @@ async function hold(helper, key, options, work) {
   if (helper.isClosing) lease.onClosing();
   const runWork = async () => {
     loss.signal.throwIfAborted();
-    return work({ token: BigInt(lease.grant.token), signal: loss.signal });
+    return work({ token: BigInt(lease.grant.token), signal: loss.signal, grant: lease.grant });
   };
   const [result] = await Promise.allSettled([runWork()]);
   lease.onClosing = undefined;
@@ -252,8 +252,9 @@ export class Client {
   }
 
   /**
-   * Runs `work({ token, signal })` under the lock. `signal` is aborted if the lock is lost, or its validity runs out. The call
-   * then fails with the kind "lost", whose `cause` is the error of the work, if any.
+   * Runs `work({ token, signal, grant })` under the lock. `signal` is aborted if the lock is lost, or its validity runs out.
+   * The call then fails with the kind "lost", whose `cause` is the error of the work, if any. `grant` is the event `granted`,
+   * which has the `slot` of a numbered permit and the `tokens` of several keys.
    *
    * `options` has the fields of the request `acquire`. An `AbortSignal` in `options.signal` cancels the wait for the lock.
    */

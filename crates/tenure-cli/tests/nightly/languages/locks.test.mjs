@@ -308,3 +308,11 @@ test("close does not wait forever for work that ignores its signal", HANG, async
   };
   await assert.rejects(locks.withLock(key, LONG, work), { kind: "lost" });
 });
+
+test("the work gets its slot and the tokens of all keys", HANG, async (context) => {
+  const { locks } = connect(context);
+  const [key, other] = [randomUUID(), randomUUID()];
+  assert.equal(await locks.withLock(randomUUID(), { permits: 1, of: 2, slot: true }, ({ grant }) => grant.slot), 0);
+  const tokens = await locks.withLock(key, { and: [other] }, ({ grant }) => grant.tokens);
+  assert.deepEqual(Object.keys(tokens).sort(), [key, other].sort());
+});

@@ -327,6 +327,7 @@ impl Caller<'_> {
         }
         if let Some(amendment) = skip.amendment.take() {
             recorder.restore(&Previous { stored: amendment.record, ..previous }).await?;
+            skip.has_amended = true;
         }
         let _ = recorder.lease.release().await?;
         Ok(Attempt::Skipped(skip))

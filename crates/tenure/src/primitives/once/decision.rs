@@ -27,10 +27,22 @@ pub(super) struct Request {
     pub(super) rewind: bool,
     #[cfg(feature = "daily")]
     pub(super) change_zone: bool,
-    pub(super) only_registers: bool,
+    pub(super) purpose: Purpose,
     pub(super) force: bool,
     /// Set for a caller of `next_run`.
     pub(super) pace: Option<Pace>,
+}
+
+/// What the caller of a daily or cron job may do.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// It runs the job if that is due, and otherwise registers its schedule.
+    #[default]
+    Run,
+    /// It registers its schedule, as after an edit.
+    Register,
+    /// It has registered its schedule before, and does so again only to end a false alert.
+    Repair,
 }
 
 pub(super) enum Decision {
@@ -55,7 +67,10 @@ pub(super) struct Skip {
     pub(super) last: LastRun,
     /// Whether the reason is a run of a later named tick.
     pub(super) is_for_later_tick: bool,
+    /// The record that is still to be written.
     pub(super) amendment: Option<Box<Amendment>>,
+    /// Whether the caller has written one.
+    pub(super) has_amended: bool,
     /// The next scheduled time, if it is near enough to wait for.
     pub(super) upcoming: Option<Upcoming>,
     /// Meaningful only for a request with a [`Pace`].
@@ -168,6 +183,7 @@ impl Skip {
             last,
             is_for_later_tick: false,
             amendment: None,
+            has_amended: false,
             upcoming: None,
             next_check: NextCheck::default(),
         }

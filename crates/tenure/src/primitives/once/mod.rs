@@ -37,6 +37,8 @@ use std::time::Duration;
 
 #[cfg(feature = "daily")]
 use self::calendar::Calendar;
+#[cfg(feature = "daily")]
+use self::decision::Purpose;
 use self::decision::Request;
 pub use self::listing::Jobs;
 pub use self::record::{LastRun, RunState};
@@ -190,8 +192,26 @@ impl Once {
     #[doc(hidden)]
     #[must_use]
     pub fn only_register(mut self) -> Once {
-        self.request.only_registers = true;
+        self.request.purpose = Purpose::Register;
         self
+    }
+
+    /// Registers a job that catches up again, if its record is missing, or overdue under another schedule in the same
+    /// time zone. This never starts a run. It does nothing while the lock is held, or if the job would still be
+    /// overdue. Returns whether it has written.
+    ///
+    /// # Errors and cancel safety
+    /// As for [`begin`](Once::begin).
+    #[cfg(feature = "daily")]
+    #[doc(hidden)]
+    pub async fn repair_registration(&self) -> Result<bool> {
+        let repair = self.clone().force(false).with(|request| request.purpose = Purpose::Repair);
+        if !repair.request.schedule.is_calendar() {
+            return Ok(false);
+        }
+        let skipped = Box::pin(begin::begin(&repair, Some(Duration::ZERO))).await;
+        let skipped = skipped.map_err(|error| self.lock.with_context("register", error))?;
+        Ok(skipped.is_err_and(|skip| skip.has_amended))
     }
 
     /// Makes the run record expire `duration` after the run has ended. By default, a record is kept forever. Set this

@@ -195,3 +195,58 @@ async fn only_a_calendar_job_catches_up_and_for_at_least_a_second() {
     }
     assert!(serves(&job.daily().catch_up(Duration::MAX)).await.is_some());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_repair_registers_a_missing_record_and_starts_no_run() {
+    let calendar = Calendar::new();
+    let job = calendar.cron("0 2 * * *").force(true);
+    calendar.set(1, 2, 1);
+    for _ in 0..2 {
+        assert!(job.repair_registration().await.unwrap());
+        assert!(!job.repair_registration().await.unwrap());
+        let status = calendar.status().await;
+        assert!(!status.has_run && !status.needs_attention());
+        assert_eq!(status.next_due, Some(UNIX_EPOCH + time(2, 2, 0)));
+        assert!(calendar.tenure.forget_job("job", MINUTE).await.unwrap());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_repair_replaces_only_an_overdue_schedule_and_only_if_it_has_missed_no_time_itself() {
+    // The other schedule runs at 10:30, and then misses 11:30.
+    for (own, due, is_replaced) in [
+        ("0 2 * * *", time(2, 2, 0), true),
+        ("0 11 * * *", time(2, 11, 0), true),
+        ("58 11 * * *", time(1, 11, 58), true),
+        ("30 11 * * *", time(1, 11, 30), false),
+        ("40 11 * * *", time(1, 11, 30), false),
+    ] {
+        let calendar = Calendar::new();
+        let job = calendar.cron(own).catch_up(MINUTE * 5);
+        calendar.set(1, 10, 30);
+        assert!(serves(&calendar.cron("30 * * * *").catch_up(MINUTE * 5)).await.is_some());
+        for minute in [29, 34] {
+            calendar.set(1, 11, minute);
+            assert!(!job.repair_registration().await.unwrap());
+        }
+        calendar.set(1, 12, 0);
+        assert_eq!(job.repair_registration().await.unwrap(), is_replaced, "{own}");
+        let status = calendar.status().await;
+        assert_eq!((status.next_due, status.is_overdue), (Some(UNIX_EPOCH + due), !is_replaced), "{own}");
+        assert_eq!((status.schedule == Some(format!("{own} UTC")), status.has_run), (is_replaced, true));
+        assert!(!job.repair_registration().await.unwrap());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_repair_keeps_the_time_zone_and_an_overdue_time_that_an_edit_has_kept() {
+    let calendar = Calendar::new();
+    calendar.set(1, 10, 30);
+    assert!(serves(&calendar.cron("30 * * * *")).await.is_some());
+    calendar.set(1, 20, 0);
+    assert!(!calendar.cron("0 2 * * * Asia/Tokyo").change_zone(true).repair_registration().await.unwrap());
+    let edited = calendar.cron("0 2 * * *");
+    assert_eq!(serves(&edited).await, None);
+    assert!(!edited.repair_registration().await.unwrap());
+    assert!(calendar.status().await.is_overdue);
+}

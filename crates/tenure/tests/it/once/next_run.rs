@@ -221,6 +221,20 @@ async fn a_vanished_record_is_registered_again_without_a_second_run() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_waiting_service_replaces_another_schedule_only_once_that_is_overdue() {
+    let store = Store::new();
+    let [one, other] = [1, 2].map(|seed| store.client(seed).0);
+    let _waiting = tokio::spawn(nightly(&one).next_run());
+    sleep(MINUTE * 10).await;
+    let _ = timeout(SECOND, other.once("job").schedule("30 * * * *").next_run()).await;
+    for (minutes, schedule) in [(24, "30 * * * * UTC"), (3, "daily at 02:00 UTC")] {
+        sleep(MINUTE * minutes).await;
+        let status = one.job_status("job").await.unwrap().unwrap();
+        assert_eq!((status.schedule.as_deref(), status.is_overdue), (Some(schedule), false));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn cancelling_leaves_the_job_due() {
     let store = Store::new();
     let (tenure, connection) = store.client(1);

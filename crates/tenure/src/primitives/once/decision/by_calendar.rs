@@ -6,7 +6,9 @@
 use std::cmp::Ordering;
 use std::time::Duration;
 
-use super::{Amendment, Coverage, Decision, MAX_MISSED_TIMES, Plan, Request, Skip, Upcoming, has_succeeded};
+use super::{
+    Amendment, Coverage, Decision, MAX_MISSED_TIMES, Plan, Purpose, Request, Skip, Upcoming, has_succeeded,
+};
 use crate::base::error::Result;
 use crate::primitives::once::calendar::{Calendar, Timing, parse_tick, valid_second};
 use crate::primitives::once::overdue::{next_run, seconds};
@@ -32,7 +34,8 @@ pub(super) fn decide(
     stored: Option<&StoredRun>,
     now: Option<Duration>,
 ) -> Result<Decision> {
-    if let Some(zone) = stored.and_then(zone_of).filter(|_| !request.change_zone) {
+    let is_repair = request.purpose == Purpose::Repair;
+    if let Some(zone) = stored.and_then(zone_of).filter(|_| !request.change_zone && !is_repair) {
         calendar.zone().check(zone)?;
     }
     let second = valid_second(now)?;
@@ -55,8 +58,9 @@ pub(super) fn decide(
         Ordering::Greater => Coverage::Later,
     };
     let is_too_old = schedule.catch_up.is_some_and(|catch_up| case.time_since(time) > catch_up);
-    if request.only_registers || !request.is_due(schedule, last, coverage) || (is_too_old && !request.force) {
-        let amendment = case.amendment().map(Box::new);
+    let is_due = request.is_due(schedule, last, coverage) && (request.force || !is_too_old);
+    if request.purpose != Purpose::Run || !is_due {
+        let amendment = if is_repair { case.repair() } else { case.amendment() }.map(Box::new);
         return Ok(Decision::Skip(Skip { amendment, upcoming: case.upcoming(), ..Skip::after(last) }));
     }
 
@@ -101,10 +105,35 @@ impl Case<'_> {
         })
     }
 
+    fn has_other_zone(&self) -> bool {
+        self.stored.and_then(zone_of).is_some_and(|zone| !self.calendar.zone().has_name(zone))
+    }
+
+    /// Returns the record with this caller's registration, if the job has none or is overdue under another schedule.
+    ///
+    /// A schedule whose times are served belongs to a live deployment, and stays. The record also stays if this caller
+    /// has missed one of its own times since the overdue one. That alert is true, and two deployments would otherwise
+    /// take turns to move it to a later time.
+    fn repair(&self) -> Option<Amendment> {
+        let mut settled = self.second;
+        if let Some(stored) = self.stored.filter(|stored| stored.is_of_a_job()) {
+            let missed = next_run(stored, Some(self.now)).filter(|next| next.is_overdue)?;
+            if self.has_other_zone() || Schedule::of(stored).describe() == self.schedule.describe() {
+                return None;
+            }
+            settled = missed.due.map_or(self.second, |due| due - 1);
+        }
+        let registration = self.registration(self.calendar.time_after(settled.max(self.served)))?;
+        if self.time_since(registration.due) > registration.catch_up {
+            return None;
+        }
+        let stored = self.stored.cloned().unwrap_or_else(StoredRun::lasting_blank);
+        Some(Amendment { record: Some(stored.amended(None, Some(registration))), is_required: false })
+    }
+
     /// Returns the record with this caller's time zone and registration, if it has others.
     fn amendment(&self) -> Option<Amendment> {
-        let has_other_zone =
-            self.stored.and_then(zone_of).is_some_and(|zone| !self.calendar.zone().has_name(zone));
+        let has_other_zone = self.has_other_zone();
         let due = self.first_unserved().or_else(|| self.calendar.time_after(self.second.max(self.served)));
         let registration = self.registration(due);
         let registered = self.stored.and_then(|stored| stored.details().registration.as_ref());

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::{Decision, Request};
+use super::{Decision, Purpose, Request};
 use crate::base::error::Result;
 use crate::primitives::once::backoff::{self, FIRST_DELAY};
 use crate::primitives::once::record::{RunState, StoredRun};
@@ -53,7 +53,7 @@ pub(super) fn decide(
         .map(|failed| position.until_retry(failed));
     let single_check = Request {
         retry_failed: until_retry == Some(Duration::ZERO),
-        only_registers: request.only_registers || is_settled,
+        purpose: if is_settled { Purpose::Repair } else { request.purpose },
         pace: None,
         ..request.clone()
     };

@@ -20,6 +20,7 @@ use tokio::net::UnixStream;
 use tokio::net::unix::OwnedReadHalf;
 
 use super::crontab::{self, parse_run};
+use super::repair::repair;
 use super::store;
 use crate::args::engine_url::EngineArgs;
 use crate::client::acquire::with_holder;
@@ -47,6 +48,8 @@ pub(super) struct Request {
     /// The arguments of `tenure run`.
     pub(super) arguments: Vec<String>,
     pub(super) variables: Vec<(String, String)>,
+    /// Whether the runner has registered this schedule before. An edit would keep an overdue time of another schedule.
+    pub(super) was_registered: bool,
 }
 
 impl Request {
@@ -59,6 +62,7 @@ impl Request {
                 .iter()
                 .map(|(name, value)| (name.to_string(), value.to_string()))
                 .collect(),
+            was_registered: false,
         }
     }
 }
@@ -80,6 +84,14 @@ pub(super) struct Report {
     pub(super) found_schedule: Option<String>,
     /// What the run record says, unless this attempt ran the job or could not read it.
     pub(super) record: Option<Record>,
+}
+
+impl Report {
+    pub(super) fn has_registered(&self, job: &crontab::Job) -> bool {
+        let schedule = self.record.as_ref().and_then(|record| record.schedule.as_ref());
+        matches!(self.outcome, Outcome::Succeeded | Outcome::Failed)
+            || schedule == Some(&job.schedule.to_string())
+    }
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -165,6 +177,7 @@ pub(super) async fn execute(request: Request, orders: Orders) -> Result<(Exit, R
         metrics: RunMetrics::new(),
         report: Report::default(),
         has_connected: false,
+        was_registered: request.was_registered,
     };
     let exit =
         attempt.connect_and_run(request.variables).await.unwrap_or_else(|failure| attempt.fail(failure));
@@ -187,6 +200,7 @@ struct Attempt<'a> {
     metrics: RunMetrics,
     report: Report,
     has_connected: bool,
+    was_registered: bool,
 }
 
 impl Attempt<'_> {
@@ -220,7 +234,7 @@ impl Attempt<'_> {
         let ttl = run.lock.ttl(&session.tenure);
         let mut job = run.job(ttl)?;
         job.variables = variables;
-        let beginning = begin(run, &session.tenure, ttl, &mut self.report);
+        let beginning = begin(run, &session.tenure, ttl, self.was_registered, &mut self.report);
         match session.signals.interrupt(unless_cancelled(&mut self.orders, beginning)).await?? {
             Some(begun) => self.supervise(&job, begun, session).await,
             None => Ok(Exit::OK),
@@ -296,6 +310,7 @@ async fn begin(
     run: &Run,
     tenure: &tenure::Tenure,
     ttl: Duration,
+    was_registered: bool,
     report: &mut Report,
 ) -> Result<Option<tenure::Run>, Failure> {
     let key = Key::new(&run.lock.key)?;
@@ -307,7 +322,11 @@ async fn begin(
     let wait = run.lock.wait.unwrap_or_default().max(shortest_wait);
 
     // The next requests report a store that fails.
-    report.found_schedule = tenure.job_status(&key).await.ok().flatten().and_then(|status| status.schedule);
+    let found = tenure.job_status(&key).await.ok().flatten();
+    if was_registered && found.as_ref().is_some_and(|status| status.is_overdue) {
+        let _ = repair(&once, key.as_str()).await;
+    }
+    report.found_schedule = found.and_then(|status| status.schedule);
     let time = tenure.engine().time(&key).await?;
     report.clock = Some(ClockReading { time, received_nanos: Moment::now().as_nanos() });
     let skipped = match once.begin_within(wait).await {

@@ -1,7 +1,7 @@
 //! `tenure cron`: runs a crontab on any number of replicas, so that each job runs once for each scheduled time.
 //!
 //! ```text
-//! tenure cron            `runner`: sleeps until a job's time, and has no connection to the store
+//! tenure cron            `runner`: sleeps until a job's time, and connects only briefly, for a `repair`
 //! └─ tenure cron-attempt `attempt`: one process for each attempt, which does what `tenure run` does
 //!    └─ supervisor
 //!       └─ job
@@ -12,9 +12,11 @@
 
 pub(crate) mod attempt;
 mod by_hand;
+mod causes;
 mod check;
 mod crontab;
 mod planner;
+mod repair;
 mod runner;
 mod status;
 mod store;

@@ -30,6 +30,12 @@ impl Now {
     pub(super) fn read() -> Now {
         Now { moment: Moment::now(), wall: SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default() }
     }
+
+    /// The monotonic clock misses the pause of a virtual machine, and the wall clock can be set back. Asking the store
+    /// too early is harmless, so the faster of the two counts.
+    pub(super) fn since(self, earlier: Now) -> Duration {
+        self.moment.since(earlier.moment).max(self.wall.saturating_sub(earlier.wall))
+    }
 }
 
 /// Estimates the store's time from its last reading.
@@ -47,10 +53,8 @@ impl StoreClock {
         }
     }
 
-    /// The monotonic clock misses the pause of a virtual machine, and the wall clock can be set back. An early attempt
-    /// only reads the store's clock again, so the faster of the two counts.
     fn at(&self, now: Now) -> Duration {
-        self.time + now.moment.since(self.at.moment).max(now.wall.saturating_sub(self.at.wall))
+        self.time + now.since(self.at)
     }
 }
 

@@ -6,7 +6,8 @@
 //! | `Running` | Yes | A stop signal arrives |
 //! | `Stopping` | No | The last attempt has ended |
 //!
-//! Each key has at most one attempt at a time, also across reloads.
+//! Each key has at most one attempt at a time, also across reloads. A [`repair`] runs alongside them, in the phase
+//! `Running`. It is dropped at a reload, so that it registers no old schedule.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -14,17 +15,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::{LocalBoxFuture, OptionFuture};
 use futures_util::stream::FuturesUnordered;
 use rustix::process::{self, Signal, WaitOptions};
 use tokio::sync::mpsc;
 use tokio::time;
 
 use super::attempt::{Order, Report, Request};
+use super::causes::Causes;
 use super::crontab::{Crontab, Job};
 use super::planner::{Now, Planner};
 use super::status::{Board, server};
-use super::{Cron, store, worker};
+use super::{Cron, repair, store, worker};
 use crate::exit::{Exit, Failure};
 use crate::output::log;
 use crate::output::names::quoted;
@@ -49,6 +51,8 @@ struct Scheduled {
     is_waiting: bool,
     /// Whether the crontab was reloaded during the current attempt.
     was_reloaded: bool,
+    /// Whether an attempt has registered this schedule.
+    was_registered: bool,
 }
 
 struct Runner<'a> {
@@ -59,6 +63,10 @@ struct Runner<'a> {
     /// The orders for the attempts in progress, by key. A reload may have removed their jobs.
     orders: HashMap<String, mpsc::UnboundedSender<Order>>,
     attempts: FuturesUnordered<LocalBoxFuture<'static, (String, Report)>>,
+    repair: Option<LocalBoxFuture<'a, Vec<String>>>,
+    /// When the last repair has ended.
+    repaired_at: Now,
+    repair_failures: Causes,
 }
 
 pub(super) async fn run(args: &Cron) -> Result<Exit, Failure> {
@@ -71,6 +79,9 @@ pub(super) async fn run(args: &Cron) -> Result<Exit, Failure> {
         jobs: HashMap::new(),
         orders: HashMap::new(),
         attempts: FuturesUnordered::new(),
+        repair: None,
+        repaired_at: Now::read(),
+        repair_failures: Causes::default(),
     };
     if !runner.load() {
         return Ok(Exit::Usage);
@@ -82,6 +93,7 @@ pub(super) async fn run(args: &Cron) -> Result<Exit, Failure> {
     while runner.phase != Phase::Stopping || !runner.attempts.is_empty() {
         runner.board.record_wakeup();
         let delay = if runner.phase == Phase::Running { runner.start_due_attempts() } else { MAX_SLEEP };
+        runner.plan_repair();
         tokio::select! {
             biased;
             signal = signals.next() => runner.handle(signal),
@@ -90,11 +102,13 @@ pub(super) async fn run(args: &Cron) -> Result<Exit, Failure> {
                 runner.phase = Phase::Running;
             }
             Some((key, report)) = runner.attempts.next() => runner.finish(&key, &report),
+            Some(causes) = OptionFuture::from(runner.repair.as_mut()) => runner.finish_repair(causes),
             () = time::sleep(delay) => {}
         }
         // As process 1, the runner also inherits orphans. A client needs the status of its credential plugin.
         while runner.phase != Phase::Connecting
             && !runner.board.is_reading()
+            && runner.repair.is_none()
             && matches!(process::wait(WaitOptions::NOHANG), Ok(Some(_)))
         {}
     }
@@ -112,15 +126,22 @@ impl Runner<'_> {
         let Some(crontab) = read.filter(|crontab| crontab.report_problems(file)) else { return false };
         // An attempt that has not started its job must not start the old command.
         self.order_all(Order::Cancel);
+        self.repair = None;
         let now = Now::read();
         self.board.set_jobs(&crontab.jobs);
         let mut former = std::mem::take(&mut self.jobs);
         for job in crontab.jobs {
-            let mut planner =
-                former.remove(&job.key).map_or_else(|| Planner::new(now), |former| former.planner);
+            let former = former.remove(&job.key);
+            let was_registered = former.as_ref().is_some_and(|former| {
+                former.was_registered && former.job.schedule.to_string() == job.schedule.to_string()
+            });
+            let mut planner = former.map_or_else(|| Planner::new(now), |former| former.planner);
             planner.restart(now);
             let was_reloaded = self.orders.contains_key(&job.key);
-            self.jobs.insert(job.key.clone(), Scheduled { job, planner, is_waiting: false, was_reloaded });
+            self.jobs.insert(
+                job.key.clone(),
+                Scheduled { job, planner, is_waiting: false, was_reloaded, was_registered },
+            );
         }
         log::message(&format!("loaded {} from {}", count_jobs(self.jobs.len()), file.display()));
         for key in former.keys() {
@@ -185,13 +206,15 @@ impl Runner<'_> {
             }
         }
         due.sort_by_key(|(lateness, scheduled)| (std::cmp::Reverse(*lateness), scheduled.job.line));
-        for (lateness, Scheduled { job, is_waiting, .. }) in due {
+        for (lateness, Scheduled { job, is_waiting, was_registered, .. }) in due {
             let max_jobs = self.args.max_jobs;
             if self.orders.len() < max_jobs.into() {
                 *is_waiting = false;
                 self.board.record_start(&job.key);
                 let (orders, receiver) = mpsc::unbounded_channel();
-                let attempt = worker::run(Request::new(job, &self.args.engine), receiver);
+                let request =
+                    Request { was_registered: *was_registered, ..Request::new(job, &self.args.engine) };
+                let attempt = worker::run(request, receiver);
                 let key = job.key.clone();
                 self.orders.insert(key.clone(), orders);
                 self.attempts.push(Box::pin(async { (key, attempt.await) }));
@@ -205,16 +228,38 @@ impl Runner<'_> {
         sleep
     }
 
+    fn plan_repair(&mut self) {
+        if self.phase != Phase::Running {
+            self.repair = None;
+        } else if self.repair.is_none() && Now::read().since(self.repaired_at) >= repair::INTERVAL {
+            // Any other job may have a wrong zone, or be an edit whose first attempt must keep an overdue time.
+            let registered = self.jobs.values().filter(|scheduled| scheduled.was_registered);
+            let jobs = registered.map(|scheduled| scheduled.job.clone()).collect();
+            self.repair = Some(Box::pin(repair::repair_all(&self.args.engine, jobs)));
+        }
+    }
+
+    fn finish_repair(&mut self, causes: Vec<String>) {
+        self.repair = None;
+        self.repaired_at = Now::read();
+        self.repair_failures.log_new("the run records cannot all be checked", causes);
+    }
+
     fn finish(&mut self, key: &str, report: &Report) {
         self.orders.remove(key);
         self.board.record(key, report);
-        let Some(Scheduled { job, planner, was_reloaded, .. }) = self.jobs.get_mut(key) else { return };
+        let Some(Scheduled { job, planner, was_reloaded, was_registered, .. }) = self.jobs.get_mut(key)
+        else {
+            return;
+        };
         let now = Now::read();
         for line in planner.record(job, report, now) {
             log::message(&line);
         }
         if std::mem::take(was_reloaded) {
             planner.restart(now);
+        } else {
+            *was_registered |= report.has_registered(job);
         }
     }
 }

@@ -42,3 +42,16 @@ pub(super) fn require_records(tenure: &Tenure) -> Result<(), Failure> {
         "the engine {engine} keeps no run records for other processes; use another store, such as sqlite:PATH"
     )))
 }
+
+/// Uses a client for a moment. Like an attempt, this resolves the URL again, and leaves no connection behind.
+pub(super) async fn with_client<T>(
+    engine: &EngineArgs,
+    work: impl AsyncFnOnce(&Tenure) -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    let url = engine.resolve_for_library()?;
+    let tenure = tenure::connect(url.for_one_lock()).await.map_err(|error| url.failure(error))?;
+    let result = work(&tenure).await;
+    // A lock that cannot be released expires with its TTL.
+    let _ = tenure.close().await;
+    result
+}

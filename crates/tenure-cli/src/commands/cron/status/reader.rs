@@ -10,8 +10,9 @@ use tokio::time::{Instant, sleep, timeout};
 use super::views::{Row, Views};
 use super::{Board, Entry};
 use crate::args::engine_url::EngineArgs;
+use crate::commands::cron::causes::Causes;
+use crate::commands::cron::store;
 use crate::exit::Failure;
-use crate::output::log;
 
 /// The result of a read answers all requests for this long, even if it is a failure.
 const MAX_AGE: Duration = Duration::from_secs(5);
@@ -34,7 +35,7 @@ impl Reader {
 
     /// Makes the reads, so that a client which disconnects cancels none.
     pub(super) async fn run(&self, engine: &EngineArgs, board: &Board) {
-        let mut logged = None;
+        let mut logged = Causes::default();
         loop {
             let wanted = self.wanted.notified();
             self.current.send_replace(None);
@@ -42,30 +43,18 @@ impl Reader {
             let entries = board.0.lock().jobs.values().cloned().collect();
             board.0.lock().is_reading = true;
             let began = Instant::now();
-            let views = read(engine, entries).await.and_then(Views::of);
+            let views = store::with_client(engine, async |tenure| read_rows(tenure, entries).await).await;
+            let views = views.and_then(Views::of);
             board.0.lock().is_reading = false;
             let cause = views.as_ref().err().and_then(|failure| failure.reason.clone());
             let cause = cause.or_else(|| {
                 (began.elapsed() > MAX_WAIT).then(|| format!("that takes more than {MAX_WAIT:?}"))
             });
-            if let Some(new) = cause.as_ref().filter(|_| cause != logged) {
-                log::message(&format!("the state of the jobs cannot be read: {new}"));
-            }
-            logged = cause;
+            logged.log_new("the state of the jobs cannot be read", cause);
             self.current.send_replace(Some(Arc::new(views.unwrap_or_else(|_| Views::unreadable()))));
             sleep(MAX_AGE).await;
         }
     }
-}
-
-/// Like an attempt, each read resolves the URL again, and leaves no connection behind.
-async fn read(engine: &EngineArgs, entries: Vec<Entry>) -> Result<Vec<Row>, Failure> {
-    let url = engine.resolve_for_library()?;
-    let tenure = tenure::connect(url.for_one_lock()).await.map_err(|error| url.failure(error))?;
-    let rows = read_rows(&tenure, entries).await;
-    // The client has no lock to release.
-    let _ = tenure.close().await;
-    rows
 }
 
 async fn read_rows(tenure: &Tenure, entries: Vec<Entry>) -> Result<Vec<Row>, Failure> {

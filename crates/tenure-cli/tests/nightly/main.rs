@@ -28,6 +28,7 @@ mod compatibility {
 mod load {
     mod bench;
     pub(crate) mod cron;
+    mod cron_status;
     pub(crate) mod maintenance;
     mod many;
     mod python;

@@ -17,6 +17,7 @@ use crate::output::{log, streams};
 
 mod json;
 pub(super) mod prometheus;
+pub(super) mod statuses;
 pub(super) mod table;
 
 use prometheus::Exposition;
@@ -112,13 +113,19 @@ async fn forget(args: &Jobs, tenure: &Tenure, engine: &str) -> Result<Exit, Fail
 async fn list(args: &Jobs, tenure: &Tenure, engine: &str) -> Result<Exit, Failure> {
     let mut report = Report::new(args);
     let mut is_record_missing = false;
-    for key in &args.keys {
-        if let Some(job) = tenure.job_status(key).await? {
-            report.add(&job, job.needs_attention())?;
-        } else {
-            log::message(&no_record(key, engine));
-            report.add_missing(key)?;
-            is_record_missing = true;
+    let mut unreadable = None;
+    for (key, reading) in args.keys.iter().zip(statuses::read(tenure, &args.keys).await?) {
+        match reading {
+            Ok(Some(job)) => report.add(&job, job.needs_attention())?,
+            Ok(None) => {
+                log::message(&no_record(key, engine));
+                report.add_missing(key)?;
+                is_record_missing = true;
+            }
+            Err(error) => {
+                unreadable = Some(log::report(error.into()));
+                report.add_missing(key)?;
+            }
         }
     }
     if args.keys.is_empty() {
@@ -141,7 +148,8 @@ async fn list(args: &Jobs, tenure: &Tenure, engine: &str) -> Result<Exit, Failur
     if args.check && unhealthy > 0 {
         log::message(&format!("jobs that have failed or are overdue: {unhealthy} of {total}"));
     }
-    Ok(if args.check && (unhealthy > 0 || is_record_missing) { Exit::Status(1) } else { Exit::OK })
+    let is_failing = args.check && (unhealthy > 0 || is_record_missing);
+    Ok(unreadable.unwrap_or(if is_failing { Exit::Status(1) } else { Exit::OK }))
 }
 
 /// Returns whether this process is part of the job's current run. A check that runs as a job must ignore that job, or

@@ -38,9 +38,9 @@ impl Table {
     }
 }
 
-/// Returns the row of a job that has no record.
-pub(crate) fn cells_without_record(key: &str) -> [String; 9] {
-    [&quoted_if_needed(key), "NO RUN RECORD", NONE, NONE, NONE, NONE, NONE, NONE, NONE].map(str::to_owned)
+/// Returns the row of a job whose record is missing or unreadable.
+pub(crate) fn cells_without_record(key: &str, result: &str) -> [String; 9] {
+    [&quoted_if_needed(key), result, NONE, NONE, NONE, NONE, NONE, NONE, NONE].map(str::to_owned)
 }
 
 pub(crate) fn cells(job: &JobStatus, now: SystemTime) -> [String; 9] {

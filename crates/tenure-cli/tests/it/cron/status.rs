@@ -113,3 +113,44 @@ fn many_clients_cost_few_reads_and_delay_no_job() {
     runner.until_stderr_has("\"next\" succeeded");
     runner.end_by(Signal::TERM).exits(0);
 }
+
+#[test]
+fn an_error_that_concerns_one_key_hides_no_other_job() {
+    let setup = Setup::new();
+    setup.write("crontab", due("shop/backup", "true") + &due("shop/report", "true"));
+    for command in [["SET", "shop/report", "x"], ["LPUSH", "shop/report", "x"]] {
+        setup.redis(&["FLUSHALL"]);
+        setup.redis(&command);
+        let (runner, address) = listen(&setup, &setup.url());
+        runner.until_stderr_has("succeeded");
+        let answers = ["GET /", "GET /check", "GET /metrics"].map(|line| request(&address, line));
+        assert_eq!(answers.each_ref().map(|(status, _)| *status), [200, 503, 200]);
+        assert!(answers.iter().all(|(_, body)| !body.contains("redis")));
+        let [_, check, metrics] = answers.map(|(_, body)| body);
+        assert!(
+            check.contains("1 of 2") && check.contains("\"shop/report\": its record cannot be read"),
+            "{check}"
+        );
+        let samples = "tenure_job_failed{key=\"shop/backup\"} 0\ntenure_job_failed{key=\"shop/report\"} 1\n";
+        assert!(metrics.contains(samples), "{metrics}");
+        runner.until_stderr_has("the state of a job cannot be read: read the record of \"shop/report\"");
+
+        let mut named =
+            tenure(&["jobs", "--prometheus", "--engine", &setup.url(), "shop/report", "shop/backup"]);
+        named.exits(69).shows(samples).says("\"shop/report\"");
+    }
+}
+
+#[test]
+fn many_named_jobs_of_a_database_are_told_from_others_and_from_missing_ones() {
+    let setup = Setup::new();
+    let url = setup.with_test_prefix(&setup.stores().postgres.url());
+    for (key, script) in [("ä/1", "true"), ("ö/2", "false"), ("ä/other", "false")] {
+        setup.sh_on(&url, &["--once-per", "1h", key], script).end();
+    }
+    let mut named = tenure(&["jobs", "--json", "--engine", &url, "ä/1", "ö/2"]);
+    let end = named.args((0..200).map(|number| format!("ä/missing/{number}"))).exits(0);
+    let states: Vec<_> = end.rows().iter().map(|job| format!("{} {}", job["key"], job["state"])).collect();
+    assert_eq!(states, ["\"ä/1\" \"done\"", "\"ö/2\" \"failed\""]);
+    assert_eq!(end.err.matches("has no run record").count(), 200);
+}

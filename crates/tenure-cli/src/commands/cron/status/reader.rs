@@ -12,6 +12,8 @@ use super::{Board, Entry};
 use crate::args::engine_url::EngineArgs;
 use crate::commands::cron::causes::Causes;
 use crate::commands::cron::store;
+use crate::commands::jobs::statuses;
+use crate::errors;
 use crate::exit::Failure;
 
 /// The result of a read answers all requests for this long, even if it is a failure.
@@ -36,6 +38,7 @@ impl Reader {
     /// Makes the reads, so that a client which disconnects cancels none.
     pub(super) async fn run(&self, engine: &EngineArgs, board: &Board) {
         let mut logged = Causes::default();
+        let mut logged_for_keys = Causes::default();
         loop {
             let wanted = self.wanted.notified();
             self.current.send_replace(None);
@@ -43,25 +46,29 @@ impl Reader {
             let entries = board.0.lock().jobs.values().cloned().collect();
             board.0.lock().is_reading = true;
             let began = Instant::now();
-            let views = store::with_client(engine, async |tenure| read_rows(tenure, entries).await).await;
-            let views = views.and_then(Views::of);
+            let read = store::with_client(engine, async |tenure| read_rows(tenure, entries).await).await;
             board.0.lock().is_reading = false;
-            let cause = views.as_ref().err().and_then(|failure| failure.reason.clone());
-            let cause = cause.or_else(|| {
-                (began.elapsed() > MAX_WAIT).then(|| format!("that takes more than {MAX_WAIT:?}"))
+            let mut causes = Vec::new();
+            let views = read.and_then(|(rows, errors)| {
+                logged_for_keys.log_new("the state of a job cannot be read", errors);
+                Views::of(rows)
             });
-            logged.log_new("the state of the jobs cannot be read", cause);
+            causes.extend(views.as_ref().err().and_then(|failure| failure.reason.clone()));
+            if causes.is_empty() && began.elapsed() > MAX_WAIT {
+                causes.push(format!("that takes more than {MAX_WAIT:?}"));
+            }
+            logged.log_new("the state of the jobs cannot be read", causes);
             self.current.send_replace(Some(Arc::new(views.unwrap_or_else(|_| Views::unreadable()))));
             sleep(MAX_AGE).await;
         }
     }
 }
 
-async fn read_rows(tenure: &Tenure, entries: Vec<Entry>) -> Result<Vec<Row>, Failure> {
-    let mut rows = Vec::new();
-    for entry in entries {
-        let status = tenure.job_status(&entry.job.key).await?;
-        rows.push(Row::new(entry, status));
-    }
-    Ok(rows)
+/// Also returns the errors that concern single keys.
+async fn read_rows(tenure: &Tenure, entries: Vec<Entry>) -> Result<(Vec<Row>, Vec<String>), Failure> {
+    let keys: Vec<String> = entries.iter().map(|entry| entry.job.key.clone()).collect();
+    let readings = statuses::read(tenure, &keys).await?;
+    let errors = readings.iter().filter_map(|reading| reading.as_ref().err()).map(errors::describe).collect();
+    let rows = entries.into_iter().zip(readings).map(|(entry, reading)| Row::new(entry, reading)).collect();
+    Ok((rows, errors))
 }

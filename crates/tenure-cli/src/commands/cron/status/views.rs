@@ -8,6 +8,7 @@ use tenure::{JobStatus, RunState};
 
 use super::Entry;
 use crate::commands::jobs::prometheus::Exposition;
+use crate::commands::jobs::statuses::Reading;
 use crate::commands::jobs::table::{HEADINGS, cells, cells_without_record};
 use crate::exit::Failure;
 use crate::output::columns;
@@ -19,15 +20,15 @@ const UNREADABLE: &str =
 pub(super) struct Row {
     key: String,
     status: Option<JobStatus>,
+    is_unreadable: bool,
     /// Why this runner cannot attempt the job.
     obstacle: Option<String>,
 }
 
 impl Row {
-    pub(super) fn new(
-        Entry { job, has_attempt_failed, is_attempting }: Entry,
-        status: Option<JobStatus>,
-    ) -> Row {
+    pub(super) fn new(Entry { job, has_attempt_failed, is_attempting }: Entry, reading: Reading) -> Row {
+        let is_unreadable = reading.is_err();
+        let status = reading.ok().flatten();
         // An attempt reports only after its run, so the failure of the previous one may have passed.
         let is_running =
             is_attempting && status.as_ref().is_some_and(|status| status.state == RunState::Running);
@@ -36,12 +37,15 @@ impl Row {
             Some(zone) => Some(format!(
                 "its record has the time zone {zone}; use that zone, or add --change-tz to its comment"
             )),
+            None if is_unreadable => {
+                Some("its record cannot be read, and the runner's log has the cause".to_owned())
+            }
             None if job.lacks_shell() => Some("its shell cannot be started".to_owned()),
             None => (has_attempt_failed && !is_running).then(|| "the runner's log has the cause".to_owned()),
         };
         let obstacle =
             reason.map(|reason| format!("This runner cannot attempt {}: {reason}.", quoted(&job.key)));
-        Row { key: job.key, status, obstacle }
+        Row { key: job.key, status, is_unreadable, obstacle }
     }
 
     fn is_well(&self) -> bool {
@@ -49,9 +53,11 @@ impl Row {
     }
 
     fn cells(&self) -> [String; 9] {
-        self.status
-            .as_ref()
-            .map_or_else(|| cells_without_record(&self.key), |status| cells(status, SystemTime::now()))
+        match &self.status {
+            Some(status) => cells(status, SystemTime::now()),
+            None if self.is_unreadable => cells_without_record(&self.key, "UNKNOWN"),
+            None => cells_without_record(&self.key, "NO RUN RECORD"),
+        }
     }
 }
 

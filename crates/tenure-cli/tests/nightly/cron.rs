@@ -37,7 +37,9 @@ fn chromium_shows_the_failing_job_first_and_its_key_as_text() {
     chromium.arg(format!("--user-data-dir={}", setup.file("profile").display()));
     let page = chromium.arg(format!("http://{address}/")).exits(0);
     page.shows("Jobs that need attention: 1 of 2").omits("<img").omits("<script");
-    page.shows("</thead>\n<tbody class=\"failing\"><tr><td>\"z/&lt;img");
+    page.shows(
+        "</thead>\n<tbody data-status=\"failed\"><tr><td>failed</td><td data-label=\"KEY\">\"z/&lt;img",
+    );
 }
 
 #[test]

@@ -14,7 +14,7 @@ pub(crate) const HEADINGS: [&str; 9] =
 /// A longer listing is printed as several tables, each of which is sorted and aligned.
 const MAX_ROWS: usize = 10_000;
 /// The cell for an unknown or absent value.
-const NONE: &str = "-";
+pub(crate) const NONE: &str = "-";
 
 #[derive(Default)]
 pub(super) struct Table {

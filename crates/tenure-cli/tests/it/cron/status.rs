@@ -154,3 +154,30 @@ fn many_named_jobs_of_a_database_are_told_from_others_and_from_missing_ones() {
     assert_eq!(states, ["\"ä/1\" \"done\"", "\"ö/2\" \"failed\""]);
     assert_eq!(end.err.matches("has no run record").count(), 200);
 }
+
+#[test]
+fn each_row_of_the_page_leads_with_one_status() {
+    let setup = Setup::new();
+    let rarely = |key: &str| format!("# tenure: {key} -v --catch-up 1s\n0 0 29 2 * true\n");
+    let last_run = "1000000000000:run1 done 9 7@a;cron=0%200%2029%202%20* 2001-09-09T01:46:40Z[UTC]";
+    setup.redis(&["SET", "tenure:{late}:note", last_run]);
+    let jobs = [due("bad", "false"), due("good", "true"), due("slow", WAITS), rarely("late"), rarely("new")];
+    setup.write("crontab", jobs.concat());
+    let (runner, address) = listen(&setup, &setup.url());
+    for line in
+        ["\"bad\" failed", "\"good\" succeeded", "\"slow\" started", "\"late\" is not", "\"new\" is not"]
+    {
+        runner.until_stderr_has(line);
+    }
+    let page = request(&address, "GET /").1;
+    setup.write("go", "");
+    let expected =
+        [("failed", "bad"), ("overdue", "late"), ("ok", "good"), ("not yet run", "new"), ("running", "slow")];
+    let rows = expected
+        .map(|(status, key)| page.find(&format!("<tr><td>{status}</td><td data-label=\"KEY\">{key}<")));
+    assert!(rows[0].is_some() && rows.is_sorted(), "{page}");
+    assert!(
+        page.contains("<title>Jobs that need attention: 2 of 5") && page.contains("\"refresh\""),
+        "{page}"
+    );
+}

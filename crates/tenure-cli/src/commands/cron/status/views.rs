@@ -9,7 +9,7 @@ use tenure::{JobStatus, RunState};
 use super::Entry;
 use crate::commands::jobs::prometheus::Exposition;
 use crate::commands::jobs::statuses::Reading;
-use crate::commands::jobs::table::{HEADINGS, cells, cells_without_record};
+use crate::commands::jobs::table::{HEADINGS, NONE, cells, cells_without_record};
 use crate::exit::Failure;
 use crate::output::columns;
 use crate::output::names::{escape_markup, quoted};
@@ -50,6 +50,26 @@ impl Row {
 
     fn is_well(&self) -> bool {
         self.obstacle.is_none() && self.status.as_ref().is_some_and(|status| !status.needs_attention())
+    }
+
+    /// Returns the one status that leads the row on the page. As in the metrics, what is unknown has failed.
+    fn verdict(&self) -> &'static str {
+        match self.status.as_ref().filter(|_| self.obstacle.is_none()) {
+            None => "failed",
+            Some(status) if status.consecutive_failures > 0 => "failed",
+            Some(status) if status.is_overdue => "overdue",
+            Some(status) if status.state == RunState::Running => "running",
+            Some(status) if status.has_run => "ok",
+            Some(_) => "not yet run",
+        }
+    }
+
+    /// Returns what the cells do not explain.
+    fn note(&self) -> Option<String> {
+        self.obstacle.clone().or_else(|| {
+            let remedy = "has no run record; this runner registers it within ten minutes.";
+            self.status.is_none().then(|| format!("{} {remedy}", quoted(&self.key)))
+        })
     }
 
     fn cells(&self) -> [String; 9] {
@@ -134,20 +154,33 @@ fn check(summary: String, failing: &[Row]) -> View {
     let table: Vec<_> =
         std::iter::once(HEADINGS.map(str::to_owned)).chain(failing.iter().map(Row::cells)).collect();
     let mut lines = vec![summary];
-    lines.extend(failing.iter().filter_map(|row| row.obstacle.clone()));
+    lines.extend(failing.iter().filter_map(Row::note));
     lines.extend(columns::align(&table));
     View::text(StatusCode::SERVICE_UNAVAILABLE, &lines.join("\n"))
 }
 
+/// A phone shows no headings, so each cell has its own label.
 fn table(rows: &[Row]) -> String {
-    let headings = HEADINGS.map(|heading| format!("<th>{heading}</th>")).concat();
-    let mut html = format!("<thead><tr>{headings}</tr></thead>\n");
+    // An overdue job's last run may have succeeded, which is not its status.
+    let labels = HEADINGS.map(|heading| if heading == "RESULT" { "LAST RUN" } else { heading });
+    let headings = labels.map(|label| format!("<th>{label}</th>")).concat();
+    let mut html = format!("<thead><tr><th>STATUS</th>{headings}</tr></thead>\n");
     for row in rows {
-        let class = if row.is_well() { "well" } else { "failing" };
-        let cells = row.cells().map(|cell| format!("<td>{}</td>", escape_markup(&cell))).concat();
-        let note = |text| format!("<tr><td colspan=\"{}\">{}</td></tr>", HEADINGS.len(), escape_markup(text));
-        let obstacle = row.obstacle.as_deref().map(note).unwrap_or_default();
-        html.push_str(&format!("<tbody class=\"{class}\"><tr>{cells}</tr>{obstacle}</tbody>\n"));
+        let verdict = row.verdict();
+        html.push_str(&format!("<tbody data-status=\"{verdict}\"><tr><td>{verdict}</td>"));
+        for (label, cell) in labels.iter().zip(row.cells()) {
+            let class = if cell == NONE { " class=\"none\"" } else { "" };
+            html.push_str(&format!("<td data-label=\"{label}\"{class}>{}</td>", escape_markup(&cell)));
+        }
+        html.push_str("</tr>");
+        if let Some(note) = row.note() {
+            let columns = labels.len() + 1;
+            html.push_str(&format!(
+                "<tr class=\"note\"><td colspan=\"{columns}\">{}</td></tr>",
+                escape_markup(&note)
+            ));
+        }
+        html.push_str("</tbody>\n");
     }
     html
 }

@@ -12,11 +12,13 @@
 //! - [`exit`] defines the exit statuses.
 //! - [`errors`] words the library's errors, and [`cloud`] describes the optional engines.
 
+use std::ffi::OsStr;
 use std::panic::{self, AssertUnwindSafe};
 use std::process::ExitCode;
 
 use crate::commands::cli::{self, Command};
 use crate::commands::cron::Cron;
+use crate::commands::cron::labels::filter;
 use crate::exit::Exit;
 use crate::output::{log, stderr};
 
@@ -37,10 +39,16 @@ mod supervisor;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    // The supervisor is this same executable. It must start before any runtime or thread exists.
+    // The supervisor and the filter are this same executable. They must start before any runtime or thread exists.
     let mut arguments = std::env::args_os().skip(1);
-    if arguments.next().is_some_and(|argument| argument == supervisor::process::SUBCOMMAND) {
-        return supervisor::process::main(&arguments.skip(1).collect::<Vec<_>>()).into();
+    match arguments.next().as_deref().and_then(OsStr::to_str) {
+        Some(supervisor::process::SUBCOMMAND) => {
+            return supervisor::process::main(&arguments.skip(1).collect::<Vec<_>>()).into();
+        }
+        Some(filter::SUBCOMMAND) => {
+            return filter::main(&arguments.next().unwrap_or_default().to_string_lossy()).into();
+        }
+        _ => {}
     }
     let cli = match cli::parse_command_line() {
         Ok(cli) => cli,

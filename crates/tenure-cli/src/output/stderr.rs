@@ -7,6 +7,7 @@
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::collections::VecDeque;
 use std::io;
+use std::os::fd::{AsFd as _, BorrowedFd};
 use std::sync::Condvar;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -79,7 +80,7 @@ pub(crate) fn write(text: String) {
         BACKLOG.lock().push(text);
         CHANGED.notify_all();
     } else {
-        write_blocking(text.as_bytes());
+        let _ = write_blocking(io::stderr().as_fd(), text.as_bytes());
     }
 }
 
@@ -104,11 +105,11 @@ pub(crate) fn flush_at_exit() {
 
 /// Whether a line can be written without waiting for the reader.
 pub(crate) fn is_writable() -> bool {
-    wait_for_room(Some(&Timespec::default()))
+    wait_for_room(io::stderr().as_fd(), Some(&Timespec::default()))
 }
 
-fn wait_for_room(timeout: Option<&Timespec>) -> bool {
-    rustix::io::retry_on_intr(|| poll(&mut [PollFd::new(&io::stderr(), PollFlags::OUT)], timeout)) == Ok(1)
+fn wait_for_room(stream: BorrowedFd<'_>, timeout: Option<&Timespec>) -> bool {
+    rustix::io::retry_on_intr(|| poll(&mut [PollFd::new(&stream, PollFlags::OUT)], timeout)) == Ok(1)
 }
 
 fn write_backlog() {
@@ -117,23 +118,26 @@ fn write_backlog() {
     loop {
         let filled = CHANGED.wait_while(BACKLOG.lock(), |backlog| backlog.messages.is_empty());
         let message = ignore_poison(filled).messages[0].clone();
-        write_blocking(message.as_bytes());
+        let _ = write_blocking(io::stderr().as_fd(), message.as_bytes());
         BACKLOG.lock().remove_first();
         CHANGED.notify_all();
         WRITTEN.notify_waiters();
     }
 }
 
-fn write_blocking(mut bytes: &[u8]) {
+/// Writes without a buffer, and waits for the reader.
+pub(crate) fn write_blocking(stream: BorrowedFd<'_>, mut bytes: &[u8]) -> Result<(), Errno> {
     while !bytes.is_empty() {
-        match rustix::io::write(io::stderr(), bytes) {
-            Ok(length @ 1..) => bytes = &bytes[length..],
+        match rustix::io::write(stream, bytes) {
+            Ok(0) => return Err(Errno::IO),
+            Ok(length) => bytes = &bytes[length..],
             Err(Errno::INTR) => {}
             // Another process has made the shared descriptor non-blocking.
-            Err(Errno::AGAIN) if wait_for_room(None) => {}
-            Ok(_) | Err(_) => return,
+            Err(Errno::AGAIN) if wait_for_room(stream, None) => {}
+            Err(error) => return Err(error),
         }
     }
+    Ok(())
 }
 
 #[cfg(test)]

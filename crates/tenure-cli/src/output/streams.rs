@@ -37,7 +37,7 @@ pub(crate) fn write(text: &str) -> Result<(), Failure> {
 }
 
 /// Whether a line can be written without waiting for the reader.
-fn is_writable() -> bool {
+pub(crate) fn is_writable() -> bool {
     let out = io::stdout();
     let mut polled = [PollFd::new(&out, PollFlags::OUT)];
     let no_wait = Timespec { tv_sec: 0, tv_nsec: 0 };

@@ -17,6 +17,9 @@ pub(crate) use self::backend::*;
 /// Whether the kernel splits the argument of a shebang into words. Linux passes the rest of the line as one argument.
 pub(crate) const SPLITS_SHEBANG: bool = cfg!(target_vendor = "apple");
 
+/// The longest write that a pipe never interleaves with those of other processes (`PIPE_BUF`).
+pub(crate) const ATOMIC_WRITE_BYTES: usize = if cfg!(target_os = "linux") { 4096 } else { 512 };
+
 /// A running descendant of a command.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Process {

@@ -91,7 +91,7 @@ impl Hook<'_> {
         };
         let argv = ["/bin/sh", "-c", self.script].map(OsString::from);
         let started = File::open("/dev/null").and_then(|input| {
-            job.supervise(IdleSupervisor::spawn(&argv)?, session, held, setup, input.as_fd())
+            job.supervise(IdleSupervisor::spawn(&argv, None)?, session, held, setup, input.as_fd())
         });
         let mut supervisor = match started {
             Ok(supervisor) => supervisor,

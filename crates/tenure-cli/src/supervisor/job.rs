@@ -28,7 +28,7 @@ use super::handle::SupervisorHandle;
 use super::hook::{Hook, LeasePolicy};
 use super::monitor::{Monitor, Outcome, StopReason};
 use super::protocol::{OnLost, Setup, Start};
-use super::standby::{IdleSupervisor, Standby};
+use super::standby::{IdleSupervisor, Output, Standby};
 use crate::args::grace::grace_period;
 use crate::args::{duration, heading};
 use crate::client::held::{Held, RunResult};
@@ -91,6 +91,8 @@ pub(crate) struct Job<'a> {
     pub(crate) at_least: Duration,
     /// Variables for the command alone, which must not affect this process.
     pub(crate) variables: Vec<(String, String)>,
+    /// By default, the command inherits standard output and standard error.
+    pub(crate) output: Option<Output>,
     /// The hook that runs before the command.
     pub(crate) before: Option<Hook<'a>>,
     /// The hook that runs after the command, regardless of how it exited.
@@ -127,6 +129,7 @@ impl<'a> Job<'a> {
             max_hold: None,
             at_least: Duration::ZERO,
             variables: Vec::new(),
+            output: None,
             before: None,
             after: None,
         })
@@ -149,7 +152,7 @@ impl<'a> Job<'a> {
                 return End::Exit(Exit::of_signal(signal.as_raw()));
             }
         }
-        let supervisor = standby.take_or_spawn(&self.args.command);
+        let supervisor = standby.take_or_spawn(&self.args.command, self.output.as_ref());
         let setup = Setup {
             valid_until: held.valid_until(),
             ttl: self.ttl,

@@ -16,6 +16,12 @@ use rustix::process::{self, Pid, WaitId, WaitIdOptions};
 use super::process::{SUBCOMMAND, current_executable};
 use crate::platform;
 
+/// The streams of a command, in place of those of `tenure`.
+pub(crate) struct Output {
+    pub(crate) stdout: OwnedFd,
+    pub(crate) stderr: OwnedFd,
+}
+
 /// A supervisor that has not been told to start its command.
 pub(super) struct IdleSupervisor {
     pub(super) process: Child,
@@ -24,12 +30,15 @@ pub(super) struct IdleSupervisor {
 
 impl IdleSupervisor {
     /// Starts a supervisor for the command `argv`.
-    pub(super) fn spawn(argv: &[OsString]) -> io::Result<IdleSupervisor> {
+    pub(super) fn spawn(argv: &[OsString], output: Option<&Output>) -> io::Result<IdleSupervisor> {
         // If the supervisor dies, this process inherits its children.
         platform::adopt_orphans()?;
         let (channel, theirs) = UnixStream::pair()?;
         let mut command = current_executable();
         command.arg(SUBCOMMAND).arg("--").args(argv);
+        if let Some(Output { stdout, stderr }) = output {
+            command.stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
+        }
         // The supervisor gets its own process group, so that keyboard signals do not reach it. It stays in this
         // session. Otherwise the command's group would be orphaned, and its terminal reads would fail instead of
         // suspending it.
@@ -55,14 +64,19 @@ impl Standby {
     /// Signals must already be [caught](crate::signals::Signals::catch). Otherwise the supervisor could inherit an
     /// ignored SIGCHLD, and would never see its command's exit status.
     pub(crate) fn start(argv: &[OsString]) -> Standby {
-        Standby(IdleSupervisor::spawn(argv).ok())
+        Standby(IdleSupervisor::spawn(argv, None).ok())
     }
 
-    /// Returns the supervisor, or a new one if it was killed or suspended during the wait for the lock.
-    pub(super) fn take_or_spawn(mut self, argv: &[OsString]) -> io::Result<IdleSupervisor> {
-        match self.0.take_if(|supervisor| supervisor.is_running()) {
+    /// Returns the supervisor, or a new one if it was killed or suspended during the wait for the lock, or if
+    /// the command has its own output.
+    pub(super) fn take_or_spawn(
+        mut self,
+        argv: &[OsString],
+        output: Option<&Output>,
+    ) -> io::Result<IdleSupervisor> {
+        match self.0.take_if(|supervisor| output.is_none() && supervisor.is_running()) {
             Some(supervisor) => Ok(supervisor),
-            None => IdleSupervisor::spawn(argv),
+            None => IdleSupervisor::spawn(argv, output),
         }
     }
 }

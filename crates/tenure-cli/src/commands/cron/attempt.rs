@@ -20,9 +20,9 @@ use tokio::net::UnixStream;
 use tokio::net::unix::OwnedReadHalf;
 
 use super::crontab::{self, parse_run};
+use super::labels::Filters;
 use super::repair::repair;
-use super::store;
-use crate::args::engine_url::EngineArgs;
+use super::{Cron, store};
 use crate::client::acquire::with_holder;
 use crate::client::held::Held;
 use crate::client::retry::RetryBudget;
@@ -48,20 +48,22 @@ pub(super) struct Request {
     /// The arguments of `tenure run`.
     pub(super) arguments: Vec<String>,
     pub(super) variables: Vec<(String, String)>,
+    pub(super) labels_output: bool,
     /// Whether the runner has registered this schedule before. An edit would keep an overdue time of another schedule.
     pub(super) was_registered: bool,
 }
 
 impl Request {
-    pub(super) fn new(job: &crontab::Job, engine: &EngineArgs) -> Request {
+    pub(super) fn new(job: &crontab::Job, args: &Cron) -> Request {
         Request {
-            engine: engine.engine.clone(),
+            engine: args.engine.engine.clone(),
             arguments: job.arguments.clone(),
             variables: job
                 .variables
                 .iter()
                 .map(|(name, value)| (name.to_string(), value.to_string()))
                 .collect(),
+            labels_output: args.label_output,
             was_registered: false,
         }
     }
@@ -177,12 +179,24 @@ pub(super) async fn execute(request: Request, orders: Orders) -> Result<(Exit, R
         metrics: RunMetrics::new(),
         report: Report::default(),
         has_connected: false,
+        has_order: false,
+        filters: None,
+        labels_output: request.labels_output,
         was_registered: request.was_registered,
     };
     let exit =
         attempt.connect_and_run(request.variables).await.unwrap_or_else(|failure| attempt.fail(failure));
     if let Some(path) = &run.metrics_file {
         attempt.metrics.write(path, &run.lock.key, exit);
+    }
+    // A blocked log holds back the runner's next attempt, but not its stop.
+    if let (Some(filters), Some(orders), false) =
+        (&mut attempt.filters, &mut attempt.orders, attempt.has_order)
+    {
+        tokio::select! {
+            () = filters.outlast_blocked_log() => {}
+            _ = orders.next_line() => {}
+        }
     }
     Ok((exit, attempt.report))
 }
@@ -200,6 +214,10 @@ struct Attempt<'a> {
     metrics: RunMetrics,
     report: Report,
     has_connected: bool,
+    /// Whether the runner has sent an order while the job ran.
+    has_order: bool,
+    filters: Option<Filters>,
+    labels_output: bool,
     was_registered: bool,
 }
 
@@ -236,14 +254,14 @@ impl Attempt<'_> {
         job.variables = variables;
         let beginning = begin(run, &session.tenure, ttl, self.was_registered, &mut self.report);
         match session.signals.interrupt(unless_cancelled(&mut self.orders, beginning)).await?? {
-            Some(begun) => self.supervise(&job, begun, session).await,
+            Some(begun) => self.supervise(job, begun, session).await,
             None => Ok(Exit::OK),
         }
     }
 
     async fn supervise(
         &mut self,
-        job: &Job<'_>,
+        mut job: Job<'_>,
         begun: tenure::Run,
         session: &mut Session,
     ) -> Result<Exit, Failure> {
@@ -251,11 +269,17 @@ impl Attempt<'_> {
         let time = begun.scheduled_at().map(ToString::to_string).unwrap_or_default();
         log::notice(&format!("{key} started for {time}"));
         self.metrics.granted();
+        self.filters = if self.labels_output { label_output(&mut job).await } else { None };
         let started_at = Moment::now();
         let end = tokio::select! {
             end = job.run(Held::Run(begun), Standby::default(), session) => end,
-            never = obey(&mut self.orders) => never,
+            never = obey(&mut self.orders, &mut self.has_order) => never,
         };
+        let took = duration::brief(Moment::now().since(started_at));
+        drop(job);
+        if let Some(filters) = &mut self.filters {
+            filters.drain().await;
+        }
         let exit = match end {
             End::LostBeforeStart => {
                 self.metrics.not_started();
@@ -272,7 +296,6 @@ impl Attempt<'_> {
             End::Exit(exit) => exit,
             End::Lost | End::LostAndInterrupted(_) => Exit::Lost,
         };
-        let took = duration::brief(Moment::now().since(started_at));
         if exit == Exit::OK {
             log::notice(&format!("{key} succeeded for {time} after {took}"));
             self.report.outcome = Outcome::Succeeded;
@@ -297,6 +320,14 @@ impl Attempt<'_> {
         };
         exit
     }
+}
+
+/// A job whose output cannot be labelled still runs.
+async fn label_output(job: &mut Job<'_>) -> Option<Filters> {
+    let report = |error| log::message(&format!("the output of {} is not labelled: {error}", quoted(job.key)));
+    let (filters, output) = Filters::start(job.key).await.map_err(report).ok()?;
+    job.output = Some(output);
+    Some(filters)
 }
 
 fn once_of(run: &Run, tenure: &tenure::Tenure) -> Result<tenure::Once, Failure> {
@@ -366,9 +397,10 @@ async fn unless_cancelled<T>(
 }
 
 /// Carries out the orders for a job that has started.
-async fn obey(orders: &mut Orders) -> End {
+async fn obey(orders: &mut Orders, has_order: &mut bool) -> End {
     let Some(orders) = orders else { return std::future::pending().await };
     while let Ok(Some(line)) = orders.next_line().await {
+        *has_order = true;
         if decode(line.as_bytes()) == Some(Order::Terminate) {
             // The job's monitor forwards the signal.
             let _ = process::kill_process(process::getpid(), Signal::TERM);

@@ -20,7 +20,7 @@ pub(super) async fn run(args: &Cron, key: &str) -> Result<Exit, Failure> {
             Exit::Usage.because(format!("{file} has no job {}; pass --check to list its keys", quoted(key)))
         );
     };
-    let mut request = Request::new(job, &args.engine);
+    let mut request = Request::new(job, args);
     request.arguments.insert(0, "--force".to_owned());
     let (exit, report) = attempt::execute(request, None).await?;
     match report.outcome {

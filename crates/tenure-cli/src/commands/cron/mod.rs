@@ -15,6 +15,7 @@ mod by_hand;
 mod causes;
 mod check;
 mod crontab;
+pub(crate) mod labels;
 mod planner;
 mod repair;
 mod runner;
@@ -75,6 +76,13 @@ pub(crate) struct Cron {
     /// The paths are / for a page, /metrics for Prometheus, /check for a monitor, and /health for a liveness probe.
     #[arg(long, value_name = "ADDRESS", conflicts_with_all = ["check", "run"])]
     listen: Option<String>,
+
+    /// Begin each line of a job's output with the time and the job's key.
+    ///
+    /// A line stays on its stream. One that is longer than about 4 KiB is split. By default, jobs write directly to the
+    /// standard output and standard error of tenure.
+    #[arg(long, conflicts_with = "check")]
+    label_output: bool,
 
     /// Start or run at most N jobs concurrently. Each needs its own connection to the store.
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u16).range(1..))]

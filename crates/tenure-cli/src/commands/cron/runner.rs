@@ -212,8 +212,7 @@ impl Runner<'_> {
                 *is_waiting = false;
                 self.board.record_start(&job.key);
                 let (orders, receiver) = mpsc::unbounded_channel();
-                let request =
-                    Request { was_registered: *was_registered, ..Request::new(job, &self.args.engine) };
+                let request = Request { was_registered: *was_registered, ..Request::new(job, self.args) };
                 let attempt = worker::run(request, receiver);
                 let key = job.key.clone();
                 self.orders.insert(key.clone(), orders);

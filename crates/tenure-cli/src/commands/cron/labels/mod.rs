@@ -1,0 +1,110 @@
+//! `tenure cron --label-output`: gives each stream of a job a [`filter`] process.
+//!
+//! A filter lives until the last process has closed its pipe, so a process that outlives its job, its attempt or the
+//! runner can still write. Only the filter waits for a blocked log. The job then waits for its pipe, and its next run
+//! for the end of the filter.
+//!
+//! A filter must neither keep the lock nor be killed with the job. It is therefore no descendant of the supervisor, and
+//! no child of the main thread, whose children the attempt kills if the supervisor fails.
+
+pub(crate) mod filter;
+
+use std::io;
+use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
+use std::os::unix::process::CommandExt as _;
+use std::process::Child;
+use std::time::{Duration, Instant};
+
+use tokio::io::AsyncReadExt as _;
+use tokio::net::UnixStream;
+use tokio::sync::oneshot;
+
+use crate::output::names::{quoted, quoted_if_needed};
+use crate::output::{log, stderr, streams};
+use crate::supervisor::process::current_executable;
+use crate::supervisor::standby::Output;
+
+/// A filter makes progress this often until it ends, unless the log is blocked or a process still has the pipe.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The two filters of a job.
+pub(super) struct Filters {
+    key: String,
+    /// Carries their [signs](filter::PROGRESS), and ends when both have exited.
+    signs: UnixStream,
+}
+
+enum Heard {
+    Sign,
+    Silence,
+    End,
+}
+
+impl Filters {
+    /// Returns the filters, and the pipes that lead to them.
+    pub(super) async fn start(key: &str) -> io::Result<(Filters, Output)> {
+        let (signs, theirs) = UnixStream::pair()?;
+        let theirs = OwnedFd::from(theirs.into_std()?);
+        let label = quoted_if_needed(key);
+        let (sender, started) = oneshot::channel();
+        std::thread::Builder::new().name("tenure-labels".to_owned()).spawn(move || {
+            let mut filters = Vec::new();
+            let _ = sender.send(spawn_both(&label, theirs, &mut filters));
+            for mut filter in filters {
+                let _ = filter.wait();
+            }
+        })?;
+        Ok((Filters { key: quoted(key), signs }, started.await.map_err(io::Error::other)??))
+    }
+
+    /// Waits while the job's last lines are being written, so that they precede its result and the end of its
+    /// container. The pipes must have been dropped.
+    pub(super) async fn drain(&mut self) {
+        while matches!(self.listen(DRAIN_TIMEOUT).await, Heard::Sign) {}
+    }
+
+    /// Waits for as long as the log holds the filters up. Otherwise each further run would add two processes. A filter
+    /// that outlasts a log with room serves a process that has outlived the job.
+    pub(super) async fn outlast_blocked_log(&mut self) {
+        let has_room = || streams::is_writable() && stderr::is_writable();
+        let mut blocked_at = (!has_room()).then(Instant::now);
+        while blocked_at.is_some_and(|at| at.elapsed() < DRAIN_TIMEOUT) {
+            if matches!(self.listen(POLL_INTERVAL).await, Heard::End) {
+                return;
+            }
+            if !has_room() {
+                blocked_at = Some(Instant::now());
+            }
+        }
+    }
+
+    async fn listen(&mut self, timeout: Duration) -> Heard {
+        match tokio::time::timeout(timeout, self.signs.read_u8()).await {
+            Ok(Ok(filter::LOSS)) => {
+                log::message(&format!(
+                    "some output of {} was lost, because the log could not be written",
+                    self.key
+                ));
+                Heard::Sign
+            }
+            Ok(Ok(_)) => Heard::Sign,
+            Ok(Err(_)) => Heard::End,
+            Err(_) => Heard::Silence,
+        }
+    }
+}
+
+fn spawn_both(label: &str, signs: OwnedFd, filters: &mut Vec<Child>) -> io::Result<Output> {
+    let mut spawn = |log: BorrowedFd<'_>| -> io::Result<OwnedFd> {
+        let (reader, writer) = io::pipe()?;
+        let mut command = current_executable();
+        // In its own process group, a filter receives no keyboard signal while it starts.
+        command.args([filter::SUBCOMMAND, label]).process_group(0);
+        filters.push(
+            command.stdin(reader).stdout(log.try_clone_to_owned()?).stderr(signs.try_clone()?).spawn()?,
+        );
+        Ok(writer.into())
+    };
+    Ok(Output { stdout: spawn(io::stdout().as_fd())?, stderr: spawn(io::stderr().as_fd())? })
+}

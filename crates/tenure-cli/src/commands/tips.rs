@@ -5,6 +5,8 @@ use std::ffi::OsString;
 use clap::builder::StyledStr;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
+use super::cron::JOB_OPTIONS;
+
 const SUBCOMMANDS: [(&[&str], &str); 6] = [
     (&["forget"], "'tenure jobs --forget KEY' discards the record of a job"),
     (
@@ -38,6 +40,19 @@ const RUN_OPTIONS: [(&[&str], &str); 6] = [
     (&["-o", "--close"], "to release the lock when the command exits, use '--release-at-exit'"),
 ];
 
+/// `-t` is how the parser reports `-test`.
+const CRON_OPTIONS: [(&[&str], &str); 2] = [
+    (&["-t", "--test", "--dry-run", "--validate"], "to validate the file, use '--check'"),
+    (&["--tz"], "to set the time zone, write CRON_TZ=ZONE into the file"),
+];
+
+const JOB_OPTION_TIP: &str = "an option of a job belongs in its comment, as in '# tenure: KEY --catch-up 1h'";
+
+const JOBS_OPTIONS: [(&[&str], &str); 1] = [(
+    &["--run", "--force", "--now"],
+    "to run a job now, use 'tenure cron FILE --run KEY', or else 'tenure run --force KEY -- COMMAND'",
+)];
+
 const COMMON_OPTIONS: [(&[&str], &str); 1] =
     [(&["--url", "--store"], "to select the store, use '--engine URL'")];
 
@@ -56,6 +71,9 @@ pub(super) fn improve(mut error: clap::Error, subcommand: Option<&OsString>) -> 
             find(&COMMON_OPTIONS, &option)
                 .or_else(|| find(&LOCK_OPTIONS, &option).filter(|_| is_in(&["run", "hold"])))
                 .or_else(|| find(&RUN_OPTIONS, &option).filter(|_| is_in(&["run"])))
+                .or_else(|| find(&CRON_OPTIONS, &option).filter(|_| is_in(&["cron"])))
+                .or_else(|| (is_in(&["cron"]) && JOB_OPTIONS.contains(&&*option)).then_some(JOB_OPTION_TIP))
+                .or_else(|| find(&JOBS_OPTIONS, &option).filter(|_| is_in(&["jobs"])))
         }
         _ => None,
     };

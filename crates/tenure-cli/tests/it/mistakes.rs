@@ -63,6 +63,11 @@ fn a_familiar_word_or_option_gets_the_name_of_ours() {
         ("run --timeout=5 k -- true", "'--wait DURATION'"),
         ("run k -c true", "sh -c"),
         ("who --url memory:", "'--engine URL'"),
+        ("cron -test crontab", "'--check'"),
+        ("cron --check crontab --catch-up 1h", "belongs in its comment"),
+        ("cron crontab --max-hold=1h", "belongs in its comment"),
+        ("cron --tz UTC crontab", "CRON_TZ"),
+        ("jobs --run k", "'tenure cron FILE --run KEY'"),
         ("run --once-per 1w k -- true", "7d"),
     ] {
         tenure(&[]).args(line.split(' ')).exits(64).says(tip).omits("torture-worker");

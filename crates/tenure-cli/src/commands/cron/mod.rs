@@ -27,6 +27,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
+pub(super) use self::crontab::JOB_OPTIONS;
 use crate::args::engine_url::EngineArgs;
 use crate::exit::{Exit, Failure};
 

@@ -16,6 +16,7 @@ use std::time::Duration;
 use tenure::CronSchedule;
 
 use self::line::{Entry, Line};
+pub(crate) use self::options::JOB_OPTIONS;
 use self::options::Options;
 pub(super) use self::options::parse_run;
 use crate::exit::{Exit, Failure};

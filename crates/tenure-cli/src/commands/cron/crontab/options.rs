@@ -15,7 +15,7 @@ use crate::output::names::quoted;
 const MIN_CATCH_UP: Duration = Duration::from_secs(1);
 
 /// The other options of `run` would replace the schedule, the store or the retries, or set an unused exit status.
-const ALLOWED: [&str; 15] = [
+pub(crate) const JOB_OPTIONS: [&str; 15] = [
     "--catch-up",
     "--change-tz",
     "--grace",
@@ -53,8 +53,12 @@ impl Options {
         }
         let names =
             || words.iter().filter(|word| word.starts_with("--")).filter_map(|word| word.split('=').next());
-        if let Some(name) = names().find(|name| !ALLOWED.contains(name)) {
-            return Err(format!("{} is not an option for a job; use {}", quoted(name), ALLOWED.join(", ")));
+        if let Some(name) = names().find(|name| !JOB_OPTIONS.contains(name)) {
+            return Err(format!(
+                "{} is not an option for a job; use {}",
+                quoted(name),
+                JOB_OPTIONS.join(", ")
+            ));
         }
         let mut arguments = vec![format!("--schedule={schedule}"), format!("--tz={zone}")];
         if names().all(|name| name != "--catch-up") {

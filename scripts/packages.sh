@@ -36,6 +36,7 @@ missing_for_quick() {
     /usr/bin/python3 -c 'import yaml' >/dev/null 2>&1 || echo python3-yaml
     command -v systemd-analyze >/dev/null 2>&1 || echo systemd
     command -v git >/dev/null 2>&1 || echo git
+    command -v curl >/dev/null 2>&1 || echo curl
     has_server ip || echo iproute2
     [ -x /bin/ps ] || echo procps
     command -v tmux >/dev/null 2>&1 || echo tmux

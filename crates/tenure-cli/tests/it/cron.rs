@@ -350,3 +350,35 @@ fn a_run_by_hand_exits_as_run_does_if_it_cannot_start() {
     cron(&setup, &["--run", "k"]).env("HOME", setup.file(".")).exits(64).says("no store is named");
     assert!(!setup.file("ran").exists());
 }
+
+#[test]
+fn the_heartbeat_of_the_manual_reports_a_failure_and_its_end() {
+    use std::io::{BufRead as _, Write as _};
+
+    let setup = Setup::new();
+    let service = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let page = include_str!("../../../../docs/guides/cron.md");
+    let recipe = page.split("```crontab\n").nth(2).unwrap().split("```").next().unwrap();
+    let recipe = recipe.replace("https://hc-ping.com", &format!("http://{}", service.local_addr().unwrap()));
+    assert!(!recipe.contains("https:"));
+    setup.write("crontab", recipe + &due("shop/backup", "test -e fixed"));
+    let folder = std::path::Path::new(env!("CARGO_BIN_EXE_tenure")).parent().unwrap();
+    let run = |key| {
+        let mut command = cron(&setup, &["--run", key]);
+        command.env("PATH", format!("{}:/usr/bin:/bin", folder.display())).env("no_proxy", "*");
+        command.env("TENURE_URL", setup.url()).launch()
+    };
+    let ping = |reply: &str| {
+        let heartbeat = run("shop/heartbeat");
+        let mut connection = service.accept().unwrap().0;
+        let lines = std::io::BufReader::new(&connection).lines().map(Result::unwrap);
+        let request: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+        write!(connection, "HTTP/1.1 {reply}\r\ncontent-length: 0\r\n\r\n").unwrap();
+        (request[0].clone(), heartbeat.end().code())
+    };
+    run("shop/backup").exits(1);
+    assert_eq!(ping("500 Failed"), ("GET /YOUR-UUID/1 HTTP/1.1".to_owned(), 22));
+    setup.write("fixed", "");
+    run("shop/backup").exits(0);
+    assert_eq!(ping("200 OK"), ("GET /YOUR-UUID/0 HTTP/1.1".to_owned(), 0));
+}

@@ -173,7 +173,9 @@ fn the_runbooks_commands_are_valid() {
     let page = include_str!("../../../../docs/operations/runbook.md");
     let lines: Vec<_> = page.lines().filter_map(|line| line.trim_start().strip_prefix("tenure ")).collect();
     assert!(lines.len() >= 3, "{lines:?}");
+    setup.write("crontab", "CRON_TZ=UTC\n# tenure: shop/backup\n@daily true\n");
     for line in lines {
+        let line = line.replace("/app/crontab", &setup.file("crontab").to_string_lossy());
         let words: Vec<_> = line.split_whitespace().collect();
         let end = tenure(&words).env("TENURE_URL", &engine).finish();
         assert_ne!(end.code(), 64, "{line}: {end:?}");

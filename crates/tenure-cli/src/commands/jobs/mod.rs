@@ -34,7 +34,8 @@ Examples:
   tenure jobs --check nightly backup   # also if one of these has never run
   tenure jobs --prometheus             # metrics for the textfile collector
   tenure jobs --forget old-report      # discard the record of a removed job
-  tenure run --force nightly -- ./job  # run a job now, and record that
+  tenure cron crontab --run nightly    # run a crontab's job now
+  tenure run --force nightly -- ./job  # run any other job now
 
 A failure stands until a run succeeds. A job is overdue if its next run is late by more than its --catch-up. Without \
 that option, the limit is its slack, or the default slack if that is longer. A job that runs by --tick is never overdue.

@@ -94,6 +94,8 @@ class Forks(Case):
             lock = locks.lock(key, ttl=3600)
             lease = lock.acquire()
             done, is_done = os.pipe()
+            # CPython itself deadlocks in the child if another thread is still waiting for the GIL at such a fork.
+            time.sleep(0.3)
             if ctypes.PyDLL(None).fork() != 0:
                 os.close(is_done)
                 os.read(done, 1)

@@ -38,7 +38,7 @@ fn the_metrics_of_three_hundred_jobs_on_a_store_20_ms_away_take_less_than_2_s() 
     ];
     // The first job takes the only slot, so that no attempt competes with the server.
     let jobs = (0..JOBS).map(|number| format!("# tenure: shop/{number}\n{SCHEDULE} true\n"));
-    let first = "CRON_TZ=UTC\n# tenure: shop/first\n* * * * * sleep 600\n";
+    let first = "CRON_TZ=UTC\n# tenure: shop/first\n* * * * * echo > started; sleep 600\n";
     setup.write("crontab", jobs.fold(first.to_owned(), |file, job| file + &job));
     for (url, server) in urls {
         run_jobs(&url).unwrap();
@@ -47,9 +47,10 @@ fn the_metrics_of_three_hundred_jobs_on_a_store_20_ms_away_take_less_than_2_s() 
         let distant = url.replace(&server.to_string(), &proxy.address().to_string());
         assert_ne!(distant, url);
         let mut runner = tenure(&["cron", "--max-jobs=1", "--listen=127.0.0.1:0", "--engine", &distant]);
-        let runner = runner.arg(setup.file("crontab")).launch();
+        let runner = runner.arg("crontab").current_dir(setup.file(".")).launch();
         let address = address_after(&runner, "listening on http://");
-        runner.until_stderr_has("\"shop/first\" started");
+        setup.until_written("started");
+        setup.remove(&["started"]);
 
         let begun = Instant::now();
         let (status, metrics) = request(&address, "GET /metrics");

@@ -30,8 +30,9 @@ use crate::fence::{FenceError, Stamp};
 ///
 /// ```no_run
 /// # #[cfg(feature = "postgres")]
-/// # async fn example(mut client: tokio_postgres::Client, lease: tenure::Lease) -> Result<(), Box<dyn
-/// std::error::Error>> { use tenure::fence::sql::{Check, Dialect};
+/// # async fn example(mut client: tokio_postgres::Client, lease: tenure::Lease)
+/// # -> Result<(), Box<dyn std::error::Error>> {
+/// use tenure::fence::sql::{Check, Dialect};
 ///
 /// let tx = client.transaction().await?;
 /// let mut check = Check::new(Dialect::Postgres, None, "orders/42", &lease)?;

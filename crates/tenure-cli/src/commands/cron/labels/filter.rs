@@ -32,7 +32,7 @@ pub(crate) fn main(key: &str) -> Exit {
     // A signal to all processes of a service must not cut off the last words of its job.
     let _ = SigSet::all().thread_block();
     // The socket does not block, and the attempt may have ended.
-    let send = |sign: u8| rustix::io::write(io::stderr(), &[sign]).is_ok();
+    let send = |status: u8| rustix::io::write(io::stderr(), &[status]).is_ok();
     let mut has_reported_loss = false;
     let write = |lines: &[u8]| {
         match write_blocking(io::stdout().as_fd(), lines) {

@@ -31,20 +31,20 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The two filters of a job.
 pub(super) struct Filters {
     key: String,
-    /// Carries their [signs](filter::PROGRESS), and ends when both have exited.
-    signs: UnixStream,
+    /// Carries their [status bytes](filter::PROGRESS), and ends when both have exited.
+    status: UnixStream,
 }
 
-enum Heard {
-    Sign,
-    Silence,
-    End,
+enum Event {
+    Progress,
+    Timeout,
+    Exit,
 }
 
 impl Filters {
     /// Returns the filters, and the pipes that lead to them.
     pub(super) async fn start(key: &str) -> io::Result<(Filters, Output)> {
-        let (signs, theirs) = UnixStream::pair()?;
+        let (status, theirs) = UnixStream::pair()?;
         let theirs = OwnedFd::from(theirs.into_std()?);
         let label = quoted_if_needed(key);
         let (sender, started) = oneshot::channel();
@@ -55,13 +55,13 @@ impl Filters {
                 let _ = filter.wait();
             }
         })?;
-        Ok((Filters { key: quoted(key), signs }, started.await.map_err(io::Error::other)??))
+        Ok((Filters { key: quoted(key), status }, started.await.map_err(io::Error::other)??))
     }
 
     /// Waits while the job's last lines are being written, so that they precede its result and the end of its
     /// container. The pipes must have been dropped.
     pub(super) async fn drain(&mut self) {
-        while matches!(self.listen(DRAIN_TIMEOUT).await, Heard::Sign) {}
+        while matches!(self.next_event(DRAIN_TIMEOUT).await, Event::Progress) {}
     }
 
     /// Waits for as long as the log holds the filters up. Otherwise each further run would add two processes. A filter
@@ -70,7 +70,7 @@ impl Filters {
         let has_room = || streams::is_writable() && stderr::is_writable();
         let mut blocked_at = (!has_room()).then(Instant::now);
         while blocked_at.is_some_and(|at| at.elapsed() < DRAIN_TIMEOUT) {
-            if matches!(self.listen(POLL_INTERVAL).await, Heard::End) {
+            if matches!(self.next_event(POLL_INTERVAL).await, Event::Exit) {
                 return;
             }
             if !has_room() {
@@ -79,30 +79,30 @@ impl Filters {
         }
     }
 
-    async fn listen(&mut self, timeout: Duration) -> Heard {
-        match tokio::time::timeout(timeout, self.signs.read_u8()).await {
+    async fn next_event(&mut self, timeout: Duration) -> Event {
+        match tokio::time::timeout(timeout, self.status.read_u8()).await {
             Ok(Ok(filter::LOSS)) => {
                 log::message(&format!(
                     "some output of {} was lost, because the log could not be written",
                     self.key
                 ));
-                Heard::Sign
+                Event::Progress
             }
-            Ok(Ok(_)) => Heard::Sign,
-            Ok(Err(_)) => Heard::End,
-            Err(_) => Heard::Silence,
+            Ok(Ok(_)) => Event::Progress,
+            Ok(Err(_)) => Event::Exit,
+            Err(_) => Event::Timeout,
         }
     }
 }
 
-fn spawn_both(label: &str, signs: OwnedFd, filters: &mut Vec<Child>) -> io::Result<Output> {
+fn spawn_both(label: &str, status: OwnedFd, filters: &mut Vec<Child>) -> io::Result<Output> {
     let mut spawn = |log: BorrowedFd<'_>| -> io::Result<OwnedFd> {
         let (reader, writer) = io::pipe()?;
         let mut command = current_executable();
         // In its own process group, a filter receives no keyboard signal while it starts.
         command.args([filter::SUBCOMMAND, label]).process_group(0);
         filters.push(
-            command.stdin(reader).stdout(log.try_clone_to_owned()?).stderr(signs.try_clone()?).spawn()?,
+            command.stdin(reader).stdout(log.try_clone_to_owned()?).stderr(status.try_clone()?).spawn()?,
         );
         Ok(writer.into())
     };

@@ -1,7 +1,7 @@
 //! The decision for a caller of `next_run`, which asks again and again, and never waits in the queue.
 //!
-//! It adds no reason to run. It only postpones a retry, and says when to ask next. The backoff follows from the record,
-//! so it holds across calls, replicas and restarts.
+//! It adds no reason to run. It postpones a retry, skips a time that this call has settled, and says when to ask next.
+//! The backoff follows from the record, so it holds across calls, replicas and restarts.
 
 use std::time::Duration;
 
@@ -110,8 +110,8 @@ impl Position {
     fn until_retry(&self, failed: &StoredRun) -> Duration {
         let mut delay = backoff::delay(failed.consecutive_failures().saturating_sub(1), self.window);
         if self.time.is_some() {
-            // The count includes the failures for earlier times. The backoff begins again at each time, and a doubling
-            // delay exceeds the sum of those before it by the first delay.
+            // The count includes the failures for earlier times, so it would make the delay too long. The delay is
+            // therefore capped at the time that has passed since the scheduled time, plus the first delay.
             delay = delay.min(self.elapsed.saturating_sub(failed.started_ago()) + FIRST_DELAY);
         }
         let ended_ago = failed.started_ago().saturating_sub(failed.duration().unwrap_or_default());

@@ -22,7 +22,6 @@ mod sale;
 mod store;
 mod table;
 mod worker;
-mod writes;
 
 use self::build::Programs;
 use self::options::{Action, HELP, Options};

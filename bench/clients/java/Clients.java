@@ -7,7 +7,7 @@ import java.util.List;
 import java.util.Map;
 
 /**
- * Runs the benchmark's workloads with Redisson or Curator.
+ * Runs the benchmark's workloads with Redisson, Curator or ShedLock.
  *
  * <pre>echo 'redisson free 64 2000' | java Clients URL</pre>
  *

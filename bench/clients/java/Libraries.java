@@ -22,8 +22,9 @@ final class Libraries {
             case "redisson" -> redisson(url, false);
             case "redisson-fair" -> redisson(url, true);
             case "curator" -> curator(url);
+            case "shedlock" -> new ShedLockClient(url);
             default -> throw new IllegalArgumentException(
-                    "the library must be redisson, redisson-fair or curator, but is " + library);
+                    "the library must be redisson, redisson-fair, curator or shedlock, but is " + library);
         };
     }
 

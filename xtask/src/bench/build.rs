@@ -11,6 +11,7 @@ use crate::process::{clean_command, output};
 pub(super) const RUST_CLIENTS: &str = "bench/clients/rust";
 pub(super) const GO_CLIENTS: &str = "bench/clients/go";
 const PYTHON_CLIENTS: &str = "bench/clients/python";
+const JAVA_SOURCES: [&str; 4] = ["Clients.java", "Libraries.java", "Round.java", "ShedLockClient.java"];
 const COPY_DEPENDENCIES: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies";
 
 /// A program that speaks the protocol in `bench/clients/README.md`.
@@ -181,7 +182,7 @@ impl Programs {
         }
         let mut javac = Command::new("javac");
         javac.args(["-Xlint:all,-classfile,-path", "-Werror", "-cp"]).arg(libraries.join("*"));
-        javac.arg("-d").arg(java.join("classes")).args(["Clients.java", "Libraries.java", "Round.java"]);
+        javac.arg("-d").arg(java.join("classes")).args(JAVA_SOURCES);
         output(javac.current_dir(&source)).map(drop)
     }
 

@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 use tenure_measure::cpu;
 
 use super::build::{Program, Programs};
+use super::command;
 use super::distance::{DATABASE_DISTANCE, Proxy};
 use super::options::Options;
 use super::results::{Figures, Recorder};
 use super::rows::{CONTENDING_CLIENTS, Contender, DISTANT_RATE_TASKS, RATE_TASKS, Row, Runner, Workload};
 use super::store::Store;
 use super::worker::{Request, Worker};
-use super::{command, writes};
 
 /// The load under which a JVM compiles the fastest.
 const WARM_UP_TASKS: u32 = 64;
@@ -117,9 +117,6 @@ impl<'a> Session<'a> {
                 match row.workload {
                     Workload::Distant(_) => self.run_at_distance(*program, &request),
                     Workload::RateDistant => self.run_and_overload(*program, &request),
-                    Workload::Contended | Workload::ContendedKeys(_) => {
-                        self.run_counting_writes(*program, &request)
-                    }
                     _ => self.run_process(*program, &self.store.url, &request),
                 }
             }
@@ -164,18 +161,6 @@ impl<'a> Session<'a> {
         let served =
             Worker::start(self.programs.command(program, &url))?.run(&overload, &self.store)?["per_second"];
         figures.insert("overloaded_share".to_owned(), served / capacity);
-        Ok(figures)
-    }
-
-    /// Adds a database's writes per acquisition. They can be read only between processes, so the warm-up counts too.
-    fn run_counting_writes(&self, program: Program, request: &Request) -> Result<Figures, String> {
-        let url = &self.store.url;
-        let before = writes::total(url)?;
-        let mut figures = self.run_process(program, url, request)?;
-        if let Some(((name, before), (_, after))) = before.zip(writes::total(url)?) {
-            let cycles = figures["warm_up_cycles"] + figures["cycles"];
-            figures.insert(name.to_owned(), (after - before) / cycles);
-        }
         Ok(figures)
     }
 

@@ -34,8 +34,6 @@ fn columns(workload: Workload) -> &'static [(&'static str, &'static str)] {
             ("p99_ms", "p99 wait, ms"),
             ("max_ms", "Longest wait, ms"),
             ("fairness", "Fairness"),
-            ("flushes", "Flushes"),
-            ("commits", "Commits"),
             ("client_cpu_us", "Client CPU, µs"),
             ("server_cpu_us", "Server CPU, µs"),
         ],

@@ -22,6 +22,8 @@ pub(super) const DISTANT_RATE_TASKS: u32 = 512;
 /// With more tasks, a row has only the Rust libraries, and no baseline. Some of the others need a thread or a
 /// connection for each task.
 const MAX_TASKS_OF_ALL_PEERS: u32 = 256;
+/// The size of ShedLock's pool. With more tasks, it would have fewer connections than the advisory locks.
+const MAX_SHEDLOCK_TASKS: u32 = 32;
 
 /// The rows that are measured by default.
 const DEFAULT_ROWS: &str = "redis/1 redis/current-runtime redis/distant redis/64 redis/256 redis/1024 \
@@ -57,6 +59,7 @@ impl Peer {
             Workload::Distant(_) => matches!(self.library, "rslock" | "sqlx-10"),
             _ if self.library == "sqlx-10" => false,
             Workload::Contended => true,
+            Workload::Tasks(tasks) if self.library == "shedlock" => tasks <= MAX_SHEDLOCK_TASKS,
             // The fair lock is slower than Redisson's default lock, and only contention shows what it gains.
             Workload::Tasks(..=MAX_TASKS_OF_ALL_PEERS) => self.library != "redisson-fair",
             // An advisory lock needs a connection for each waiter, which is more than the server allows.
@@ -66,7 +69,7 @@ impl Peer {
     }
 }
 
-const PEERS: [Peer; 12] = [
+const PEERS: [Peer; 13] = [
     Peer { label: "rslock", program: Program::Rust, library: "rslock", stores: &["redis", "redlock"] },
     Peer { label: "redsync", program: Program::Go, library: "redsync", stores: &["redis", "redlock"] },
     Peer { label: "bsm/redislock", program: Program::Go, library: "redislock", stores: &["redis"] },
@@ -98,6 +101,7 @@ const PEERS: [Peer; 12] = [
         library: "sqlx-10",
         stores: &["postgres"],
     },
+    Peer { label: "ShedLock", program: Program::Java, library: "shedlock", stores: &["postgres"] },
     Peer { label: "GET_LOCK", program: Program::Rust, library: "get-lock", stores: &["mysql"] },
 ];
 

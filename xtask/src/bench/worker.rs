@@ -102,10 +102,8 @@ impl Worker {
         warm_up: Duration,
         store: &Store,
     ) -> Result<Figures, String> {
-        let first = self.run(&Request { duration: warm_up, ..*request }, store)?;
-        let mut figures = self.run(request, store)?;
-        figures.insert("warm_up_cycles".to_owned(), first["cycles"]);
-        Ok(figures)
+        self.run(&Request { duration: warm_up, ..*request }, store)?;
+        self.run(request, store)
     }
 
     /// Repeats a request until the rate has stopped rising and the JVM, if there is one, has stopped compiling.

@@ -134,10 +134,12 @@ impl Programs {
         let target = target_folder(&self.root);
         let mut cargo = clean_command("cargo");
         cargo.args(["build", "--release", "--target-dir"]).arg(&target).current_dir(tree.join(RUST_CLIENTS));
-        if program == Program::EarlierCommit {
-            cargo.arg("--no-default-features");
+        let mut built = output(&mut cargo);
+        if built.is_err() && program == Program::EarlierCommit {
+            eprintln!("==> building it again without the workloads that need the current API");
+            built = output(cargo.arg("--no-default-features"));
         }
-        output(&mut cargo)?;
+        built?;
         fs::create_dir_all(&self.folder).map_err(|error| format!("{}: {error}", self.folder.display()))?;
         copy(&target.join("release/clients"), &self.path(program))
     }

@@ -45,7 +45,7 @@ const GROUPS: [(&str, &str); 5] = [
     ("rate", "redis/rate-one redis/rate-many redis/rate-waiters postgres/rate-distant mysql/rate-distant"),
 ];
 
-/// Another lock library.
+/// Another library.
 struct Peer {
     label: &'static str,
     program: Program,
@@ -56,6 +56,9 @@ struct Peer {
 impl Peer {
     fn runs(&self, workload: Workload) -> bool {
         match workload {
+            Workload::RateOne | Workload::RateMany => self.library == "redis_rate",
+            // redis_rate is the only rate limiter, and runs nothing else. It can neither wait nor use a database.
+            _ if workload.is_rate_limit() || self.library == "redis_rate" => false,
             Workload::Distant(_) => matches!(self.library, "rslock" | "sqlx-10"),
             _ if self.library == "sqlx-10" => false,
             Workload::Contended => true,
@@ -69,7 +72,7 @@ impl Peer {
     }
 }
 
-const PEERS: [Peer; 13] = [
+const PEERS: [Peer; 14] = [
     Peer { label: "rslock", program: Program::Rust, library: "rslock", stores: &["redis", "redlock"] },
     Peer { label: "redsync", program: Program::Go, library: "redsync", stores: &["redis", "redlock"] },
     Peer { label: "bsm/redislock", program: Program::Go, library: "redislock", stores: &["redis"] },
@@ -81,6 +84,7 @@ const PEERS: [Peer; 13] = [
         library: "redisson-fair",
         stores: &["redis"],
     },
+    Peer { label: "redis_rate", program: Program::Go, library: "redis_rate", stores: &["redis"] },
     Peer { label: "redis-py", program: Program::Python, library: "redis-py", stores: &["redis"] },
     Peer {
         label: "etcd concurrency",
@@ -139,6 +143,12 @@ pub(super) enum Workload {
     RateWaiters,
     /// New names on a database that is `DATABASE_DISTANCE` away, at its capacity and then beyond it.
     RateDistant,
+}
+
+impl Workload {
+    fn is_rate_limit(self) -> bool {
+        matches!(self, Workload::RateOne | Workload::RateMany | Workload::RateWaiters | Workload::RateDistant)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -296,7 +306,11 @@ impl Row {
             | Workload::Reused(_)
             | Workload::Racing(_)
             | Workload::Contended
-            | Workload::ContendedKeys(_) => self.libraries(programs),
+            | Workload::ContendedKeys(_)
+            | Workload::RateOne
+            | Workload::RateMany
+            | Workload::RateWaiters
+            | Workload::RateDistant => self.libraries(programs),
             Workload::CurrentRuntime => vec![
                 Contender::new(TENURE_ON_CALLER, Runner::Worker(Program::RustCurrentThread, "tenure-caller")),
                 Contender::new("rslock", Runner::Worker(Program::RustCurrentThread, "rslock")),
@@ -312,23 +326,15 @@ impl Row {
                 Contender::new(TENURE, Runner::Worker(Program::PythonPackage, "tenure")),
                 Contender::new("redis-py", Runner::Worker(Program::PythonPackage, "redis-py")),
             ],
-            Workload::RateOne | Workload::RateMany => vec![
-                Contender::new(TENURE, Runner::Worker(Program::Rust, "tenure")),
-                Contender::new("redis_rate", Runner::Worker(Program::Go, "redis_rate")),
-            ],
-            // redis_rate can neither wait nor use a database.
-            Workload::RateWaiters | Workload::RateDistant => {
-                vec![Contender::new(TENURE, Runner::Worker(Program::Rust, "tenure"))]
-            }
         }
     }
 
     fn libraries(&self, programs: &Programs) -> Vec<Contender> {
         let worker = |label: &str, program, library| Contender::new(label, Runner::Worker(program, library));
-        let mut contenders = vec![
-            worker(TENURE, Program::Rust, "tenure"),
-            worker(TENURE_ON_CALLER, Program::Rust, "tenure-caller"),
-        ];
+        let mut contenders = vec![worker(TENURE, Program::Rust, "tenure")];
+        if !self.workload.is_rate_limit() {
+            contenders.push(worker(TENURE_ON_CALLER, Program::Rust, "tenure-caller"));
+        }
         if let Some(commit) = &programs.baseline {
             contenders.push(worker(&format!("{TENURE} at {commit}"), Program::EarlierCommit, "tenure"));
         }

@@ -12,6 +12,7 @@ mod check;
 mod command;
 mod compare;
 mod distance;
+mod failure;
 mod growth;
 mod instructions;
 mod options;

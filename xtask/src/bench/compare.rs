@@ -7,6 +7,7 @@ use tenure_measure::cpu;
 use super::build::{Program, Programs};
 use super::command;
 use super::distance::{DATABASE_DISTANCE, Proxy};
+use super::failure::Failure;
 use super::options::Options;
 use super::results::{Figures, Recorder};
 use super::rows::{CONTENDING_CLIENTS, Contender, DISTANT_RATE_TASKS, RATE_TASKS, Row, Runner, Workload};
@@ -75,7 +76,7 @@ struct Session<'a> {
 }
 
 impl<'a> Session<'a> {
-    fn start(name: &str, programs: &'a Programs, round: Duration) -> Result<Session<'a>, String> {
+    fn start(name: &str, programs: &'a Programs, round: Duration) -> Result<Session<'a>, Failure> {
         let store = Store::start_warm(programs, name, round / 2)?;
         Ok(Session { jvm: None, store, programs, round })
     }
@@ -86,7 +87,7 @@ impl<'a> Session<'a> {
         row: &Row,
         contender: &Contender,
         repetitions_left: &mut u32,
-    ) -> Result<Figures, String> {
+    ) -> Result<Figures, Failure> {
         loop {
             let started = Instant::now();
             let stolen_before = cpu::stolen_seconds();
@@ -101,7 +102,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    fn run(&mut self, row: &Row, runner: &Runner) -> Result<Figures, String> {
+    fn run(&mut self, row: &Row, runner: &Runner) -> Result<Figures, Failure> {
         let (_, tenure) = &self.programs.commands[0];
         match runner {
             Runner::Worker(Program::Java, library) => self.run_on_jvm(row, library),
@@ -121,22 +122,22 @@ impl<'a> Session<'a> {
                 }
             }
             Runner::Baseline => {
-                command::baseline(tenure, &self.store, self.request(row, "").count, self.round)
+                Ok(command::baseline(tenure, &self.store, self.request(row, "").count, self.round)?)
             }
-            Runner::Handoff(options) => command::handoff(tenure, &self.store, options),
-            Runner::Fence => command::fence(tenure, &self.store, self.round),
-            Runner::Flock => command::flock(&self.programs.folder, self.round),
-            Runner::Run(tenure) => command::run(tenure, &self.store, self.round),
-            Runner::Hold(tenure) => command::hold(tenure, &self.store, self.round),
+            Runner::Handoff(options) => Ok(command::handoff(tenure, &self.store, options)?),
+            Runner::Fence => Ok(command::fence(tenure, &self.store, self.round)?),
+            Runner::Flock => Ok(command::flock(&self.programs.folder, self.round)?),
+            Runner::Run(tenure) => Ok(command::run(tenure, &self.store, self.round)?),
+            Runner::Hold(tenure) => Ok(command::hold(tenure, &self.store, self.round)?),
         }
     }
 
     /// Each run has a new process, so that one unlucky placement of threads does not affect all runs.
-    fn run_process(&self, program: Program, url: &str, request: &Request) -> Result<Figures, String> {
+    fn run_process(&self, program: Program, url: &str, request: &Request) -> Result<Figures, Failure> {
         Worker::start(self.programs.command(program, url))?.run_warm(request, self.round / 8, &self.store)
     }
 
-    fn run_at_distance(&self, program: Program, request: &Request) -> Result<Figures, String> {
+    fn run_at_distance(&self, program: Program, request: &Request) -> Result<Figures, Failure> {
         let (delay, added) = Proxy::calibrate().map_err(|error| format!("the proxy: {error}"))?;
         let (_proxy, url) =
             Proxy::to_store(&self.store.url, delay).map_err(|error| format!("the proxy: {error}"))?;
@@ -146,7 +147,7 @@ impl<'a> Session<'a> {
     }
 
     /// Measures the capacity of a distant database, and then offers it a multiple of that.
-    fn run_and_overload(&self, program: Program, request: &Request) -> Result<Figures, String> {
+    fn run_and_overload(&self, program: Program, request: &Request) -> Result<Figures, Failure> {
         let (_proxy, url) = Proxy::to_store(&self.store.url, DATABASE_DISTANCE)
             .map_err(|error| format!("the proxy: {error}"))?;
         let mut figures = self.run_process(program, &url, request)?;
@@ -196,7 +197,7 @@ impl<'a> Session<'a> {
     }
 
     /// After a failure, the next run starts a new JVM.
-    fn run_on_jvm(&mut self, row: &Row, library: &'static str) -> Result<Figures, String> {
+    fn run_on_jvm(&mut self, row: &Row, library: &'static str) -> Result<Figures, Failure> {
         let request = self.request(row, library);
         let warm_up = Request { duration: self.round / 2, ..request };
         let mut jvm = match self.jvm.take() {

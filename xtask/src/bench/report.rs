@@ -5,6 +5,7 @@ use std::cmp::Ordering;
 use tenure_measure::format::number;
 use tenure_measure::plot::{self, Bar, BarChart};
 
+use super::failure::Failure;
 use super::results::{Results, median};
 use super::rows::{Row, TENURE, Workload};
 use super::table::{cell, section};
@@ -118,9 +119,13 @@ fn comparison(figure: &str, ratios: Vec<f64>) -> Option<String> {
 /// Returns the subject's name, with the reasons to distrust its figures.
 fn label(row: &str, subject: &str, results: &Results) -> String {
     let mut label = subject.to_owned();
-    let failed = results.errors(row).filter(|(failed, _)| *failed == subject).count();
-    if failed > 0 {
-        label.push_str(&format!(" (failed runs: {failed})"));
+    let failures = results.errors(row).filter(|(failed, _)| *failed == subject);
+    let (hung, failed): (Vec<_>, Vec<_>) =
+        failures.partition(|(_, failure)| matches!(failure, Failure::Hung(_)));
+    for (kind, runs) in [("hung", hung), ("failed", failed)] {
+        if !runs.is_empty() {
+            label.push_str(&format!(" ({kind} runs: {})", runs.len()));
+        }
     }
     if results.median(row, subject, "steady") == Some(0.0) {
         label.push_str(" (JVM not yet steady)");
@@ -172,13 +177,14 @@ mod tests {
         let lines = r#"{"setup":"a machine that gets faster"}
             {"row":"redis/1","subject":"x","figures":{"per_second":12}}
             {"row":"redis/1","subject":"y","figures":{"per_second":10}}
-            {"row":"redis/1","subject":"y","error":"hung"}
+            {"row":"redis/1","subject":"y","hung":"no reply"}
             {"row":"redis/1","subject":"x","figures":{"per_second":20}}
             {"row":"redis/1","subject":"x","figures":{"per_second":140}}
             {"row":"redis/1","subject":"y","figures":{"per_second":100}}"#;
         let row = Row { store: "redis", workload: Workload::Tasks(1) };
         let table = table(&row, &Results::parse(lines).unwrap());
         assert!(table.contains("1.30 (1.20 to 1.40), ahead"), "{table}");
+        assert!(table.contains("y (hung runs: 1)"), "{table}");
     }
 
     #[test]

@@ -12,7 +12,9 @@ use std::process::Command;
 use serde_json::{Value, json};
 use tenure_measure::format::number;
 
+use super::failure::Failure;
 use super::options::Options;
+use super::rows::is_peer;
 use super::store::file_system;
 
 pub(super) type Figures = BTreeMap<String, f64>;
@@ -48,7 +50,7 @@ impl Recorder {
         &mut self,
         row: &str,
         subject: &str,
-        outcome: &Result<Figures, String>,
+        outcome: &Result<Figures, Failure>,
     ) -> Result<(), String> {
         match outcome {
             Ok(figures) => {
@@ -56,9 +58,13 @@ impl Recorder {
                 eprintln!("{row}, {subject}{}", rate.unwrap_or_default());
                 self.append(&json!({ "row": row, "subject": subject, "figures": figures }))
             }
-            Err(error) => {
-                eprintln!("{row}, {subject}: FAILED: {error}");
-                self.append(&json!({ "row": row, "subject": subject, "error": error }))
+            Err(Failure::Hung(message)) => {
+                eprintln!("{row}, {subject}: HUNG: {message}");
+                self.append(&json!({ "row": row, "subject": subject, "hung": message }))
+            }
+            Err(Failure::Other(message)) => {
+                eprintln!("{row}, {subject}: FAILED: {message}");
+                self.append(&json!({ "row": row, "subject": subject, "error": message }))
             }
         }
     }
@@ -100,7 +106,7 @@ struct Run {
     subject: String,
     /// The index of its invocation's setup.
     invocation: usize,
-    outcome: Result<Figures, String>,
+    outcome: Result<Figures, Failure>,
 }
 
 /// The runs that count.
@@ -130,7 +136,8 @@ impl Results {
             let ((row, subject), invocation) = fields
                 .ok_or_else(|| format!("line {number} must have a row and a subject, and follow a setup"))?;
             runs.retain(|run| run.row != row || run.invocation == invocation);
-            let outcome = field("error").map_or_else(|| Ok(numbers(&line["figures"])), Err);
+            let failure = field("hung").map(Failure::Hung).or(field("error").map(Failure::Other));
+            let outcome = failure.map_or_else(|| Ok(numbers(&line["figures"])), Err);
             runs.push(Run { row, subject, invocation, outcome });
         }
         Ok(Results { setups, runs })
@@ -174,18 +181,21 @@ impl Results {
         median(self.values(row, subject, figure))
     }
 
-    pub(super) fn errors(&self, row: &str) -> impl Iterator<Item = (&str, &str)> {
+    /// Returns the subject and the cause of each run that has no figures.
+    pub(super) fn errors(&self, row: &str) -> impl Iterator<Item = (&str, &Failure)> {
         let runs = self.runs.iter().filter(move |run| run.row == row);
-        runs.filter_map(|run| Some((run.subject.as_str(), run.outcome.as_ref().err()?.as_str())))
+        runs.filter_map(|run| Some((run.subject.as_str(), run.outcome.as_ref().err()?)))
     }
 
-    /// Fails if a run of one of the rows has failed.
+    /// Fails if a run of one of the rows has failed. If a peer hangs, that is a result, which its table reports.
     pub(super) fn failures(&self, rows: impl Iterator<Item = String>) -> Result<(), String> {
         let mut lines = Vec::new();
         for row in rows {
-            lines.extend(
-                self.errors(&row).map(|(subject, error)| format!("a run failed: {row}, {subject}: {error}")),
-            );
+            for (subject, failure) in self.errors(&row) {
+                if !(matches!(failure, Failure::Hung(_)) && is_peer(subject)) {
+                    lines.push(format!("a run failed: {row}, {subject}: {failure}"));
+                }
+            }
         }
         if lines.is_empty() { Ok(()) } else { Err(lines.join("\n")) }
     }
@@ -202,13 +212,29 @@ mod tests {
             {"row":"b","subject":"x","figures":{"rate":7}}
             {"setup":"second"}
             {"row":"a","subject":"x","figures":{"rate":1}}
-            {"row":"a","subject":"x","error":"hung"}
+            {"row":"a","subject":"x","error":"crashed"}
             {"row":"a","subject":"x","figures":{"rate":3}}"#;
         let results = Results::parse(lines).unwrap();
         assert_eq!(results.median("a", "x", "rate"), Some(2.0));
         assert_eq!(results.median("b", "x", "rate"), Some(7.0));
         assert_eq!(results.median("c", "x", "rate"), None);
-        assert_eq!(results.failures(["a".to_owned()].into_iter()).unwrap_err(), "a run failed: a, x: hung");
+        assert_eq!(
+            results.failures(["a".to_owned()].into_iter()).unwrap_err(),
+            "a run failed: a, x: crashed"
+        );
         assert!(results.failures(["b".to_owned()].into_iter()).is_ok());
+    }
+
+    #[test]
+    fn only_a_peer_may_hang() {
+        let lines = r#"{"setup":"first"}
+            {"row":"peer hangs","subject":"rueidislock","hung":"no reply"}
+            {"row":"peer crashes","subject":"rueidislock","error":"crashed"}
+            {"row":"Tenure hangs","subject":"Tenure","hung":"no reply"}"#;
+        let results = Results::parse(lines).unwrap();
+        let passes = |row: &str| results.failures([row.to_owned()].into_iter()).is_ok();
+        assert!(passes("peer hangs"));
+        assert!(!passes("peer crashes"));
+        assert!(!passes("Tenure hangs"));
     }
 }

@@ -182,6 +182,10 @@ impl Contender {
     }
 }
 
+pub(super) fn is_peer(label: &str) -> bool {
+    PEERS.iter().any(|peer| peer.label == label)
+}
+
 /// Returns the named rows, or the default rows if there are no names.
 pub(super) fn select(names: &[String]) -> Result<Vec<Row>, String> {
     let names = if names.is_empty() { DEFAULT_ROWS.to_owned() } else { names.join(" ") };

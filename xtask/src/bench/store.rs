@@ -8,6 +8,7 @@ use std::time::Duration;
 use tenure_measure::cpu::Sample;
 
 use super::build::{Program, Programs};
+use super::failure::Failure;
 use super::results::Figures;
 use super::worker::{Request, Worker};
 use crate::process::{clean_command, output};
@@ -73,14 +74,14 @@ impl Store {
         Ok(store)
     }
 
-    pub(super) fn start_warm(programs: &Programs, name: &str, round: Duration) -> Result<Store, String> {
+    pub(super) fn start_warm(programs: &Programs, name: &str, round: Duration) -> Result<Store, Failure> {
         let store = Store::start(&programs.root, name)?;
         store.warm_up(programs, round)?;
         Ok(store)
     }
 
     /// Brings a new store into its steady state: a database gets its tables, and ZooKeeper's JVM gets time to compile.
-    fn warm_up(&self, programs: &Programs, round: Duration) -> Result<(), String> {
+    fn warm_up(&self, programs: &Programs, round: Duration) -> Result<(), Failure> {
         let mut worker = Worker::start(programs.command(Program::Rust, &self.url))?;
         let load = Request { library: "tenure", workload: "free", count: 64, duration: round };
         if self.is_sql() {

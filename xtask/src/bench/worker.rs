@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tenure_measure::cpu::Sample;
 
+use super::failure::Failure;
 use super::results::{Figures, numbers};
 use super::store::Store;
 
@@ -62,7 +63,7 @@ impl Worker {
     }
 
     /// Runs one round. Returns the program's figures, and the costs per cycle of the client and of the servers.
-    pub(super) fn run(&mut self, request: &Request, store: &Store) -> Result<Figures, String> {
+    pub(super) fn run(&mut self, request: &Request, store: &Store) -> Result<Figures, Failure> {
         // A meter that starts with the round would start late, because the round keeps all cores busy.
         let early_meter = (!request.needs_setup()).then(|| store.meter());
         let input = self.child.stdin.as_mut().expect("the input is piped");
@@ -86,7 +87,7 @@ impl Worker {
     }
 
     /// Runs one round, and counts the CPU time of the program's child processes as the client's too.
-    pub(super) fn run_with_children(&mut self, request: &Request, store: &Store) -> Result<Figures, String> {
+    pub(super) fn run_with_children(&mut self, request: &Request, store: &Store) -> Result<Figures, Failure> {
         let before = Sample::of_descendants(self.child.id());
         let mut figures = self.run(request, store)?;
         let of_children = Sample::of_descendants(self.child.id()).seconds_since(&before);
@@ -101,7 +102,7 @@ impl Worker {
         request: &Request,
         warm_up: Duration,
         store: &Store,
-    ) -> Result<Figures, String> {
+    ) -> Result<Figures, Failure> {
         self.run(&Request { duration: warm_up, ..*request }, store)?;
         self.run(request, store)
     }
@@ -113,7 +114,7 @@ impl Worker {
         request: &Request,
         store: &Store,
         max_rounds: u32,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, Failure> {
         let mut best_rate = 0.0;
         let mut steady_rounds = 0;
         for _ in 0..max_rounds {
@@ -131,10 +132,12 @@ impl Worker {
         Ok(false)
     }
 
-    fn next_line(&self, timeout: Duration) -> Result<String, String> {
+    fn next_line(&self, timeout: Duration) -> Result<String, Failure> {
         self.lines.recv_timeout(timeout).map_err(|error| match error {
-            RecvTimeoutError::Timeout => format!("the program did not reply within {timeout:?}"),
-            RecvTimeoutError::Disconnected => "the program ended without a reply".to_owned(),
+            RecvTimeoutError::Timeout => {
+                Failure::Hung(format!("the program did not reply within {timeout:?}"))
+            }
+            RecvTimeoutError::Disconnected => "the program ended without a reply".into(),
         })
     }
 }

@@ -16,9 +16,6 @@ use super::worker::{Request, Worker};
 
 /// The load under which a JVM compiles the fastest.
 const WARM_UP_TASKS: u32 = 64;
-/// The limits on the warm-up rounds of a new JVM, and of a warm JVM that begins another row.
-const MAX_FIRST_WARM_UP_ROUNDS: u32 = 50;
-const MAX_ROW_WARM_UP_ROUNDS: u32 = 10;
 /// A run is repeated if the host of a virtual machine stole more than this share of one core.
 const MAX_STOLEN_SHARE: f64 = 0.05;
 /// The limit on such repetitions in one invocation, which bounds its time.
@@ -205,7 +202,7 @@ impl<'a> Session<'a> {
             None => {
                 let mut worker = Worker::start(self.programs.command(Program::Java, &self.store.url))?;
                 let load = Request { workload: "free", count: WARM_UP_TASKS, ..warm_up };
-                worker.warm_until_steady(&load, &self.store, MAX_FIRST_WARM_UP_ROUNDS)?;
+                worker.warm_until_steady(&load, &self.store)?;
                 Jvm { worker, warmed: Vec::new() }
             }
         };
@@ -213,8 +210,7 @@ impl<'a> Session<'a> {
         let is_steady = match warmed {
             Some((_, _, is_steady)) => *is_steady,
             None => {
-                let is_steady =
-                    jvm.worker.warm_until_steady(&warm_up, &self.store, MAX_ROW_WARM_UP_ROUNDS)?;
+                let is_steady = jvm.worker.warm_until_steady(&warm_up, &self.store)?;
                 jvm.warmed.push((*row, library, is_steady));
                 is_steady
             }

@@ -20,7 +20,9 @@ const MAX_COMPILATION_SHARE: f64 = 0.05;
 /// A steady program exceeds its best earlier rate by at most this factor.
 const MAX_SPEEDUP: f64 = 1.05;
 /// This many consecutive rounds must be steady.
-const STEADY_ROUNDS: u32 = 2;
+const STEADY_ROUNDS: u32 = 5;
+/// This only stops a warm-up that never ends.
+const MAX_WARM_UP_ROUNDS: u32 = 300;
 
 #[derive(Clone, Copy)]
 pub(super) struct Request {
@@ -108,16 +110,11 @@ impl Worker {
     }
 
     /// Repeats a request until the rate has stopped rising and the JVM, if there is one, has stopped compiling.
-    /// Returns whether that happened within `max_rounds`.
-    pub(super) fn warm_until_steady(
-        &mut self,
-        request: &Request,
-        store: &Store,
-        max_rounds: u32,
-    ) -> Result<bool, Failure> {
+    /// Returns whether that happened within the limit.
+    pub(super) fn warm_until_steady(&mut self, request: &Request, store: &Store) -> Result<bool, Failure> {
         let mut best_rate = 0.0;
         let mut steady_rounds = 0;
-        for _ in 0..max_rounds {
+        for _ in 0..MAX_WARM_UP_ROUNDS {
             let figures = self.run(request, store)?;
             let rate = figures.get("per_second").copied().unwrap_or(0.0);
             let compiling = figures.get("compilation_ms").copied().unwrap_or(0.0) / 1e3;

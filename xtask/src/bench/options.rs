@@ -28,7 +28,7 @@ Rows:
   redis/distant       One task, with 0.5 ms added to every round trip
   postgres/distant    32 tasks at that distance, where advisory locks have a pool of ten
   STORE               1, 64 and 256 tasks, and contention
-  STORE/handoff       The latency of a handoff; `handoff` selects the stores of docs/benchmarks.md
+  STORE/handoff       The latency of a handoff; `handoff` selects all engines that have a queue
   STORE/fence         The cost of a fence on sqlite, postgres or mysql; `fence` selects all three
   command/run         The time of `tenure run`
   command/hold        The rate of `tenure hold --many`; `command` selects both rows
@@ -39,7 +39,7 @@ Rows:
   redis/rate-waiters  64 tasks that wait for a limit of 1,000 per second
   STORE/rate-distant  New rate limits on postgres or mysql, 10 ms away; `rate` selects the rows of all four kinds
 
-By default, peers measures throughput, contention, the command, and the handoff on Redis.
+By default, peers measures the rows of docs/benchmarks.md.
 A SERIES is STORE/AXIS, STORE or AXIS, where AXIS is tasks, permits, waiters, local-waiters or leases.
 The stores are redis, cluster, cluster-6, redlock, sqlite, postgres, postgres-session, mysql, etcd, etcd-3 and zookeeper.
 
@@ -49,7 +49,7 @@ Options of peers and growth:
   --report            Measure nothing, and make the tables and plots from the results file
   --results FILE      Append the raw results to FILE [default: target/bench/peers.jsonl or growth.jsonl]
   --plots DIR         Write the SVG plots into DIR [default: target/bench]
-  --round-ms N        Measure in rounds of N milliseconds [default: 5000 for peers, 500 for growth]
+  --round-ms N        Measure in rounds of N milliseconds [default: 2000 for peers, 500 for growth]
 
 Options of peers:
   --runs N            Report the median of N interleaved runs [default: 5]
@@ -98,7 +98,7 @@ impl Options {
             names: Vec::new(),
             results: work_folder(root).join(format!("{subcommand}.jsonl")),
             plots: work_folder(root),
-            round: Duration::from_millis(if is_peers { 5000 } else { 500 }),
+            round: Duration::from_millis(if is_peers { 2000 } else { 500 }),
             runs: if is_peers { 5 } else { 1 },
             counts: 1..=u32::MAX,
             commands: Vec::new(),

@@ -25,12 +25,12 @@ const MAX_TASKS_OF_ALL_PEERS: u32 = 256;
 /// The size of ShedLock's pool. With more tasks, it would have fewer connections than the advisory locks.
 const MAX_SHEDLOCK_TASKS: u32 = 32;
 
-/// The rows that are measured by default.
-const DEFAULT_ROWS: &str = "redis/1 redis/current-runtime redis/distant redis/64 redis/256 redis/1024 \
-    redis/contended redis/handoff cluster/64 redlock/1 redlock/64 redlock/contended etcd/1 etcd/64 etcd/contended \
-    etcd-3/256 etcd-3/1024 zookeeper/64 zookeeper/contended postgres/1 postgres/32 postgres/distant \
-    postgres/contended postgres/contended-64 postgres-session/32 mysql/32 mysql/contended sqlite/64 \
-    command/run command/hold";
+/// The rows that are measured by default, which are those of `docs/benchmarks.md`.
+const DEFAULT_ROWS: &str = "redis/1 redis/current-runtime redis/distant redis/64 redis/256 redis/contended \
+    redis/rate-one redis/rate-many python/threads-1 python/threads-16 python/tasks-64 \
+    redlock/1 redlock/64 redlock/contended etcd/1 etcd/64 etcd/contended etcd-3/256 zookeeper/64 zookeeper/contended \
+    postgres/1 postgres/32 postgres/distant postgres/contended postgres/rate-distant postgres/fence \
+    postgres-session/32 mysql/32 mysql/contended mysql/rate-distant mysql/fence sqlite/64 command/run command/hold";
 
 /// The names that stand for several rows.
 const GROUPS: [(&str, &str); 5] = [

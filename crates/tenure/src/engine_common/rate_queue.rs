@@ -126,7 +126,11 @@ impl<T> RateQueue<T> {
     where
         F: Future<Output = Result<T>>,
     {
-        self.run(request, |_| async { Ok(vec![call().await?]) }).await
+        if let Outcome::Done(result) = self.wait_for_turn(request).await? {
+            return result;
+        }
+        let _slot = Slot(self);
+        self.watch(call).await
     }
 
     /// Waits until a call has decided `request`. That may be `call`, which gets its requests sorted by name. It must
@@ -139,9 +143,7 @@ impl<T> RateQueue<T> {
     where
         F: Future<Output = Result<Vec<T>>>,
     {
-        if let Some(mut waiting) = self.enter(request)?
-            && let Outcome::Done(result) = (&mut waiting.outcome).await.map_err(|_| interrupted())?
-        {
+        if let Outcome::Done(result) = self.wait_for_turn(request).await? {
             return result;
         }
         let _slot = Slot(self);
@@ -149,7 +151,7 @@ impl<T> RateQueue<T> {
         let position = others.partition_point(|entry| entry.request.name < request.name);
         let mut requests: Vec<_> = others.iter().map(|entry| entry.request.clone()).collect();
         requests.insert(position, request.clone());
-        match self.watch(call(requests)).await {
+        match self.watch(|| call(requests)).await {
             Ok(mut values) => {
                 let own = values.remove(position);
                 for (entry, value) in others.into_iter().zip(values) {
@@ -163,6 +165,14 @@ impl<T> RateQueue<T> {
                 }
                 Err(error)
             }
+        }
+    }
+
+    /// After [`Outcome::Slot`], the caller must create a [`Slot`] before it awaits anything.
+    async fn wait_for_turn(&self, request: &RateRequest) -> Result<Outcome<T>> {
+        match self.enter(request)? {
+            Some(mut waiting) => (&mut waiting.outcome).await.map_err(|_| interrupted()),
+            None => Ok(Outcome::Slot),
         }
     }
 
@@ -203,15 +213,21 @@ impl<T> RateQueue<T> {
             takes += entry.request.takes.len();
             others.push(entry);
         }
-        state.pass_over_waiting();
         others.sort_by(|one, other| one.request.name.cmp(&other.request.name));
         others
     }
 
-    /// Runs a call, and fails the waiting requests if it reveals an outage.
-    async fn watch(&self, call: impl Future<Output = Result<Vec<T>>>) -> Result<Vec<T>> {
-        let sent = self.state.lock().replies.begin(self.background.now());
-        let result = call.await;
+    /// Runs a call, which passes over the waiting requests. It fails them if it reveals an outage.
+    async fn watch<F, R>(&self, call: impl FnOnce() -> F) -> Result<R>
+    where
+        F: Future<Output = Result<R>>,
+    {
+        let sent = {
+            let mut state = self.state.lock();
+            state.pass_over_waiting();
+            state.replies.begin(self.background.now())
+        };
+        let result = call().await;
         let mut state = self.state.lock();
         if let Some(error) = state.replies.finish(sent, &result, self.background.now()) {
             for entry in state.waiting.drain(..) {

@@ -145,7 +145,7 @@ impl Limit<'_> {
         let (ticket, changed) = self.submit(|queue| {
             let ticket = self.core.rate_limits.next_ticket.fetch_add(1, Ordering::Relaxed);
             queue.add_waiter(ticket, take, self.core.background.now(), deadline, sender)?;
-            Ok((ticket, queue.changed.clone()))
+            Ok((ticket, queue.changes()))
         })?;
         let mut waiting = Waiting { limit: self, ticket, receiver, reservation: None };
         let wait = async {

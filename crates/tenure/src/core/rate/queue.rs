@@ -47,8 +47,8 @@ struct Outage {
 
 pub(super) struct Queue {
     pub(super) wakeup: Arc<Notify>,
-    /// Wakes the waiters that are outlasting their deadlines.
-    pub(super) changed: Arc<Notify>,
+    /// Wakes the waiters that are outlasting their deadlines. It is created for the first waiter.
+    changed: Option<Arc<Notify>>,
     resets: Vec<oneshot::Sender<Result<()>>>,
     tries: VecDeque<Try>,
     /// The waiters that have no reservation.
@@ -79,7 +79,7 @@ impl Queue {
     pub(super) fn new(wakeup: Arc<Notify>, outage_wait: Duration) -> Queue {
         Queue {
             wakeup,
-            changed: Arc::default(),
+            changed: None,
             resets: Vec::new(),
             tries: VecDeque::new(),
             waiters: BTreeMap::new(),
@@ -90,6 +90,17 @@ impl Queue {
             lookahead: MIN_LOOKAHEAD,
             outage_wait,
             outage: None,
+        }
+    }
+
+    /// Returns the notifier that fires when the result of [`Queue::end_at_deadline`] may have changed.
+    pub(super) fn changes(&mut self) -> Arc<Notify> {
+        self.changed.get_or_insert_default().clone()
+    }
+
+    fn announce_change(&self) {
+        if let Some(changed) = &self.changed {
+            changed.notify_waiters();
         }
     }
 
@@ -241,14 +252,14 @@ impl Queue {
 
     pub(super) fn passed_over(&mut self) {
         self.batch.stage = Stage::PassedOver;
-        self.changed.notify_waiters();
+        self.announce_change();
     }
 
     /// Delivers the replies to the batch, of which there is one for each take.
     pub(super) fn complete(&mut self, replies: Vec<RateReply>, sent: Moment, now: Moment) {
         let batch = std::mem::take(&mut self.batch);
         self.outage = None;
-        self.changed.notify_waiters();
+        self.announce_change();
         // No take falls due before an earlier reservation, unless the limit was reset since.
         if let Some(first) = replies.first() {
             self.reserved_until = self.reserved_until.min(now + first.delay);
@@ -288,7 +299,7 @@ impl Queue {
     /// Delivers the failure of a batch to the callers that do not wait it out.
     pub(super) fn fail(&mut self, error: Error, sent: Moment, now: Moment, retry_at: Moment) {
         let mut batch = std::mem::take(&mut self.batch);
-        self.changed.notify_waiters();
+        self.announce_change();
         let keeps_waiters = error.is_unavailable() && !self.outage_wait.is_zero();
         if keeps_waiters && !batch.waiters.is_empty() {
             self.waiters.extend(batch.waiters.drain(..).filter(|(_, waiter)| !waiter.reply.is_closed()));

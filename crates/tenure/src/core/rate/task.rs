@@ -140,6 +140,10 @@ impl Callers for Task {
 /// If the runtime has shut down, this fails the callers, who would otherwise wait forever.
 impl Drop for Task {
     fn drop(&mut self) {
+        // The queue shares the notifier, so a task that has removed its queue needs no lock.
+        if Arc::strong_count(&self.wakeup) == 1 {
+            return;
+        }
         let mut queues = self.core.rate_limits.queues.lock();
         if queues.get(&self.id).is_some_and(|queue| Arc::ptr_eq(&queue.wakeup, &self.wakeup)) {
             queues.remove(&self.id);

@@ -85,6 +85,10 @@ impl<'a> Session<'a> {
         contender: &Contender,
         repetitions_left: &mut u32,
     ) -> Result<Figures, Failure> {
+        // A long warm-up would hide the time that is stolen from the run itself.
+        if let Runner::Worker(Program::Java, library) = contender.runner {
+            self.jvm = Some(self.warm_jvm(row, library)?.0);
+        }
         loop {
             let started = Instant::now();
             let stolen_before = cpu::stolen_seconds();
@@ -195,8 +199,16 @@ impl<'a> Session<'a> {
 
     /// After a failure, the next run starts a new JVM.
     fn run_on_jvm(&mut self, row: &Row, library: &'static str) -> Result<Figures, Failure> {
-        let request = self.request(row, library);
-        let warm_up = Request { duration: self.round / 2, ..request };
+        let (mut jvm, is_steady) = self.warm_jvm(row, library)?;
+        let mut figures = jvm.worker.run(&self.request(row, library), &self.store)?;
+        figures.insert("steady".to_owned(), f64::from(is_steady));
+        self.jvm = Some(jvm);
+        Ok(figures)
+    }
+
+    /// Takes or starts the JVM, and warms it up once for each row and library. Also returns whether it became steady.
+    fn warm_jvm(&mut self, row: &Row, library: &'static str) -> Result<(Jvm, bool), Failure> {
+        let warm_up = Request { duration: self.round / 2, ..self.request(row, library) };
         let mut jvm = match self.jvm.take() {
             Some(jvm) => jvm,
             None => {
@@ -215,9 +227,6 @@ impl<'a> Session<'a> {
                 is_steady
             }
         };
-        let mut figures = jvm.worker.run(&request, &self.store)?;
-        figures.insert("steady".to_owned(), f64::from(is_steady));
-        self.jvm = Some(jvm);
-        Ok(figures)
+        Ok((jvm, is_steady))
     }
 }

@@ -1,7 +1,7 @@
 """An mdBook preprocessor for the links that lead out of docs/.
 
-The pages link to files of the repository, so that they can be read there. The changelog and the design rules become
-chapters. A link to any other file leads to SOURCE_URL, or becomes text with the file's path if that is not set.
+The pages link to files of the repository, so that they can be read there. The changelog and the security policy
+become chapters. A link to any other file leads to SOURCE_URL, or becomes text with the file's path if that is not set.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 # The titles of the files outside docs/ that become chapters.
-PROJECT_PAGES = {"CHANGELOG.md": "Changelog", "DESIGN.md": "Design rules", "SECURITY.md": "Security"}
+PROJECT_PAGES = {"CHANGELOG.md": "Changelog", "SECURITY.md": "Security"}
 # A code block is matched first, so that nothing in it counts as a link.
 CODE_OR_LINK = re.compile(r"```.*?```|\[(?P<text>[^]\n]*)\]\((?P<path>[^):#]+)(?P<anchor>#[^)]*)?\)", re.DOTALL)
 
@@ -27,7 +27,8 @@ def place_in_book(file: str) -> str | None:
         return "index.md"
     if file in PROJECT_PAGES:
         return file.lower()
-    return file.removeprefix("docs/") if file.startswith("docs/") else None
+    is_in_book = file.startswith("docs/") and not file.startswith("docs/internals/")
+    return file.removeprefix("docs/") if is_in_book else None
 
 
 def rewrite(content: str, page: str) -> str:

@@ -84,10 +84,11 @@ fn has_absolute_path(line: &str, prefix: &str) -> bool {
     line.match_indices(prefix).any(|(start, _)| !line[..start].ends_with(continues_path))
 }
 
-/// mdBook silently omits a page that the table of contents does not list.
+/// mdBook silently omits a page that the table of contents does not list. Only the internals are not in the book.
 fn missing_in_sidebar(file: &str) -> Option<String> {
     const SUMMARY: &str = include_str!("../../docs/SUMMARY.md");
-    let page = file.strip_prefix("docs/").filter(|page| *page != "SUMMARY.md")?;
+    let page =
+        file.strip_prefix("docs/").filter(|page| *page != "SUMMARY.md" && !page.starts_with("internals/"))?;
     (!SUMMARY.contains(&format!("]({page})"))).then(|| format!("docs/SUMMARY.md must list {page}"))
 }
 
@@ -128,6 +129,7 @@ mod tests {
     fn a_page_that_the_sidebar_lacks_is_reported() {
         assert!(missing_in_sidebar("docs/guides/new.md").is_some());
         assert!(missing_in_sidebar("docs/guides/rust.md").is_none());
+        assert!(missing_in_sidebar("docs/internals/new.md").is_none());
     }
 
     #[test]

@@ -5,7 +5,7 @@ use crate::releases;
 
 /// The released tests that cannot pass, each with its commit.
 const EXEMPT: [(&str, &str); 4] = [
-    // This test expects `TimedOut` from a store that does not reply. released/README.md describes the correction.
+    // This test expects `TimedOut` from a store that does not reply. The changelog describes the correction.
     ("7c6409b", "policy::who_waits_gives_up_at_the_limit_and_not_before"),
     // This test compares a whole message whose wording has changed. Its later versions check the same delays.
     ("7c6409b", "retry::tries_and_pauses_are_as_said"),

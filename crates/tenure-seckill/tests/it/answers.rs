@@ -267,7 +267,7 @@ fn signatures_made_as_the_manual_shows_are_accepted() {
     let secrets = [("SECKILL_SECRET", "hush\n"), ("SECKILL_ADMIN_TOKEN", "boss\n")];
     let served = Served::ready(serve(&database.url(), "memory").envs(secrets));
     served.open(5);
-    let manual = include_str!("../../../../docs/flash-sale/api.md");
+    let manual = include_str!("../../docs/api.md");
     for (fence, program) in [("```sh\nmessage=", "bash"), ("```python\n", "python3")] {
         let begin = manual.find(fence).unwrap() + fence.find('\n').unwrap() + 1;
         let lines = manual[begin..].split("```").next().unwrap();

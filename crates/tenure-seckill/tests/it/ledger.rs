@@ -7,7 +7,7 @@ use sqlx::{AnyConnection, Connection, Row};
 use crate::support::Database;
 use crate::support::served::{FAR_FUTURE, Served, new_sale};
 
-const MANUAL: &str = include_str!("../../../../docs/flash-sale/operations.md");
+const MANUAL: &str = include_str!("../../docs/operations.md");
 
 fn change_the_stock_in_every_way(node: &Served) {
     let send = |method: &str, path: &str, headers: &[&str], body: &str| {

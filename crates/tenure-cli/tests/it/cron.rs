@@ -242,7 +242,7 @@ fn as_process_1_it_reaps_orphans_and_stops_on_sigterm() {
 #[test]
 fn the_crontab_of_the_manual_is_valid() {
     let setup = Setup::new();
-    let page = include_str!("../../../../docs/guides/cron.md");
+    let page = include_str!("../../../../docs/guides/scheduled-jobs.md");
     setup.write("crontab", page.split("```crontab\n").nth(1).unwrap().split("```").next().unwrap());
     cron(&setup, &["--check"]).exits(0).is_silent();
 }
@@ -357,8 +357,10 @@ fn the_heartbeat_of_the_manual_reports_a_failure_and_its_end() {
 
     let setup = Setup::new();
     let service = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let page = include_str!("../../../../docs/guides/cron.md");
-    let recipe = page.split("```crontab\n").nth(2).unwrap().split("```").next().unwrap();
+    let page = include_str!("../../../../docs/guides/scheduled-jobs.md");
+    let recipe =
+        page.split("```crontab\n").find(|block| block.starts_with("# tenure: shop/heartbeat")).unwrap();
+    let recipe = recipe.split("```").next().unwrap();
     let recipe = recipe.replace("https://hc-ping.com", &format!("http://{}", service.local_addr().unwrap()));
     assert!(!recipe.contains("https:"));
     setup.write("crontab", recipe + &due("shop/backup", "test -e fixed"));

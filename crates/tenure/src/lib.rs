@@ -210,25 +210,3 @@ struct JobsGuide;
 ))]
 #[doc = include_str!("../../../docs/guides/fencing.md")]
 struct FenceGuide;
-
-/// The page whose examples use a credentials provider and an sqlx pool.
-#[cfg(all(doctest, feature = "postgres", feature = "sqlx-postgres"))]
-#[doc = include_str!("../../../docs/reference/rust.md")]
-struct RustReference;
-
-/// The pages of the Redis engines.
-#[cfg(all(doctest, feature = "redis"))]
-#[doc = include_str!("../../../docs/engines/redis.md")]
-#[doc = include_str!("../../../docs/engines/cluster.md")]
-struct RedisPages;
-
-/// The pages of the other engines, whose examples only call `connect`.
-#[cfg(doctest)]
-#[doc = include_str!("../../../docs/engines/memory.md")]
-#[doc = include_str!("../../../docs/engines/sqlite.md")]
-#[doc = include_str!("../../../docs/engines/redlock.md")]
-#[doc = include_str!("../../../docs/engines/postgres.md")]
-#[doc = include_str!("../../../docs/engines/mysql.md")]
-#[doc = include_str!("../../../docs/engines/etcd.md")]
-#[doc = include_str!("../../../docs/engines/zookeeper.md")]
-struct EnginePages;

@@ -36,7 +36,7 @@ const CAPABILITIES_INTRODUCTION: &str = "\
 This page shows what each engine supports, and under which conditions its guarantees hold. `tenure engines` prints the
 same data, and Rust programs get it from `tenure::engine::known()`. [Safety](../concepts/safety.md) explains the
 guarantees, and [Choosing an engine](../start/choosing-an-engine.md) helps with the decision. The engines
-`kubernetes` and `s3` are [optional features](features.md#the-command), so a build may lack them.
+`kubernetes` and `s3` are [optional features](platforms.md#the-command), so a build may lack them.
 ";
 
 #[test]
@@ -65,11 +65,19 @@ fn every_engine_has_a_page_with_the_same_sections() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let read = |file: &str| std::fs::read_to_string(root.join(file)).expect(file);
     for known in all_engines() {
-        let file = format!("docs/engines/{}.md", known.promises.engine.trim_end_matches("-session"));
+        let store = match known.promises.engine {
+            "cluster" => "redis",
+            "memory" => "sqlite",
+            "postgres-session" => "postgres",
+            engine => engine,
+        };
+        let file = format!("docs/engines/{store}.md");
         assert!(read("README.md").contains(&file), "the README must link to {file}");
         let page = read(&file);
         let headings: Vec<_> = page.lines().filter_map(|line| line.strip_prefix("## ")).collect();
-        assert_eq!(headings, ["Example", "Requirements", "Guarantees", "Options", "Failure modes"], "{file}");
+        // An engine that shares a page follows in a section of its own.
+        let common = ["Example", "Requirements", "Guarantees", "Options", "Failure modes"];
+        assert!(headings.starts_with(&common), "{file}: {headings:?}");
     }
 }
 

@@ -157,7 +157,8 @@ async fn keys_of_every_kind_are_held_at_their_nodes() {
 /// A user with the documented permissions can use every feature.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_documented_permissions_are_sufficient() {
-    let page = include_str!("../../../../docs/engines/cluster.md");
+    let page = include_str!("../../../../docs/engines/redis.md");
+    let (_, page) = page.split_once("## Redis Cluster").expect("the section");
     let (_, rights) = page.split_once(" on >password ").expect("the rights");
     let rights =
         rights.split_once("```").expect("their end").0.split_whitespace().collect::<Vec<_>>().join(" ");

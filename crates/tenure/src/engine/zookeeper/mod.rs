@@ -71,8 +71,8 @@ pub(crate) fn guarantees() -> Guarantees {
         notes: true,
         ends: Ends::Term,
         token: "no backup is restored that is older than the last grant; after a total data loss, the server's \
-                clock is correct, and there was less than one leader election per 72 minutes before; all clients \
-                of a lock have the same path in their URL",
+                clock is correct, and the lost ensemble averaged fewer than one election per 72 minutes; all \
+                clients of a lock have the same path in their URL",
         exclusion: "an ensemble that loses committed data (disks that lose synced writes, a crash while \
                     forceSync is off, a backup that is restored); lock entries that are deleted manually; a \
                     maxSessionTimeout that is lowered below the TTL of a running client; a kazoo client \

@@ -2,7 +2,7 @@
 //!
 //! Each lock is stored on the node that has its hash slot, in the same way as on a single server. The client follows
 //! slot migrations and failovers. Most programs pass a `redis+cluster://` URL to [`connect`](crate::connect). Use
-//! [`Options`] for settings that a URL cannot express. The manual's page `docs/engines/cluster.md` describes
+//! [`Options`] for settings that a URL cannot express. The manual's page `docs/engines/redis.md` describes
 //! requirements, guarantees and failure modes.
 
 mod migration;

@@ -25,11 +25,13 @@ async fn require_an_absent_standby(server: &PostgresServer) {
     server.spoil();
     server.sql("alter system set synchronous_standby_names = 'absent'");
     server.sql("select pg_reload_conf()");
+    let is_applied = async || server.value("show synchronous_standby_names").as_deref() == Some("absent");
+    until("the setting applies", HANG, is_applied).await;
+    // The postmaster accepts a connection only after it has told all its processes to reload.
+    PgConnection::connect(&server.url()).await.unwrap().close().await.unwrap();
     // The checkpointer applies the setting for all sessions, and reads it before it takes the second request.
     server.sql("checkpoint");
     server.sql("checkpoint");
-    let is_applied = async || server.value("show synchronous_standby_names").as_deref() == Some("absent");
-    until("the setting applies", HANG, is_applied).await;
 }
 
 /// Connects with a short timeout, so that many calls are abandoned in a few seconds.

@@ -217,7 +217,7 @@ impl<T> RateQueue<T> {
         others
     }
 
-    /// Runs a call, which passes over the waiting requests. It fails them if it reveals an outage.
+    /// Runs a call ahead of the waiting requests. If its result shows that the store is unavailable, they fail too.
     async fn watch<F, R>(&self, call: impl FnOnce() -> F) -> Result<R>
     where
         F: Future<Output = Result<R>>,

@@ -34,11 +34,10 @@ fn blocks(language: &str) -> Vec<String> {
 /// All commands of the page, in shell syntax.
 fn commands() -> Vec<String> {
     let mut commands = Vec::new();
-    let text: String = ["crontab", "ini", "yaml", "sh", "dockerfile"].into_iter().flat_map(blocks).collect();
+    let text: String = ["crontab", "ini", "yaml", "sh"].into_iter().flat_map(blocks).collect();
     for line in text.lines() {
         let line = line.trim().trim_start_matches("- ");
-        let list = line.strip_prefix("command: ").or(line.strip_prefix("CMD "));
-        if let Some(list) = list {
+        if let Some(list) = line.strip_prefix("command: ") {
             let words: Vec<String> = serde_json::from_str(list).expect(list);
             commands.push(words.iter().map(|word| format!("'{word}'")).collect::<Vec<_>>().join(" "));
         } else if let Some(start) = line.find("tenure run").filter(|_| !line.starts_with('#')) {

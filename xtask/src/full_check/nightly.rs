@@ -65,7 +65,12 @@ fn faults(workspace: &Workspace) -> Vec<Group<'_>> {
 }
 
 fn load(workspace: &Workspace) -> Vec<Group<'_>> {
-    vec![Group::new(2, shuffled(workspace.tests(Kind::Load)))]
+    // The simulator's workload has a request timeout of 250 ms in real time, and a timeout without a fault fails it. It
+    // runs alone, because other tests of this stage saturate the machine.
+    let runs_alone = |name: &str| name.starts_with("load::sim::");
+    let alone = workspace.tests(Kind::Load).filter_map(|tests| tests.only(runs_alone));
+    let others = workspace.tests(Kind::Load).filter_map(|tests| tests.only(|name| !runs_alone(name)));
+    vec![Group::new(1, shuffled(alone)), Group::new(2, shuffled(others))]
 }
 
 fn search(workspace: &Workspace) -> Vec<Group<'_>> {

@@ -50,7 +50,9 @@ fn releases<'a>(evidence: &'a Evidence<'_>, result: Released) -> impl Iterator<I
 pub(super) fn false_was_lost(evidence: &Evidence<'_>) -> Option<Violation> {
     let notice = (evidence.plan.setup.longest_term() / 100 + Duration::from_millis(7)).min(LONGEST_NOTICE);
     releases(evidence, Released::WasLost).find_map(|Release { lease, sent, is_repeated, ended }| {
-        let asked = evidence.history.events()[lease.asked_at].at;
+        // A conversion and a local handoff inherit the date of their grant, so the owner's first attempt counts.
+        let leases_of_owner = evidence.leases.iter().filter(|other| other.owner == lease.owner);
+        let asked = evidence.history.events()[leases_of_owner.map(|other| other.asked_at).min()?].at;
         // A client that finds another server cannot know that no data was lost. If it notices the change late, a
         // repeated release cannot tell whether the change preceded the grant either.
         let is_noticed_late = is_repeated

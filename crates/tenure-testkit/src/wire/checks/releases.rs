@@ -50,16 +50,17 @@ fn releases<'a>(evidence: &'a Evidence<'_>, result: Released) -> impl Iterator<I
 pub(super) fn false_was_lost(evidence: &Evidence<'_>) -> Option<Violation> {
     let notice = (evidence.plan.setup.longest_term() / 100 + Duration::from_millis(7)).min(LONGEST_NOTICE);
     releases(evidence, Released::WasLost).find_map(|Release { lease, sent, is_repeated, ended }| {
-        // A conversion and a local handoff inherit the date of their grant, so the owner's first attempt counts.
+        let asked = evidence.history.events()[lease.asked_at].at;
+        // A conversion and a local handoff inherit the date of their grant, by which a repeated release is decided.
         let leases_of_owner = evidence.leases.iter().filter(|other| other.owner == lease.owner);
-        let asked = evidence.history.events()[leases_of_owner.map(|other| other.asked_at).min()?].at;
+        let first_asked = evidence.history.events()[leases_of_owner.map(|other| other.asked_at).min()?].at;
         // A client that finds another server cannot know that no data was lost. If it notices the change late, a
         // repeated release cannot tell whether the change preceded the grant either.
         let is_noticed_late = is_repeated
             && evidence
                 .noticed_server_changes
                 .iter()
-                .any(|(client, at)| *client == lease.client && (asked..=ended).contains(at));
+                .any(|(client, at)| *client == lease.client && (first_asked..=ended).contains(at));
         let has_server_changed =
             evidence.ledger.server_changes.iter().any(|at| *at <= ended && (is_noticed_late || asked <= *at));
         let is_false = evidence.lease_ends.get(&lease.id) == Some(&LeaseEnd::Held)

@@ -75,9 +75,14 @@ fn every_engine_has_a_page_with_the_same_sections() {
         assert!(read("README.md").contains(&file), "the README must link to {file}");
         let page = read(&file);
         let headings: Vec<_> = page.lines().filter_map(|line| line.strip_prefix("## ")).collect();
-        // An engine that shares a page follows in a section of its own.
-        let common = ["Example", "Requirements", "Guarantees", "Options", "Failure modes"];
-        assert!(headings.starts_with(&common), "{file}: {headings:?}");
+        let mut expected = vec!["Example", "Requirements", "Guarantees", "Options", "Failure modes"];
+        // An engine that shares a page follows in a dedicated section.
+        match store {
+            "redis" => expected.push("Redis Cluster"),
+            "sqlite" => expected.push("The memory engine"),
+            _ => {}
+        }
+        assert_eq!(headings, expected, "{file}");
     }
 }
 

@@ -166,7 +166,11 @@ async fn names_stay_text<D: Driver>() {
     let mut driver = D::open(&db.url).await;
     match D::DB::DIALECT {
         Dialect::Postgres => driver.run("set standard_conforming_strings = off").await,
-        Dialect::MySql => driver.run("set names latin1, sql_mode = 'EMPTY_STRING_IS_NULL,ANSI_QUOTES'").await,
+        Dialect::MySql => {
+            // Only MariaDB has the second mode, and only MariaDB executes this kind of comment.
+            let modes = "concat('ANSI_QUOTES' /*M! , ',EMPTY_STRING_IS_NULL' */)";
+            driver.run(&format!("set names latin1, sql_mode = {modes}")).await;
+        }
         _ => {}
     }
     let longest = "ß".repeat(512);

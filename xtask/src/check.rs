@@ -14,7 +14,7 @@ By default, run the checks of CI:
   clippy        Lint the code and its tests, with the features of the quick tests
   tidy          Check links, layers, comment widths and the other rules that clippy does not cover
   dependencies  Check the Rust version that the dependencies require, and their number
-  minimal       Lint the README's builds: the command without features, the examples, and the library for Redis
+  minimal       Lint the command without features, the examples, and the library for only Redis or Kubernetes
   format        Check the formatting of the Rust code
   python        Lint and type-check the Python code
   node          Lint the Node example and the buyer's page
@@ -131,15 +131,16 @@ fn lint_determinism(root: &Path) -> Step {
     lint.args(&DENY_WARNINGS).env("CLIPPY_CONF_DIR", &root.join("xtask/determinism").to_string_lossy())
 }
 
-/// Lints what the README tells users to build. The lint of the workspace cannot, because it enables all features.
-fn lint_minimal_builds(root: &Path) -> [Step; 3] {
+/// Lints what the README tells users to build, and the library as `tenure-kubernetes` uses it. The lint of the
+/// workspace cannot, because it enables all features.
+fn lint_minimal_builds(root: &Path) -> [Step; 4] {
     let command =
         Step::cargo(&["clippy", "--package=tenure-cli", "--locked", "--no-default-features", "--no-deps"]);
     let examples =
         Step::cargo(&["clippy", "--package=tenure-examples", "--locked", "--features=sql", "--no-deps"]);
     // Cargo locks its target folder, and CI runs this check alongside the build of the tests.
     let folder = root.join("target/minimal");
-    [command.args(&DENY_WARNINGS), examples.args(&DENY_WARNINGS), lint_library("redis")]
+    [command.args(&DENY_WARNINGS), examples.args(&DENY_WARNINGS), lint_library("redis"), lint_library("cas")]
         .map(|step| step.env("CARGO_TARGET_DIR", &folder.to_string_lossy()))
 }
 

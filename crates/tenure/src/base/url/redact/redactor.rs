@@ -170,7 +170,7 @@ impl Redactor {
     }
 
     /// Whether a file or host that the URL names may not be printed.
-    #[cfg(feature = "_tls")]
+    #[cfg(any(feature = "_tls", feature = "cas"))]
     pub(crate) fn hides(&self, part: &str) -> bool {
         self.bare.iter().any(|hidden| hidden == part)
     }

@@ -3,6 +3,9 @@
 //! A renewal in flight must therefore not undo a release, a released owner must not acquire again, and an undo must
 //! take effect. The exception is an acquire request with an unknown outcome, which may arrive after its undo. In that
 //! case, only a release that was sent after the request's timeout counts.
+//!
+//! Another client cannot order its forced release after the owner's first acquire request, which may have several
+//! steps. Such a release counts only if it was sent after the reply to that request.
 
 use std::collections::HashMap;
 
@@ -20,6 +23,8 @@ pub fn check(history: &History, expectations: &Expectations) -> Result<(), Viola
     // When each owner's final release was confirmed.
     let mut released: HashMap<Owner, Moment> = HashMap::new();
     let mut outstanding: HashMap<Owner, usize> = HashMap::new();
+    // Which client received the first reply for each owner, and when.
+    let mut first_replies: HashMap<Owner, (u32, Moment)> = HashMap::new();
     for (at, event) in history.events().iter().enumerate() {
         match &event.what {
             What::ClaimBegins { owner, .. } => *outstanding.entry(*owner).or_default() += 1,
@@ -30,12 +35,16 @@ pub fn check(history: &History, expectations: &Expectations) -> Result<(), Viola
                 count_reply(&mut outstanding, owner);
             }
             What::Granted { owner } | What::Queued { owner, .. } | What::Gone { owner } => {
+                first_replies.entry(*owner).or_insert((event.client, event.at));
                 count_reply(&mut outstanding, owner);
             }
             What::Given { owner, sent, .. } => {
                 let overtaken = may_arrive_until.get(owner).is_some_and(|until| sent < until)
                     || outstanding.get(owner).is_some_and(|count| *count > 0);
-                if !overtaken {
+                let is_forced_early = first_replies
+                    .get(owner)
+                    .is_some_and(|(client, replied)| *client != event.client && sent < replied);
+                if !overtaken && !is_forced_early {
                     released.entry(*owner).or_insert(event.at);
                 }
             }

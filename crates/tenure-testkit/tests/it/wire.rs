@@ -26,9 +26,10 @@ fn redis_is_sound() {
 fn cluster_is_sound() {
     // In seed 41, a failover interrupts an acquire request that has already queued its owner. In seed 47, another
     // client releases such an owner by force. In seed 93, a failover replaces a lock with an expired queue entry.
-    // In seed 23,363,884, a failover undoes a forced release before the holder has noticed it. In the last seed, a lock
-    // that was requested before a failover is converted after it, and the reply to its release is lost.
-    is_sound(Deployment::Cluster, (1..=12).chain([41, 47, 93, 23_363_884, 179_403_963]));
+    // In seed 23,363,884, a failover undoes a forced release before the holder has noticed it. In seed 179,403,963, a
+    // lock that was requested before a failover is converted after it, and the reply to its release is lost. In the
+    // last seed, a forced release arrives between two steps of an acquire request, and its reply is late.
+    is_sound(Deployment::Cluster, (1..=12).chain([41, 47, 93, 23_363_884, 179_403_963, 754_074_998]));
 }
 
 #[test]

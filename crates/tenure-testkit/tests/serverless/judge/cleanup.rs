@@ -34,6 +34,18 @@ fn an_unanswered_acquire_may_outlive_only_an_undo_before_its_timeout() {
 }
 
 #[test]
+fn an_answered_acquire_may_outlive_only_a_forced_release_before_its_first_reply() {
+    let may_reappear = |releasing_client, sent| {
+        let mut script = Script::new();
+        script.requests(0, 1, Mode::Exclusive, 0).queued(0, 1, 0, 20).granted(0, 1, 40);
+        passes_with_holder(script.left(releasing_client, 1, sent, 50), 60, 1)
+    };
+    assert!(may_reappear(1, 10));
+    assert!(!may_reappear(1, 30), "the forced release followed the first reply");
+    assert!(!may_reappear(0, 10), "a client must order its own release after its request");
+}
+
+#[test]
 fn the_store_must_be_empty_after_a_run() {
     let end = |holders, waiters, listeners| {
         Script::new().event(0, 9, What::End { holders, waiters, listeners }).passes(nothing_left::check)

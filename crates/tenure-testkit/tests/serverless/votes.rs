@@ -63,6 +63,11 @@ fn a_released_bid_arrives_after_a_quarantine_was_shortened() {
 }
 
 #[test]
+fn a_released_bid_arrives_after_a_server_with_a_slow_clock_was_flushed() {
+    assert_sound(&[803_344_458]);
+}
+
+#[test]
 fn all_servers_lose_a_ballot_that_is_ahead_of_their_clocks() {
     assert_sound(&[881_001_033, 881_001_358]);
 }

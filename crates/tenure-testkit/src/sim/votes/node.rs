@@ -3,7 +3,7 @@
 //! A server is down, quarantined or voting. It is quarantined after it may have lost data, until the locks
 //! that it granted earlier have expired. Times are microseconds on the server's own clock.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::MutexGuard;
 use std::time::Duration;
@@ -65,8 +65,9 @@ pub(super) struct State {
     ballot_floor: u64,
     /// The server does not vote before this time.
     quarantine_end: u64,
-    /// The owners whose final release this server has executed. None of them may be granted a lock again.
-    pub(super) released: BTreeSet<Owner>,
+    /// The owners whose final release this server has executed, each with its key and last ballot. None of them may
+    /// be granted a lock again.
+    pub(super) released: BTreeMap<Owner, (Key, u64)>,
 }
 
 #[derive(Clone, Default)]
@@ -107,7 +108,7 @@ impl Node {
             mark: Some(0),
             ballot_floor: 0,
             quarantine_end: 0,
-            released: BTreeSet::new(),
+            released: BTreeMap::new(),
         }))
     }
 
@@ -175,7 +176,17 @@ impl State {
             Crash::Replaced => self.reset_uptime(Duration::from_secs(3600)),
             _ => self.reset_uptime(Duration::ZERO),
         }
+        self.forget_lost_releases();
         self.down = false;
+    }
+
+    /// Forgets the releases whose record was lost, unless the new floor covers their ballot. The protocol lets such a
+    /// server accept the delayed bid, which grants no lease.
+    fn forget_lost_releases(&mut self) {
+        let floor = self.after(AHEAD);
+        let mut released = std::mem::take(&mut self.released);
+        released.retain(|_, (key, ballot)| *ballot <= self.recorded_ballot(key).max(floor));
+        self.released = released;
     }
 
     /// The lock of a key, unless it has expired.
@@ -271,7 +282,7 @@ impl State {
             self.data.locks.remove(&held.key);
         }
         if held.ballot.is_none() {
-            self.released.insert(held.owner);
+            self.released.insert(held.owner, (held.key.clone(), last));
         }
         let max_lead = if held.ballot.is_some() { AHEAD } else { AHEAD * 2 };
         if self.has_mistake(Wrong::ReleaseForgets) {

@@ -32,7 +32,7 @@ impl Store for Servers {
         for (node, owner) in self.nodes.iter().zip(&all) {
             let Some(owner) = *owner else { continue };
             let votes = all.iter().flatten().filter(|other| **other == owner).count();
-            if (votes > self.nodes.len() / 2 || node.state().released.contains(&owner))
+            if (votes > self.nodes.len() / 2 || node.state().released.contains_key(&owner))
                 && !holders.contains(&owner)
             {
                 holders.push(owner);

@@ -23,6 +23,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 const EXTENDED_SHARE: f64 = 0.1;
 /// The maximum time for which a worker holds a lease.
 const MAX_WORK_TIME: Duration = Duration::from_millis(6);
+/// How often a holder looks for a renewal to record. It is a tenth of the shortest TTL.
+const RENEWAL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The resource that a lock protects.
 #[derive(Clone, Debug)]
@@ -184,7 +186,7 @@ impl Worker {
             }
         };
         {
-            let mut work = std::pin::pin!(work);
+            let mut work = std::pin::pin!(self.record_renewals_during(key, id, &lease, work));
             tokio::select! {
                 biased;
                 _ = lease.lost() => {
@@ -199,6 +201,30 @@ impl Worker {
         let answer = lease.release().await.ok();
         self.record(key, What::ReleaseEnds { lease: id, answer });
         Ok(())
+    }
+
+    /// Runs `work`, and records the validity of the lease as it grows. Otherwise a worker that is killed after a
+    /// renewal would seem to have missed the loss of its lease.
+    async fn record_renewals_during<T>(
+        &self,
+        key: &Key,
+        id: LeaseId,
+        lease: &Lease,
+        work: impl Future<Output = T>,
+    ) -> T {
+        let mut work = std::pin::pin!(work);
+        // A renewal may already have followed the recorded grant.
+        let mut recorded = None;
+        loop {
+            if let Ok(output) = tokio::time::timeout(RENEWAL_POLL_INTERVAL, &mut work).await {
+                return output;
+            }
+            let valid_until = lease.valid_until();
+            if recorded.is_none_or(|recorded| valid_until > recorded) {
+                self.record(key, What::Stated { lease: id, valid_until });
+                recorded = Some(valid_until);
+            }
+        }
     }
 
     fn record_grant(&self, key: &Key, attempt: Attempt, lease: &Lease) -> LeaseId {

@@ -65,7 +65,8 @@ impl Worker {
 
     async fn run(&self, key: &Key, attempt: Attempt, run: Run) {
         let lease = self.record_grant(key, attempt, run.lease());
-        let is_lost = run.run(tokio::time::sleep(share_of(TICK, 0.0, 0.6))).await.is_err();
+        let work = run.run(tokio::time::sleep(share_of(TICK, 0.0, 0.6)));
+        let is_lost = self.record_renewals_during(key, lease, run.lease(), work).await.is_err();
         if is_lost {
             self.record(key, What::ToldLost { lease });
         }

@@ -7,6 +7,7 @@ mod cleanup;
 mod exclusion;
 mod fencing;
 mod fifo;
+mod killed_workers;
 mod late_holders;
 mod linearizability;
 mod liveness;

@@ -89,6 +89,7 @@ fn waiting_events_name_the_holder() {
     let setup = Setup::new();
     // Redlock has no queue.
     for url in urls(&setup).into_iter().filter(|url| !url.starts_with("redlock:")) {
+        eprintln!("testing {url}");
         let mut first = Piped::hold(&url, &["k"]);
         let token = first.event("granted")["token"].clone();
         let mut second = Piped::hold(&url, &["k"]);

@@ -74,6 +74,7 @@ impl Piped {
             if event["event"] == name {
                 return event;
             }
+            eprintln!("skipped while waiting for {name}: {event}");
         }
     }
 

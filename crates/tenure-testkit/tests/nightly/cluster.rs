@@ -7,7 +7,7 @@ use tenure::engine::redis::cluster::Cluster;
 use tenure::{Background, ErrorKind, Lease, Released, Retry, Tenure};
 use tenure_testkit::harness::{Harness as _, RedisHarness};
 use tenure_testkit::patience::until;
-use tenure_testkit::proxy::{Opaque, Proxy, through};
+use tenure_testkit::proxy::{Direction, Opaque, Proxy, Verdict, through};
 use tenure_testkit::raw::Value;
 use tenure_testkit::server::{Member, NODE_TIMEOUT, RedisCluster, RedisOptions, RedisServer};
 
@@ -32,6 +32,14 @@ pub(crate) fn cluster() -> RedisCluster {
 
 async fn two_clients(cluster: &RedisCluster) -> (Tenure, Tenure) {
     (connect(cluster.url()).await, connect(cluster.url()).await)
+}
+
+async fn connect_through(proxy: &Proxy, cluster: &RedisCluster, timeout: Duration) -> Tenure {
+    let gateway = proxy.address();
+    let dial = move |host: String, port| async move { through(gateway, &host, port).await };
+    let background = Background::threads().unwrap();
+    let options = Cluster::options(&cluster.url()).unwrap().dialer(dial).request_limit(timeout);
+    Tenure::with_background(Arc::new(options.connect(&background).await.unwrap()), background)
 }
 
 /// Sends a command to the primary of a key.
@@ -70,11 +78,7 @@ async fn every_node_is_reached_over_tls() {
 async fn the_callers_dialer_opens_all_connections() {
     let cluster = cluster();
     let proxy = Proxy::to_anywhere(Opaque).unwrap();
-    let gateway = proxy.address();
-    let dial = move |host: String, port| async move { through(gateway, &host, port).await };
-    let background = Background::threads().unwrap();
-    let options = Cluster::options(&cluster.url()).unwrap().dialer(dial).request_limit(NODE_TIMEOUT);
-    let tenure = Tenure::with_background(Arc::new(options.connect(&background).await.unwrap()), background);
+    let tenure = connect_through(&proxy, &cluster, NODE_TIMEOUT).await;
     for key in ["a", "b", "c"] {
         let _ = acquire(&tenure, key, LONG).await.release().await.unwrap();
     }
@@ -87,6 +91,37 @@ async fn the_callers_dialer_opens_all_connections() {
     proxy.heal();
     let patient = Retry::new(50, Duration::from_millis(100));
     let _ = in_time(tenure.mutex("a").acquire_retrying(&patient)).await.unwrap().release().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_first_lease_on_a_node_is_renewed_when_the_node_becomes_slow() {
+    let cluster = cluster();
+    let proxy = Proxy::to_anywhere(Opaque).unwrap();
+    let tenure = connect_through(&proxy, &cluster, Duration::from_secs(2)).await;
+    // This opens only the socket for commands, so an acquire request could overtake the other handshake.
+    tenure.inspect("a").await.unwrap();
+    let late = Verdict::Delay(Duration::from_millis(300));
+    proxy.rule(move |message| if message.holds("HELLO") { late } else { Verdict::Pass });
+
+    let lease = acquire(&tenure, "a", Duration::from_secs(3)).await;
+    let before = lease.valid_until();
+    proxy.delay(Direction::Reply, Duration::from_millis(700));
+    until("the lease is renewed or lost", SOON, async || lease.valid_until() > before || !lease.is_held())
+        .await;
+    assert!(lease.is_held());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refused_renewal_socket_does_not_delay_an_acquire() {
+    let cluster = cluster();
+    let proxy = Proxy::to_anywhere(Opaque).unwrap();
+    // With this timeout and TTL, the acquire could wait 5 s for the socket.
+    let tenure = connect_through(&proxy, &cluster, Duration::from_secs(20)).await;
+    tenure.inspect("a").await.unwrap();
+    proxy.refuse(true);
+    let lease =
+        within(Duration::from_secs(3), "the grant", acquire(&tenure, "a", Duration::from_secs(30))).await;
+    assert_eq!(in_time(lease.release()).await.unwrap(), Released::Released);
 }
 
 /// Whatever braces a key has, all its data is on the node where other programs store a lock of that name.

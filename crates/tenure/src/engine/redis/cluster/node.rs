@@ -6,7 +6,8 @@ use futures_util::future::join_all;
 
 use super::slot_map::{Address, SlotMap};
 use crate::base::error::{Error, Result};
-use crate::contract::{Engine as _, LockEntry, Renewed};
+use crate::contract::events::StoreEvent;
+use crate::contract::{AcquireRequest, Engine as _, LockEntry, Renewed};
 use crate::engine::redis::Redis;
 use crate::engine::redis::connection::Request;
 use crate::engine::redis::resp::command;
@@ -46,6 +47,28 @@ impl Node {
         }
         // The request itself has not been sent yet.
         self.redis.commands.ensure_repl_id().await.map_err(Error::surely)
+    }
+
+    /// As [`ready`](Node::ready), but also waits for the first attempt to open the renewal socket. A node that becomes
+    /// slow may not finish a handshake before the lease ends (slow stores, R22).
+    ///
+    /// The wait is short, because it counts against the lease. A node that refuses the socket does not prolong it.
+    pub(super) async fn ready_to_acquire(&self, request: &AcquireRequest) -> Result<()> {
+        let Redis { options, background, renewals, group, .. } = &self.redis;
+        if !renewals.main.has_tried_to_connect.initialized() {
+            let deadline = background.now() + (request.term / 6).min(options.timeout / 4);
+            self.ready().await?;
+            tokio::select! {
+                biased;
+                () = renewals.main.has_tried_to_connect.wait() => {}
+                () = background.sleep_until(deadline) => {}
+            }
+            let is_open = renewals.main.lock().repl_id.is_some();
+            if is_open {
+                group.events.send(StoreEvent::StepAnswered(request.owner));
+            }
+        }
+        self.ready().await
     }
 
     /// Renews locks and refreshes queue entries.

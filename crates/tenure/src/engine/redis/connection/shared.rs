@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Context;
 
 use futures_util::task::AtomicWaker;
-use tokio::sync::oneshot;
+use tokio::sync::{SetOnce, oneshot};
 
 use super::pipeline::{Pipeline, node_unavailable};
 use super::request::{Request, notify};
@@ -32,6 +32,8 @@ pub(crate) struct Shared {
     /// The greatest token counter that a handshake has reported. A token that is not above it comes from a counter
     /// that was reset, and must not be granted.
     pub(super) minimum: AtomicU64,
+    /// Set once a socket is installed, or the task has failed to open one.
+    pub(crate) has_tried_to_connect: SetOnce<()>,
 }
 
 impl Shared {

@@ -146,6 +146,7 @@ impl Task {
             self.deliver(push);
         }
         self.group.install(&self.shared, writer, server, repl_id);
+        let _ = self.shared.has_tried_to_connect.set(());
         reader
     }
 
@@ -361,6 +362,7 @@ impl Task {
                     notify(failed);
                 }
             }
+            let _ = self.shared.has_tried_to_connect.set(());
             self.expire_during(tokio::time::sleep(delay)).await;
             delay = (delay * 2).min(MAX_RECONNECT_DELAY);
         }

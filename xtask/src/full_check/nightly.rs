@@ -65,9 +65,10 @@ fn faults(workspace: &Workspace) -> Vec<Group<'_>> {
 }
 
 fn load(workspace: &Workspace) -> Vec<Group<'_>> {
-    // The simulator's workload has a request timeout of 250 ms in real time, and a timeout without a fault fails it. It
-    // runs alone, because other tests of this stage saturate the machine.
-    let runs_alone = |name: &str| name.starts_with("load::sim::");
+    // A single timeout fails these tests, and others of this stage saturate the machine. The simulator's request
+    // timeout is only 250 ms, and the cron jobs saturate two cores themselves.
+    let runs_alone =
+        |name: &str| name.starts_with("load::sim::") || name.starts_with("load::cron::three_hundred_jobs");
     let alone = workspace.tests(Kind::Load).filter_map(|tests| tests.only(runs_alone));
     let others = workspace.tests(Kind::Load).filter_map(|tests| tests.only(|name| !runs_alone(name)));
     vec![Group::new(1, shuffled(alone)), Group::new(2, shuffled(others))]

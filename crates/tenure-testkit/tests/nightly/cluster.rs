@@ -1,5 +1,6 @@
 //! A Redis Cluster whose slots move and whose primaries die.
 
+use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -7,7 +8,7 @@ use tenure::engine::redis::cluster::Cluster;
 use tenure::{Background, ErrorKind, Lease, Released, Retry, Tenure};
 use tenure_testkit::harness::{Harness as _, RedisHarness};
 use tenure_testkit::patience::until;
-use tenure_testkit::proxy::{Direction, Opaque, Proxy, Verdict, through};
+use tenure_testkit::proxy::{Direction, Opaque, Proxy, through};
 use tenure_testkit::raw::Value;
 use tenure_testkit::server::{Member, NODE_TIMEOUT, RedisCluster, RedisOptions, RedisServer};
 
@@ -32,14 +33,6 @@ pub(crate) fn cluster() -> RedisCluster {
 
 async fn two_clients(cluster: &RedisCluster) -> (Tenure, Tenure) {
     (connect(cluster.url()).await, connect(cluster.url()).await)
-}
-
-async fn connect_through(proxy: &Proxy, cluster: &RedisCluster, timeout: Duration) -> Tenure {
-    let gateway = proxy.address();
-    let dial = move |host: String, port| async move { through(gateway, &host, port).await };
-    let background = Background::threads().unwrap();
-    let options = Cluster::options(&cluster.url()).unwrap().dialer(dial).request_limit(timeout);
-    Tenure::with_background(Arc::new(options.connect(&background).await.unwrap()), background)
 }
 
 /// Sends a command to the primary of a key.
@@ -78,7 +71,11 @@ async fn every_node_is_reached_over_tls() {
 async fn the_callers_dialer_opens_all_connections() {
     let cluster = cluster();
     let proxy = Proxy::to_anywhere(Opaque).unwrap();
-    let tenure = connect_through(&proxy, &cluster, NODE_TIMEOUT).await;
+    let gateway = proxy.address();
+    let dial = move |host: String, port| async move { through(gateway, &host, port).await };
+    let background = Background::threads().unwrap();
+    let options = Cluster::options(&cluster.url()).unwrap().dialer(dial).request_limit(NODE_TIMEOUT);
+    let tenure = Tenure::with_background(Arc::new(options.connect(&background).await.unwrap()), background);
     for key in ["a", "b", "c"] {
         let _ = acquire(&tenure, key, LONG).await.release().await.unwrap();
     }
@@ -93,35 +90,56 @@ async fn the_callers_dialer_opens_all_connections() {
     let _ = in_time(tenure.mutex("a").acquire_retrying(&patient)).await.unwrap().release().await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_first_lease_on_a_node_is_renewed_when_the_node_becomes_slow() {
-    let cluster = cluster();
-    let proxy = Proxy::to_anywhere(Opaque).unwrap();
-    let tenure = connect_through(&proxy, &cluster, Duration::from_secs(2)).await;
-    // This opens only the socket for commands, so an acquire request could overtake the other handshake.
-    tenure.inspect("a").await.unwrap();
-    let late = Verdict::Delay(Duration::from_millis(300));
-    proxy.rule(move |message| if message.holds("HELLO") { late } else { Verdict::Pass });
+/// Connects a client whose renewal sockets open after `delay`, or are refused if that is `None`.
+async fn connect_with_late_renewal_sockets(
+    proxy: &Proxy,
+    cluster: &RedisCluster,
+    timeout: Duration,
+    delay: Option<Duration>,
+) -> Tenure {
+    let gateway = proxy.address();
+    let dial = move |host: String, port| async move {
+        if std::thread::current().name().is_some_and(|name| name.contains("renew")) {
+            tokio::time::sleep(delay.ok_or(io::ErrorKind::ConnectionRefused)?).await;
+        }
+        through(gateway, &host, port).await
+    };
+    // With a replica as the seed, each primary is either the one that connecting probes, or new to the client.
+    let url = format!("redis+cluster://{}", cluster.nodes()[cluster.pair("a").1].address());
+    let background = Background::threads().unwrap();
+    let options = Cluster::options(&url).unwrap().dialer(dial).request_limit(timeout);
+    Tenure::with_background(Arc::new(options.connect(&background).await.unwrap()), background)
+}
 
-    let lease = acquire(&tenure, "a", Duration::from_secs(3)).await;
-    let before = lease.valid_until();
-    proxy.delay(Direction::Reply, Duration::from_millis(700));
-    until("the lease is renewed or lost", SOON, async || lease.valid_until() > before || !lease.is_held())
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_first_lease_on_a_new_node_is_renewed_when_the_node_becomes_slow() {
+    let cluster = cluster();
+    for key in ["a", "b", "c"] {
+        let proxy = Proxy::to_anywhere(Opaque).unwrap();
+        let delay = Some(Duration::from_millis(100));
+        let tenure = connect_with_late_renewal_sockets(&proxy, &cluster, Duration::from_secs(2), delay).await;
+        let lease = acquire(&tenure, key, Duration::from_secs(3)).await;
+        let before = lease.valid_until();
+        proxy.delay(Direction::Reply, Duration::from_millis(700));
+        until("the lease is renewed or lost", SOON, async || {
+            lease.valid_until() > before || !lease.is_held()
+        })
         .await;
-    assert!(lease.is_held());
+        assert!(lease.is_held(), "{key}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_refused_renewal_socket_does_not_delay_an_acquire() {
     let cluster = cluster();
     let proxy = Proxy::to_anywhere(Opaque).unwrap();
-    // With this timeout and TTL, the acquire could wait 5 s for the socket.
-    let tenure = connect_through(&proxy, &cluster, Duration::from_secs(20)).await;
-    tenure.inspect("a").await.unwrap();
-    proxy.refuse(true);
-    let lease =
-        within(Duration::from_secs(3), "the grant", acquire(&tenure, "a", Duration::from_secs(30))).await;
-    assert_eq!(in_time(lease.release()).await.unwrap(), Released::Released);
+    // With this timeout and TTL, an acquire could wait 5 s for the socket.
+    let tenure = connect_with_late_renewal_sockets(&proxy, &cluster, Duration::from_secs(20), None).await;
+    for key in ["a", "b", "c"] {
+        let lease =
+            within(Duration::from_secs(3), "the grant", acquire(&tenure, key, Duration::from_secs(30))).await;
+        assert_eq!(in_time(lease.release()).await.unwrap(), Released::Released, "{key}");
+    }
 }
 
 /// Whatever braces a key has, all its data is on the node where other programs store a lock of that name.

@@ -329,7 +329,7 @@ impl driver::Driver for Cluster {
     async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
         self.nodes
             .request(self.nodes.slot(&request.key)?, Repeat::OnlyIfNotExecuted, |node| async move {
-                node.ready_to_acquire(request).await?;
+                node.ready_to_acquire(request.term).await?;
                 node.redis.claim(request).await
             })
             .await

@@ -1,13 +1,13 @@
 //! One node of a cluster: the single-server engine, with the steps that a node needs before each request.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 
 use super::slot_map::{Address, SlotMap};
 use crate::base::error::{Error, Result};
-use crate::contract::events::StoreEvent;
-use crate::contract::{AcquireRequest, Engine as _, LockEntry, Renewed};
+use crate::contract::{Engine as _, LockEntry, Renewed};
 use crate::engine::redis::Redis;
 use crate::engine::redis::connection::Request;
 use crate::engine::redis::resp::command;
@@ -49,26 +49,28 @@ impl Node {
         self.redis.commands.ensure_repl_id().await.map_err(Error::surely)
     }
 
-    /// As [`ready`](Node::ready), but also waits for the first attempt to open the renewal socket. A node that becomes
-    /// slow may not finish a handshake before the lease ends (slow stores, R22).
-    ///
-    /// The wait is short, because it counts against the lease. A node that refuses the socket does not prolong it.
-    pub(super) async fn ready_to_acquire(&self, request: &AcquireRequest) -> Result<()> {
-        let Redis { options, background, renewals, group, .. } = &self.redis;
-        if !renewals.main.has_tried_to_connect.initialized() {
-            let deadline = background.now() + (request.term / 6).min(options.timeout / 4);
-            self.ready().await?;
-            tokio::select! {
-                biased;
-                () = renewals.main.has_tried_to_connect.wait() => {}
-                () = background.sleep_until(deadline) => {}
-            }
-            let is_open = renewals.main.lock().repl_id.is_some();
-            if is_open {
-                group.events.send(StoreEvent::StepAnswered(request.owner));
-            }
+    /// As [`ready`](Node::ready), but on a new node it waits for both sockets, whose handshakes run concurrently.
+    /// Waiting for the renewal socket alone would use up a short timeout of the caller.
+    pub(super) async fn ready_to_acquire(&self, ttl: Duration) -> Result<()> {
+        if !self.redis.commands.has_tried_to_connect.initialized() {
+            // The wait counts against the lease.
+            self.open_sockets((ttl / 6).min(self.redis.options.timeout / 4)).await?;
         }
         self.ready().await
+    }
+
+    /// Opens the socket for commands, and gives the first attempt to open the renewal socket at most `timeout`. A node
+    /// that becomes slow later may not finish a handshake before a lease ends (slow stores, R22).
+    pub(super) async fn open_sockets(&self, timeout: Duration) -> Result<()> {
+        let Redis { background, renewals, .. } = &self.redis;
+        let deadline = background.now() + timeout;
+        self.ready().await?;
+        tokio::select! {
+            biased;
+            () = renewals.main.has_tried_to_connect.wait() => {}
+            () = background.sleep_until(deadline) => {}
+        }
+        Ok(())
     }
 
     /// Renews locks and refreshes queue entries.

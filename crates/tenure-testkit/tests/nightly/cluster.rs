@@ -1,7 +1,8 @@
 //! A Redis Cluster whose slots move and whose primaries die.
 
+use std::collections::HashSet;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tenure::engine::redis::cluster::Cluster;
@@ -90,22 +91,26 @@ async fn the_callers_dialer_opens_all_connections() {
     let _ = in_time(tenure.mutex("a").acquire_retrying(&patient)).await.unwrap().release().await.unwrap();
 }
 
-/// Connects a client whose renewal sockets open after `delay`, or are refused if that is `None`.
-async fn connect_with_late_renewal_sockets(
+/// Connects a client. On each node, the sockets after the first wait for `delay`, or are refused if that is `None`.
+async fn connect_with_late_sockets(
     proxy: &Proxy,
     cluster: &RedisCluster,
     timeout: Duration,
     delay: Option<Duration>,
 ) -> Tenure {
     let gateway = proxy.address();
-    let dial = move |host: String, port| async move {
-        if std::thread::current().name().is_some_and(|name| name.contains("renew")) {
-            tokio::time::sleep(delay.ok_or(io::ErrorKind::ConnectionRefused)?).await;
+    let ports = Mutex::new(HashSet::new());
+    let dial = move |host: String, port| {
+        let is_first = ports.lock().unwrap().insert(port);
+        async move {
+            if !is_first {
+                tokio::time::sleep(delay.ok_or(io::ErrorKind::ConnectionRefused)?).await;
+            }
+            through(gateway, &host, port).await
         }
-        through(gateway, &host, port).await
     };
-    // With a replica as the seed, each primary is either the one that connecting probes, or new to the client.
-    let url = format!("redis+cluster://{}", cluster.nodes()[cluster.pair("a").1].address());
+    // The seed is the node that connecting probes, so its second socket is always the one for renewals.
+    let url = format!("redis+cluster://{}", cluster.nodes()[cluster.pair("{probe}").0].address());
     let background = Background::threads().unwrap();
     let options = Cluster::options(&url).unwrap().dialer(dial).request_limit(timeout);
     Tenure::with_background(Arc::new(options.connect(&background).await.unwrap()), background)
@@ -117,7 +122,7 @@ async fn the_first_lease_on_a_new_node_is_renewed_when_the_node_becomes_slow() {
     for key in ["a", "b", "c"] {
         let proxy = Proxy::to_anywhere(Opaque).unwrap();
         let delay = Some(Duration::from_millis(100));
-        let tenure = connect_with_late_renewal_sockets(&proxy, &cluster, Duration::from_secs(2), delay).await;
+        let tenure = connect_with_late_sockets(&proxy, &cluster, Duration::from_secs(2), delay).await;
         let lease = acquire(&tenure, key, Duration::from_secs(3)).await;
         let before = lease.valid_until();
         proxy.delay(Direction::Reply, Duration::from_millis(700));
@@ -133,13 +138,12 @@ async fn the_first_lease_on_a_new_node_is_renewed_when_the_node_becomes_slow() {
 async fn a_refused_renewal_socket_does_not_delay_an_acquire() {
     let cluster = cluster();
     let proxy = Proxy::to_anywhere(Opaque).unwrap();
-    // With this timeout and TTL, an acquire could wait 5 s for the socket.
-    let tenure = connect_with_late_renewal_sockets(&proxy, &cluster, Duration::from_secs(20), None).await;
-    for key in ["a", "b", "c"] {
-        let lease =
-            within(Duration::from_secs(3), "the grant", acquire(&tenure, key, Duration::from_secs(30))).await;
-        assert_eq!(in_time(lease.release()).await.unwrap(), Released::Released, "{key}");
-    }
+    // With this timeout, connecting could wait 5 s for the socket.
+    let connecting = connect_with_late_sockets(&proxy, &cluster, Duration::from_secs(20), None);
+    let tenure = within(Duration::from_secs(3), "the connection", connecting).await;
+    let lease = within(Duration::from_secs(3), "the grant", acquire(&tenure, "{probe}", LONG)).await;
+    assert_eq!(proxy.connections(), 1);
+    assert_eq!(in_time(lease.release()).await.unwrap(), Released::Released);
 }
 
 /// Whatever braces a key has, all its data is on the node where other programs store a lock of that name.

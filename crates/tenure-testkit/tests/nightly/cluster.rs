@@ -146,6 +146,36 @@ async fn a_refused_renewal_socket_does_not_delay_an_acquire() {
     assert_eq!(in_time(lease.release()).await.unwrap(), Released::Released);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn connecting_uses_the_last_free_connection_of_a_node_for_commands() {
+    let cluster = cluster();
+    let proxy = Proxy::to_anywhere(Opaque).unwrap();
+    let gateway = proxy.address();
+    let dialed = Mutex::new(HashSet::new());
+    let full = Arc::new(Mutex::new(HashSet::new()));
+    // Each node accepts one socket. The first is slow, so a concurrent one would overtake it.
+    let dial = move |host: String, port| {
+        let is_first = dialed.lock().unwrap().insert(port);
+        let full = full.clone();
+        async move {
+            if is_first {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+            if !full.lock().unwrap().insert(port) {
+                return Err(io::ErrorKind::ConnectionRefused.into());
+            }
+            through(gateway, &host, port).await
+        }
+    };
+    // The seed is a replica, so the probe is the first request to its primary.
+    let url = format!("redis+cluster://{}", cluster.nodes()[cluster.pair("{probe}").1].address());
+    let background = Background::threads().unwrap();
+    let engine = Cluster::options(&url).unwrap().dialer(dial).connect(&background).await.unwrap();
+    let tenure = Tenure::with_background(Arc::new(engine), background);
+    let lease = acquire(&tenure, "{probe}", LONG).await;
+    assert_eq!(in_time(lease.release()).await.unwrap(), Released::Released);
+}
+
 /// Whatever braces a key has, all its data is on the node where other programs store a lock of that name.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_of_every_kind_are_held_at_their_nodes() {

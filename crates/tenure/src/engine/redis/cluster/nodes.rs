@@ -260,10 +260,10 @@ impl Nodes {
         let probe =
             &requests::probe(prefix, &[&unused, &unused], &names::slot_channel(prefix, slot, self.client));
         let request = |node: Arc<Node>| async move {
-            let reply = node.redis.commands.request(Request::one(probe.clone()));
-            // If the node is unreachable, the probe reports that.
-            let _ = node.open_sockets(self.options.timeout / 4).await;
-            check_probe(&self.options.prefix, reply.await?)?;
+            let reply = node.redis.commands.request(Request::one(probe.clone())).await?;
+            check_probe(&self.options.prefix, reply)?;
+            // The renewal socket opens second, so that commands get a node's last free connection.
+            node.open_sockets(self.options.timeout / 4).await?;
             node.redis.ensure_subscribed(slot).await.map(drop)
         };
         self.request(slot, Repeat::Always, request).await

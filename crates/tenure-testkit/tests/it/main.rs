@@ -20,6 +20,7 @@ mod matrix;
 mod outages;
 #[path = "../support/pairs.rs"]
 mod pairs;
+mod paused_release;
 mod postgres_schema;
 mod postgres_server;
 mod proxy;

@@ -101,6 +101,14 @@ impl Batcher {
 
     /// Queues a request and waits for its reply. Dropping the future does not cancel a request that is in flight.
     pub(super) async fn send(self: &Arc<Self>, request: Request) -> Result<Reply> {
+        self.enqueue(request)?.await
+    }
+
+    /// Queues a request immediately, and returns the future of its reply.
+    pub(super) fn enqueue(
+        self: &Arc<Self>,
+        request: Request,
+    ) -> Result<impl Future<Output = Result<Reply>> + use<>> {
         let (reply_to, receiver) = oneshot::channel();
         let now = self.background.now();
         let pending = Pending { request, queued: now, is_unfinished: false, requeues: 0, reply_to };
@@ -117,7 +125,8 @@ impl Batcher {
             }
             self.schedule(&mut state);
         }
-        receiver.await.unwrap_or_else(|_| Err(Error::new(ErrorKind::Closed, "the client was closed").maybe()))
+        let closed = |_| Err(Error::new(ErrorKind::Closed, "the client was closed").maybe());
+        Ok(async move { receiver.await.unwrap_or_else(closed) })
     }
 
     /// Spawns the task that forms the next batch, unless one exists or no batch may be sent now.

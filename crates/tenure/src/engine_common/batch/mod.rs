@@ -454,8 +454,11 @@ impl driver::Driver for Batched {
 
     async fn release(&self, entry: &LockEntry) -> Result<Released> {
         self.deactivate(entry.owner);
+        let reply = self.batcher.enqueue(Request::Release(entry.clone()));
+        // A handoff without a mailbox is released automatically. If that release came first, this one would report the
+        // lock as lost.
         self.mailboxes.finish(entry.owner);
-        match self.batcher.send(Request::Release(entry.clone())).await? {
+        match reply?.await? {
             Reply::Released(true) => Ok(Released::Released),
             Reply::Released(false) => Ok(Released::WasLost),
             Reply::Refused(error) => Err(error),

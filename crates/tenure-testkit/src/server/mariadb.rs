@@ -178,15 +178,33 @@ impl Dialect for Mariadb {
 
     fn drop_database(server: &Server<Sql<Mariadb>>, name: &str) -> io::Result<()> {
         // The drop would wait for a transaction that a test left open.
-        let sessions_query =
-            format!("select cast(id as char) from information_schema.processlist where db = '{name}'");
-        for id in server.administer(&sessions_query)?.into_iter().flatten().flatten() {
+        for Session { id, .. } in sessions(server)?.iter().filter(|session| session.database == name) {
             // The connection may have closed meanwhile.
             let _ = server.administer(&format!("kill {id}"));
         }
         server.administer(&format!("drop database if exists {name}"))?;
         server.administer(&format!("revoke all on {name}.* from {USER}@'127.0.0.1'")).map(drop)
     }
+}
+
+/// A row of the server's process list. A null is an empty string.
+pub(super) struct Session {
+    pub(super) id: String,
+    pub(super) user: String,
+    database: String,
+    pub(super) command: String,
+    statement: String,
+}
+
+pub(super) fn sessions(server: &Server<Sql<Mariadb>>) -> io::Result<Vec<Session>> {
+    // On MySQL 9, `information_schema.processlist` fails while a statement contains binary data.
+    let rows = server.administer("show processlist")?;
+    let session = |row: &Vec<Option<String>>| {
+        let [id, user, database, command, statement] =
+            [0, 1, 3, 4, 7].map(|column| row[column].clone().unwrap_or_default());
+        Session { id, user, database, command, statement }
+    };
+    Ok(rows.iter().map(session).collect())
 }
 
 /// Whether the program to test with is MySQL's.
@@ -224,13 +242,11 @@ impl MariadbServer {
     }
 
     fn kill_and_count(&self) -> usize {
-        let database = self.database();
+        let mut open = sessions(self).expect("failed to list the sessions");
+        open.retain(|session| session.database == self.database() && session.user == USER);
         // MySQL 8.0.19 can keep listing an idle TLS session that it has killed. That session runs no further statement.
-        let open = self.sql(&format!(
-            "select id from information_schema.processlist where db = '{database}' and user = '{USER}' \
-             and (command <> 'Killed' or info is not null)"
-        ));
-        for id in open.iter().flatten().flatten() {
+        open.retain(|session| session.command != "Killed" || !session.statement.is_empty());
+        for Session { id, .. } in &open {
             // The connection may have closed meanwhile.
             let _ = self.try_sql(&format!("kill {id}"));
         }

@@ -4,7 +4,7 @@ use std::io;
 use std::process::Command;
 
 use super::instance::Server;
-use super::mariadb::Mariadb;
+use super::mariadb::{Mariadb, Session, sessions};
 use super::process::run;
 use super::sql::{Database, Dialect as _, Sql, SqlOptions, USER};
 use super::wait::{until, wait_for};
@@ -128,11 +128,13 @@ fn check_threads(replica: &MariadbServer) -> Result<(), OperationError> {
 
 /// Waits until the clients' current statements have ended. One that began before `read_only` was set may still commit.
 fn wait_for_running_statements(server: &MariadbServer) -> io::Result<()> {
-    let question =
-        format!("select id from information_schema.processlist where user = '{USER}' and command <> 'Sleep'");
-    let mut running = server.administer(&question)?;
+    let list_running = || -> io::Result<Vec<String>> {
+        let is_running = |session: &Session| session.user == USER && session.command != "Sleep";
+        Ok(sessions(server)?.into_iter().filter(is_running).map(|session| session.id).collect())
+    };
+    let mut running = list_running()?;
     until("the running statements end", || {
-        if let Ok(now) = server.administer(&question) {
+        if let Ok(now) = list_running() {
             running.retain(|connection| now.contains(connection));
         }
         running.is_empty()

@@ -55,7 +55,12 @@ fn search(_: &Workspace) -> Vec<Group<'_>> {
 }
 
 fn versions(workspace: &Workspace) -> Vec<Group<'_>> {
-    let mut jobs = servers::jobs(workspace);
+    // At this test's latency, a login to MySQL over TLS takes 1.7 s of its 2 s timeout even on an idle machine.
+    let runs_alone = |name: &str| name == "mysql-tls::faults::a_lease_survives_a_slow_reconnect";
+    let repeated = servers::tests(workspace);
+    let alone = repeated.iter().filter_map(|tests| tests.only(runs_alone)).flat_map(Tests::separately);
+    let others = repeated.iter().filter_map(|tests| tests.only(|name| !runs_alone(name)));
+    let mut jobs: Vec<_> = others.map(|tests| tests.together(6)).collect();
     for commit in &workspace.releases {
         // A release has a fixture for each of its engines.
         let has_cloud = crate::root().join(format!("released/{commit}/data/kubernetes.recorded")).exists();
@@ -66,7 +71,7 @@ fn versions(workspace: &Workspace) -> Vec<Group<'_>> {
             jobs.push(fleets.together(4));
         }
     }
-    vec![Group::new(2, jobs)]
+    vec![Group::new(1, alone), Group::new(2, jobs)]
 }
 
 fn programs(workspace: &Workspace) -> Vec<Group<'_>> {

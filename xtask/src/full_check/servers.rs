@@ -1,7 +1,7 @@
 //! The server versions on which the tests run. A test keeps the manual's table equal to this list.
 
 use super::Workspace;
-use super::job::{Job, Tests};
+use super::job::Tests;
 use super::programs::Kind;
 
 struct Product {
@@ -57,9 +57,9 @@ const PRODUCTS: [Product; 7] = [
     },
 ];
 
-/// Returns the jobs that repeat an engine's tests on the versions that are not installed.
-pub(super) fn jobs(workspace: &Workspace) -> Vec<Job<'_>> {
-    let mut jobs = Vec::new();
+/// Returns each engine's tests, once for every version that is not installed.
+pub(super) fn tests(workspace: &Workspace) -> Vec<Tests<'_>> {
+    let mut repeated = Vec::new();
     for product in &PRODUCTS {
         let programs =
             workspace.programs.iter().filter(|program| product.targets.contains(&program.target.as_str()));
@@ -69,11 +69,11 @@ pub(super) fn jobs(workspace: &Workspace) -> Vec<Job<'_>> {
                 product.versions.iter().copied().filter(|version| Some(*version) != product.installed)
             {
                 tests.server = Some(version);
-                jobs.push(tests.clone().together(6));
+                repeated.push(tests.clone());
             }
         }
     }
-    jobs
+    repeated
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use tempfile::TempDir;
 use super::job::Tests;
 use super::*;
 
+const SLOW_RECONNECT: &str = "mysql-tls::faults::a_lease_survives_a_slow_reconnect";
 const PASS: &str = "echo 'test result: ok. 1 passed; 0 failed; 0 ignored'";
 /// Does what the test kit does when the test `a` misses a time bound.
 const MISS: &str = r#"printf 'a\ttoo slow\n' >>"${TENURE_MISSED_BOUNDS:?}""#;
@@ -38,7 +39,7 @@ fn workspace() -> Workspace {
         program("nightly", &slow),
         program("new_target", &["anything"]),
         program("suite", &["etcd::small"]),
-        program("suite_nightly", &["mysql::large", "sqlite::large"]),
+        program("suite_nightly", &[SLOW_RECONNECT, "mysql::large", "sqlite::large"]),
         program("suite_release", &["mysql-tls::large"]),
     ];
     Workspace { programs, releases: vec!["aaaaaaa".to_owned(), "bbbbbbb".to_owned()] }
@@ -93,9 +94,17 @@ fn the_release_check_has_the_versions_that_the_nightly_run_omits() {
 
 #[test]
 fn a_stage_and_an_engine_can_be_selected() {
-    let both = ["crate suite_nightly mysql", "crate nightly new_module::mariadb"];
-    assert_eq!(job_names(&nightly::CHECK, &["mysql"]), both);
-    assert_eq!(job_names(&nightly::CHECK, &["mysql", "faults"]), both[1..]);
+    let all =
+        ["crate suite_nightly mysql-tls", "crate suite_nightly mysql", "crate nightly new_module::mariadb"];
+    assert_eq!(job_names(&nightly::CHECK, &["mysql"]), all);
+    assert_eq!(job_names(&nightly::CHECK, &["mysql", "faults"]), all[2..]);
+}
+
+#[test]
+fn the_slow_reconnect_has_one_job_of_its_own_on_each_mysql_version() {
+    let jobs =
+        ["8.0.19", "9.6"].map(|version| format!("crate suite_nightly {SLOW_RECONNECT} mysql-{version}"));
+    assert_eq!(job_names(&release::CHECK, &[SLOW_RECONNECT]), jobs);
 }
 
 #[test]

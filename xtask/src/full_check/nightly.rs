@@ -41,12 +41,21 @@ fn quick(workspace: &Workspace) -> Vec<Group<'_>> {
 }
 
 fn suite(workspace: &Workspace) -> Vec<Group<'_>> {
-    vec![suite_group(workspace.tests(Kind::Suite))]
+    suite_groups(workspace, Kind::Suite)
 }
 
 /// Each job runs its large cases one at a time.
-pub(super) fn suite_group<'a>(tests: impl Iterator<Item = Tests<'a>>) -> Group<'a> {
-    Group::new(3, largest_first(tests.flat_map(|tests| tests.by_deployment(8))))
+pub(super) fn suite_groups(workspace: &Workspace, kind: Kind) -> Vec<Group<'_>> {
+    // On etcd, this case saturates two cores for almost a minute, and can reach its timeout if it shares them.
+    let runs_alone = |name: &str| {
+        name.starts_with("etcd") && name.ends_with("::r24_holders_are_not_disturbed_in_a_large_store")
+    };
+    let alone = workspace.tests(kind).filter_map(|tests| tests.only(runs_alone));
+    let others = workspace.tests(kind).filter_map(|tests| tests.only(|name| !runs_alone(name)));
+    vec![
+        Group::new(1, alone.flat_map(Tests::separately)),
+        Group::new(3, largest_first(others.flat_map(|tests| tests.by_deployment(8)))),
+    ]
 }
 
 /// A long job that started last would leave the machine almost idle.

@@ -1,7 +1,7 @@
 //! The stages of the release check: what needs optimized builds, and what the nightly run omits.
 
 use super::job::{Job, Tests};
-use super::nightly::suite_group;
+use super::nightly::suite_groups;
 use super::programs::Kind;
 use super::servers;
 use super::{Check, Group, Stage, Workspace};
@@ -45,7 +45,7 @@ pub(crate) const CHECK: Check = Check {
 };
 
 fn variants(workspace: &Workspace) -> Vec<Group<'_>> {
-    vec![suite_group(workspace.tests(Kind::Variants))]
+    suite_groups(workspace, Kind::Variants)
 }
 
 fn search(_: &Workspace) -> Vec<Group<'_>> {

@@ -9,6 +9,8 @@ use super::job::Tests;
 use super::*;
 
 const SLOW_RECONNECT: &str = "mysql-tls::faults::a_lease_survives_a_slow_reconnect";
+const LARGE_STORE: &str = "etcd::maintenance::r24_holders_are_not_disturbed_in_a_large_store";
+const LARGE_TLS_STORE: &str = "etcd-tls::maintenance::r24_holders_are_not_disturbed_in_a_large_store";
 const PASS: &str = "echo 'test result: ok. 1 passed; 0 failed; 0 ignored'";
 /// Does what the test kit does when the test `a` misses a time bound.
 const MISS: &str = r#"printf 'a\ttoo slow\n' >>"${TENURE_MISSED_BOUNDS:?}""#;
@@ -39,8 +41,8 @@ fn workspace() -> Workspace {
         program("nightly", &slow),
         program("new_target", &["anything"]),
         program("suite", &["etcd::small"]),
-        program("suite_nightly", &[SLOW_RECONNECT, "mysql::large", "sqlite::large"]),
-        program("suite_release", &["mysql-tls::large"]),
+        program("suite_nightly", &[LARGE_STORE, SLOW_RECONNECT, "mysql::large", "sqlite::large"]),
+        program("suite_release", &[LARGE_TLS_STORE, "mysql-tls::large"]),
     ];
     Workspace { programs, releases: vec!["aaaaaaa".to_owned(), "bbbbbbb".to_owned()] }
 }
@@ -83,8 +85,11 @@ fn a_test_runs_once_in_the_stage_that_its_target_or_module_names() {
 
 #[test]
 fn the_release_check_has_the_versions_that_the_nightly_run_omits() {
-    assert_eq!(job_names(&nightly::CHECK, &["etcd"]), ["crate suite etcd"]);
-    assert_eq!(job_names(&release::CHECK, &["etcd"]), ["crate suite etcd-3.6.17", "crate suite etcd-3.7.4"]);
+    assert_eq!(job_names(&nightly::CHECK, &["etcd::small"]), ["crate suite etcd"]);
+    assert_eq!(
+        job_names(&release::CHECK, &["etcd::small"]),
+        ["crate suite etcd-3.6.17", "crate suite etcd-3.7.4"]
+    );
     assert_eq!(job_names(&nightly::CHECK, &["mixed_fleet"]), ["crate nightly bbbbbbb"]);
     assert_eq!(
         job_names(&release::CHECK, &["mixed_fleet"]),
@@ -105,6 +110,15 @@ fn the_slow_reconnect_has_one_job_of_its_own_on_each_mysql_version() {
     let jobs =
         ["8.0.19", "9.6"].map(|version| format!("crate suite_nightly {SLOW_RECONNECT} mysql-{version}"));
     assert_eq!(job_names(&release::CHECK, &[SLOW_RECONNECT]), jobs);
+}
+
+#[test]
+fn the_large_etcd_store_has_one_job_of_its_own() {
+    assert_eq!(job_names(&nightly::CHECK, &[LARGE_STORE]), [format!("crate suite_nightly {LARGE_STORE}")]);
+    assert_eq!(
+        job_names(&release::CHECK, &[LARGE_TLS_STORE]),
+        [format!("crate suite_release {LARGE_TLS_STORE}")]
+    );
 }
 
 #[test]

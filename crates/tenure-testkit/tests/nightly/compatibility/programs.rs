@@ -49,6 +49,7 @@ pub(crate) fn run_programs_of(commit: &str) {
         tempfile = "3"
         tenure = { path = "PATH", features = ["full", "tls-ring"], default-features = false }
         tokio = { version = "1", features = ["full", "test-util"] }
+        tower = { version = "0.5", features = ["util"] }
         tracing = { version = "0.1", features = ["std"], default-features = false }
 
         [features]

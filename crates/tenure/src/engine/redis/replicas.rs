@@ -56,8 +56,6 @@ impl Acks {
         // The reply to WAIT may take the whole acknowledgment timeout, plus a round trip.
         let options = Options { timeout: within + round_trip_allowance(options), ..options.clone() };
         let connection = Connection::new(options, group, runtime);
-        // Renewals wait for these rounds too, and the timeout allows for only one round trip.
-        connection.lock().probe_timeout = None;
         let (waiters, mut incoming) = mpsc::channel(MAX_OUTSTANDING_REQUESTS);
         let shared = Arc::clone(&connection);
         runtime.spawn(async move {

@@ -135,8 +135,6 @@ impl Connection {
         shared.lock().timeout = options.timeout;
         // A slightly late reply still shows that the socket works, and keeping the socket benefits later requests.
         shared.lock().grace = options.timeout / 2;
-        // The requests behind a failed probe need the rest of their timeout to reconnect.
-        shared.lock().probe_timeout = Some(options.timeout / 4);
         Connection {
             shared: Arc::new(shared),
             group: group.clone(),
@@ -158,8 +156,6 @@ impl Connection {
             let halved = Options { timeout: options.timeout / 2, ..options.clone() };
             let mut connection = Connection::new(halved, group, background.renewals());
             connection.lock().grace = grace;
-            // A renewal is repeated anyway, and must not lose its socket because the server is slow.
-            connection.lock().probe_timeout = None;
             // No lease can be lost before the first socket is open, so the full timeout applies.
             connection.loading_timeout = options.timeout;
             connection

@@ -18,12 +18,6 @@
 //! [`Pipeline::socket_broke`] makes two exceptions: it sends a release without a caller again, and it fails a request
 //! that is bound to the old socket's replication id.
 //!
-//! # Idle sockets
-//!
-//! A proxy may silently forget an idle socket, and a request that was written to it could not be repeated. The first
-//! write after [`MAX_IDLE`] is therefore only a probe, and requests stay queued until it is answered. If the answer is
-//! overdue, the socket is abandoned, and they are sent on the next one.
-//!
 //! # Invariants
 //!
 //! - `in_flight` is in the order of the socket's byte stream, so each reply belongs to its first element. A request
@@ -66,8 +60,6 @@ const MAX_FULL_BATCH: usize = 256;
 const MAX_GROWN_BATCH_BYTES: usize = 56 << 10;
 /// With this many requests in flight, the next batch waits until it is full or a reply arrives.
 const BUSY_REQUESTS: usize = 16;
-/// A socket that has received no reply for this long is probed before it is used.
-const MAX_IDLE: Duration = Duration::from_secs(10);
 
 /// Returns the error for a cluster node that cannot serve requests at the moment.
 pub(crate) fn node_unavailable() -> Error {
@@ -100,16 +92,6 @@ pub(crate) struct Pipeline {
     pub(super) generation: u64,
     /// When the latest socket was installed.
     installed_at: Option<Instant>,
-    /// When the socket last received a reply, including those of its handshake.
-    last_reply: Option<Instant>,
-    /// How long the probe of an idle socket may take. If this is `None`, no probe is sent.
-    pub(crate) probe_timeout: Option<Duration>,
-    /// When the latest write to an otherwise unused socket began, until its first reply.
-    lone_write: Option<Instant>,
-    /// How long that reply last took.
-    round_trip: Duration,
-    /// While a probe is in flight, when its socket is abandoned.
-    probe_deadline: Option<Instant>,
     /// Why a write failed or the socket was abandoned. It stays set until the task removes the socket.
     pub(super) broken: Option<io::Error>,
     /// Whether the task's timer is running, so that the task checks timeouts without being woken.
@@ -165,7 +147,7 @@ impl Pipeline {
     pub(super) fn socket_to_write_now(&mut self) -> Option<Writer> {
         let is_ready =
             self.queued.len() >= self.full_batch() || (self.in_flight.is_empty() && self.has_queued());
-        let may_write = is_ready && self.broken.is_none() && !self.holds_back_requests();
+        let may_write = is_ready && self.broken.is_none() && !self.has_server_changed();
         self.socket.take_if(|socket| may_write && socket.direct.is_some() && socket.bytes.is_empty())
     }
 
@@ -210,7 +192,6 @@ impl Pipeline {
     pub(super) fn install(&mut self, writer: Writer, server: Server, repl_id: Option<u64>) {
         self.broken = None;
         self.installed_at = Some(Instant::now());
-        self.last_reply = self.installed_at;
         self.identity = Some(Identity::new(server, Instant::now()));
         self.repl_id = repl_id;
         self.generation += 1;
@@ -220,19 +201,12 @@ impl Pipeline {
 
     /// Moves one batch of queued requests into the writer's buffer, which must be empty.
     pub(super) fn fill(&mut self, socket: &mut Writer) {
-        if self.holds_back_requests() || !self.has_queued() {
+        // After a failed identity check, queued requests wait for the next socket.
+        if self.has_server_changed() || !self.has_queued() {
             return;
         }
         let now = Instant::now();
         let mut out = Encoder::after(std::mem::take(&mut socket.bytes));
-        if !self.has_in_flight() {
-            self.lone_write = Some(now);
-        }
-        if let Some(probe) = self.start_probe_if_idle(now) {
-            self.append(probe, socket.start, &mut out);
-            socket.bytes = out.into_bytes();
-            return;
-        }
         let mut size: u16 = 0;
         let mut full_batch = self.full_batch();
         let mut request_bytes = 0;
@@ -267,23 +241,6 @@ impl Pipeline {
             self.meters.batches.increment(1);
             self.meters.batch_size.record(f64::from(size));
         }
-    }
-
-    /// Whether queued requests must wait: for the reply to a probe, or for the next socket after a failed identity
-    /// check.
-    fn holds_back_requests(&self) -> bool {
-        self.probe_deadline.is_some() || self.has_server_changed()
-    }
-
-    /// Returns the probe that must precede further requests, if the socket has been idle.
-    fn start_probe_if_idle(&mut self, now: Instant) -> Option<Request> {
-        if self.has_in_flight() || now < self.last_reply? + MAX_IDLE {
-            return None;
-        }
-        // On a slow link, the probe would fail although the socket works.
-        let timeout = self.probe_timeout.filter(|timeout| self.round_trip * 2 < *timeout)?;
-        self.probe_deadline = Some(now + timeout);
-        Some(Request { deadline: Some(now + self.timeout), ..Request::command(&[b"PING"]) })
     }
 
     /// Appends a request to a batch that starts at the offset `start` of the socket's byte stream.
@@ -363,12 +320,6 @@ impl Pipeline {
             return Err(Error::new(ErrorKind::Internal, "the server sent a reply that matches no request"));
         };
         let merged = front.merged;
-        self.last_reply = Some(now);
-        if let Some(sent) = self.lone_write.take() {
-            self.round_trip = now.saturating_duration_since(sent);
-        }
-        // A probe is alone in flight, so any reply answers it.
-        self.probe_deadline = None;
         let Some(count) = merged.map(Merged::reply_count).or(front.reply_count) else {
             completions.extend(self.complete(Some(reply), now));
             return Ok(());
@@ -465,9 +416,8 @@ impl Pipeline {
             self.in_flight.front().filter(|_| self.timed_out > 0).and_then(|request| request.deadline);
         // A new socket gets one full timeout, even if the requests on it are older.
         let is_new = self.installed_at.is_some_and(|installed_at| installed_at + self.timeout > now);
-        let reply_is_overdue = !is_new && oldest.is_some_and(|deadline| deadline + self.grace <= now);
-        let probe_is_overdue = self.probe_deadline.is_some_and(|deadline| deadline <= now);
-        Timeouts { expired, socket_is_dead: reply_is_overdue || probe_is_overdue }
+        let socket_is_dead = !is_new && oldest.is_some_and(|deadline| deadline + self.grace <= now);
+        Timeouts { expired, socket_is_dead }
     }
 
     /// Fails the queued requests that have reached their deadline, with the last connection error as the cause.
@@ -499,7 +449,6 @@ impl Pipeline {
         let bytes_written = self.socket.take().map_or(u64::MAX, |socket| socket.start + socket.sent as u64);
         self.broken = None;
         self.generation += 1;
-        self.probe_deadline = None;
         self.replies.clear();
         let mut failed = Vec::new();
         let mut carried = VecDeque::new();

@@ -189,12 +189,12 @@ pub(super) async fn execute(request: Request, orders: Orders) -> Result<(Exit, R
     if let Some(path) = &run.metrics_file {
         attempt.metrics.write(path, &run.lock.key, exit);
     }
-    // A blocked log holds back the runner's next attempt, but not its stop.
+    // Lines that wait for the log hold back the runner's next attempt, but not its stop.
     if let (Some(filters), Some(orders), false) =
         (&mut attempt.filters, &mut attempt.orders, attempt.has_order)
     {
         tokio::select! {
-            () = filters.outlast_blocked_log() => {}
+            () = filters.flush() => {}
             _ = orders.next_line() => {}
         }
     }

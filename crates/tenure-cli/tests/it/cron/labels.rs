@@ -6,8 +6,19 @@ use std::process::Stdio;
 use super::*;
 use crate::support::kill;
 
+/// Starts a process that keeps the job's streams open until the test ends.
+const LINGERING_CHILD: &str = "while [ -e crontab ]; do sleep 0.1; done &";
+
 fn labelling(setup: &Setup) -> Command {
     cron(setup, &["--label-output", "--engine", &setup.url()])
+}
+
+/// Returns a pipe without room, and the number of bytes in it.
+fn full_pipe() -> (io::PipeReader, io::PipeWriter, usize) {
+    let (reader, mut writer) = io::pipe().unwrap();
+    let capacity = rustix::pipe::fcntl_getpipe_size(&writer).unwrap();
+    writer.write_all(&vec![b'\n'; capacity]).unwrap();
+    (reader, writer, capacity)
 }
 
 /// Returns the lines of the jobs, each without its time.
@@ -66,16 +77,27 @@ fn a_blocked_log_holds_back_the_job_and_delays_no_stop() {
 
 #[test]
 fn a_blocked_log_holds_back_the_next_run_of_a_job_that_prints_little() {
+    for child in ["", LINGERING_CHILD] {
+        let setup = Setup::new();
+        let command = format!("echo >> ran; echo line; {child} false");
+        setup.write("crontab", due("k --retry-failed --release-at-exit", &command));
+        let (mut reader, writer, capacity) = full_pipe();
+        let runner = Running::start(labelling(&setup).stdin(Stdio::null()), Some(writer.into()));
+        runner.until_stderr_has("failed for");
+        std::thread::sleep(std::time::Duration::from_secs(3));
+        assert_eq!((setup.read("ran").len(), setup.is_held("k")), (1, false));
+        reader.read_exact(&mut vec![0; capacity]).unwrap();
+        until("the job is retried", || setup.read("ran").len() > 1);
+    }
+}
+
+#[test]
+fn a_blocked_log_does_not_hold_back_a_job_without_waiting_lines() {
     let setup = Setup::new();
-    setup.write("crontab", due("k --retry-failed", "echo >> ran; echo line; false"));
-    let (mut reader, mut writer) = io::pipe().unwrap();
-    let capacity = rustix::pipe::fcntl_getpipe_size(&writer).unwrap();
-    writer.write_all(&vec![b'\n'; capacity]).unwrap();
-    let runner = Running::start(labelling(&setup).stdin(Stdio::null()), Some(writer.into()));
-    runner.until_stderr_has("failed for");
-    std::thread::sleep(std::time::Duration::from_secs(3));
-    assert_eq!((setup.read("ran").len(), setup.is_held("k")), (1, false));
-    reader.read_exact(&mut vec![0; capacity]).unwrap();
+    let command = format!("echo >> ran; echo written >&2; {LINGERING_CHILD} false");
+    setup.write("crontab", due("k --retry-failed --release-at-exit", &command));
+    let (_unread, writer, _) = full_pipe();
+    let _runner = Running::start(labelling(&setup).stdin(Stdio::null()), Some(writer.into()));
     until("the job is retried", || setup.read("ran").len() > 1);
 }
 

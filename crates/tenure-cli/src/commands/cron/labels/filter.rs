@@ -1,5 +1,6 @@
 //! The process that copies one stream of a job to the log, and labels each line.
 
+use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::AsFd as _;
 
@@ -47,8 +48,42 @@ pub(crate) fn main(key: &str) -> Exit {
         }
         Ok(())
     };
-    let _ = copy(io::stdin().lock(), key, write);
+    let _ = copy(Input::Running, key, write);
     Exit::OK
+}
+
+/// Standard input, which also answers the attempt's request for a flush. [`copy`] reads only when it has written all
+/// complete lines, so the flush is complete at the first read after the job's last byte.
+enum Input {
+    /// The attempt has not asked for a flush yet.
+    Running,
+    /// This many bytes remain of those that were in the pipe when it asked.
+    Flushing(u64),
+    /// Further output comes from a process that has outlived the job.
+    Flushed,
+}
+
+impl Read for Input {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let (pipe, status) = (io::stdin(), io::stderr());
+        if matches!(self, Input::Running) {
+            let mut polled = [PollFd::new(&status, PollFlags::IN), PollFd::new(&pipe, PollFlags::IN)];
+            poll(&mut polled, None)?;
+            if !polled[0].revents().is_empty() {
+                *self = Input::Flushing(rustix::io::ioctl_fionread(&pipe)?);
+            }
+        }
+        // If no process has the pipe, an unfinished last line follows, and the exit closes the socket.
+        if matches!(self, Input::Flushing(0)) && !has_input_hung_up() {
+            rustix::stdio::dup2_stderr(File::open("/dev/null")?)?;
+            *self = Input::Flushed;
+        }
+        let length = rustix::io::read(&pipe, buffer)?;
+        if let Input::Flushing(remaining) = self {
+            *remaining = remaining.saturating_sub(length as u64);
+        }
+        Ok(length)
+    }
 }
 
 fn has_input_hung_up() -> bool {

@@ -2,7 +2,7 @@
 //!
 //! A filter lives until the last process has closed its pipe, so a process that outlives its job, its attempt or the
 //! runner can still write. Only the filter waits for a blocked log. The job then waits for its pipe, and its next run
-//! for the end of the filter.
+//! for the lines that the job has printed.
 //!
 //! A filter must neither keep the lock nor be killed with the job. It is therefore no descendant of the supervisor, and
 //! no child of the main thread, whose children the attempt kills if the supervisor fails.
@@ -13,32 +13,26 @@ use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::process::CommandExt as _;
 use std::process::Child;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use tokio::io::AsyncReadExt as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tokio::sync::oneshot;
 
+use crate::output::log;
 use crate::output::names::{quoted, quoted_if_needed};
-use crate::output::{log, stderr, streams};
 use crate::supervisor::process::current_executable;
 use crate::supervisor::standby::Output;
 
 /// A filter makes progress this often until it ends, unless the log is blocked or a process still has the pipe.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The two filters of a job.
 pub(super) struct Filters {
     key: String,
-    /// Carries their [status bytes](filter::PROGRESS), and ends when both have exited.
+    /// Carries their [status bytes](filter::PROGRESS). Shutting down the other direction asks them to flush, and
+    /// each closes the socket when it has done so or exits.
     status: UnixStream,
-}
-
-enum Event {
-    Progress,
-    Timeout,
-    Exit,
 }
 
 impl Filters {
@@ -61,37 +55,27 @@ impl Filters {
     /// Waits while the job's last lines are being written, so that they precede its result and the end of its
     /// container. The pipes must have been dropped.
     pub(super) async fn drain(&mut self) {
-        while matches!(self.next_event(DRAIN_TIMEOUT).await, Event::Progress) {}
+        while tokio::time::timeout(DRAIN_TIMEOUT, self.has_progressed()).await == Ok(true) {}
     }
 
-    /// Waits for as long as the log holds the filters up. Otherwise each further run would add two processes. A filter
-    /// that outlasts a log with room serves a process that has outlived the job.
-    pub(super) async fn outlast_blocked_log(&mut self) {
-        let has_room = || streams::is_writable() && stderr::is_writable();
-        let mut blocked_at = (!has_room()).then(Instant::now);
-        while blocked_at.is_some_and(|at| at.elapsed() < DRAIN_TIMEOUT) {
-            if matches!(self.next_event(POLL_INTERVAL).await, Event::Exit) {
-                return;
-            }
-            if !has_room() {
-                blocked_at = Some(Instant::now());
-            }
-        }
+    /// Waits until the lines that the job has printed so far are in the log. With a blocked log, each further run would
+    /// otherwise add two processes.
+    pub(super) async fn flush(&mut self) {
+        // This fails only if both filters have exited.
+        let _ = self.status.shutdown().await;
+        while self.has_progressed().await {}
     }
 
-    async fn next_event(&mut self, timeout: Duration) -> Event {
-        match tokio::time::timeout(timeout, self.status.read_u8()).await {
-            Ok(Ok(filter::LOSS)) => {
-                log::message(&format!(
-                    "some output of {} was lost, because the log could not be written",
-                    self.key
-                ));
-                Event::Progress
-            }
-            Ok(Ok(_)) => Event::Progress,
-            Ok(Err(_)) => Event::Exit,
-            Err(_) => Event::Timeout,
+    /// Waits for the next status byte. Returns `false` once both filters have closed the socket.
+    async fn has_progressed(&mut self) -> bool {
+        let Ok(status) = self.status.read_u8().await else { return false };
+        if status == filter::LOSS {
+            log::message(&format!(
+                "some output of {} was lost, because the log could not be written",
+                self.key
+            ));
         }
+        true
     }
 }
 

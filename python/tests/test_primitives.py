@@ -12,7 +12,7 @@ import io
 import pickle
 import queue
 import warnings
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn
 
 from support import HANG, HOUR, Case, on_a_thread, until
 
@@ -69,7 +69,6 @@ class Decorators(Case):
             ("{tags}", {"a", "b"}),
             ("{tags!r}", frozenset("ab")),
             ("{tags[0]}", [{"a"}]),
-            ("{tags}", dataclasses.make_dataclass("Filter", ["tags"])({"a", "b"})),
             ("{tags}", (1, {"x": [{"a", "b"}]})),
         ):
             with self.assertWarnsRegex(RuntimeWarning, "sorted"):
@@ -81,6 +80,38 @@ class Decorators(Case):
             for tags in (cycle, {"a": 1}, "{'a', 'b'}"):
                 key_of("{tags}", tags)
         self.assertEqual(caught, [])
+
+    def test_the_search_for_sets_runs_no_code_of_the_application(self) -> None:
+        def load(*_: object) -> NoReturn:
+            raise AssertionError("a lazy load was started")
+
+        @dataclasses.dataclass
+        class Order:
+            items: list[str]
+
+            def __repr__(self) -> str:
+                return "lazy"
+
+        class Rows(list[str]):
+            __iter__ = load
+            __repr__ = Order.__repr__
+
+        class Columns(dict[str, str]):
+            values = load
+            __repr__ = Order.__repr__
+
+        class Proxy:
+            __class__ = property(load)
+            __repr__ = Order.__repr__
+
+        order = Order([])
+        Order.items = property(load)
+        nested: list[object] = []
+        for _ in range(400):
+            nested = [nested]
+        key_of = self.locks.synchronized(self.key + "{value!s:.9}")(lambda value: tenure.current_lease().key)
+        for value in (order, Rows(), Columns(), [Proxy()], {"order": order}, nested):
+            self.assertEqual(key_of(value), self.key + str(value)[:9])
 
     def test_a_template_that_does_not_fit_the_signature_recommends_a_function(self) -> None:
         def pay(order: int, *, session: str) -> str:

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import dataclasses
 import inspect
 import re
 import string
-from typing import TYPE_CHECKING, Any, Callable
+from typing import Any, Callable
 
 from . import _arguments
 from ._errors import Invalid, WrongType, quoted
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 #: The end of the default text of an object, a function or a generator.
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+>")
@@ -79,7 +75,7 @@ def _checked(value: object, text: str) -> str:
             f"the key would contain the memory address of an object of type {type(value).__name__}; "
             "name one of its attributes in the template, as in {order.id}"
         )
-    if _contains_set(value, set()):
+    if _contains_set(value):
         _arguments.warn_and_continue(
             "the key contains a set, whose order differs between processes, so equal calls can get different locks; "
             "pass a sorted list, or a function as the key"
@@ -87,18 +83,19 @@ def _checked(value: object, text: str) -> str:
     return text
 
 
-def _contains_set(value: object, visited: set[int]) -> bool:
-    if isinstance(value, (set, frozenset)):
-        return True
-    if id(value) in visited:
-        return False
-    visited.add(id(value))
-    return any(_contains_set(part, visited) for part in _printed_parts(value))
-
-
-def _printed_parts(value: object) -> Iterable[object]:
-    if isinstance(value, dict):
-        return (*value, *value.values())
-    if dataclasses.is_dataclass(value) and type(value).__str__ is object.__str__:
-        return [getattr(value, field.name, None) for field in dataclasses.fields(value) if field.repr]
-    return value if isinstance(value, (list, tuple)) else ()
+def _contains_set(value: object) -> bool:
+    """Looks only into the exact built-in containers. Any other type could run the application's code, such as a lazy load."""
+    pending = [value]
+    visited: set[int] = set()
+    while pending:
+        part = pending.pop()
+        if id(part) in visited:
+            continue
+        visited.add(id(part))
+        if type(part) is set or type(part) is frozenset:
+            return True
+        if type(part) is list or type(part) is tuple or type(part) is dict:
+            pending.extend(part)
+        if type(part) is dict:
+            pending.extend(part.values())
+    return False

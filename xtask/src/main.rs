@@ -7,6 +7,8 @@ use std::process::ExitCode;
 mod bench;
 mod check;
 mod dependencies;
+#[cfg(test)]
+mod first_command;
 mod full_check;
 mod package;
 mod process;

@@ -27,6 +27,9 @@ fn postgres() -> (PostgresServer, String) {
     (server, url)
 }
 
+/// Revokes the catalogs that describe tables and their keys.
+const REVOKE_CATALOGS: &str = "revoke select on pg_index, pg_indexes, pg_constraint, pg_attribute, pg_class, pg_namespace, pg_proc from public";
+
 /// Returns a database, and the URL of a user who has only `EXECUTE`.
 fn mariadb() -> (MariadbServer, String) {
     let server = MariadbServer::start(MariadbOptions::default()).unwrap();
@@ -114,6 +117,40 @@ async fn only_a_complete_and_immediate_index_counts_on_postgres() {
     server.sql("create unique index any_name on tenure.keys (key) include (raw)");
     assert!(cycle(&client, "new").await.is_none());
     init(&url);
+}
+
+#[tokio::test]
+async fn requests_check_their_keys_without_the_catalogs_on_postgres() {
+    let (server, url) = postgres();
+    server.spoil();
+    server.sql(REVOKE_CATALOGS);
+    let client = connect(&url).await;
+    let waiter = connect(&url).await;
+    assert!(cycle(&client, "new").await.is_none());
+    assert!(cycle_many(&client, "new").await.iter().all(Option::is_none));
+    assert!(record_run(&client).await.is_none() && take(&client).await.is_none());
+    assert!(cycle(&connect(&format!("{url}&hold=session")).await, "new").await.is_none());
+    let _reader = client.rw_lock("shared").read_lock().acquire().await.unwrap();
+    let writer = waiter.mutex("shared");
+    let mut waiting = std::pin::pin!(writer.acquire());
+    while server.sql("select 1 from tenure.places").is_empty() {
+        let ended = tokio::time::timeout(Duration::from_millis(20), &mut waiting).await;
+        assert!(ended.is_err(), "{ended:?}");
+    }
+
+    let _held = client.mutex("held").acquire().await.unwrap();
+    for (table, columns) in [("places", "key, seq"), ("holds", "key, owner"), ("keys", "key")] {
+        for change in [format!("drop constraint {table}_pkey"), format!("add unique ({columns}) deferrable")]
+        {
+            server.sql(&format!("alter table tenure.{table} {change}"));
+            let error = match table {
+                "places" => waiter.mutex("held").acquire_within(Duration::from_secs(5)).await.err(),
+                "holds" => client.semaphore("permits", 2).try_acquire().await.err(),
+                _ => cycle(&client, "newer").await,
+            };
+            assert_missing(error, &format!("the unique key of {table} ({columns}) is missing (42P01)"));
+        }
+    }
 }
 
 #[tokio::test]

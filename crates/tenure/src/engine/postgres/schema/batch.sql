@@ -128,10 +128,10 @@ declare
     new_indexes int4[];
     queue_indexes int4[];
     granted_rows int;
-    -- Whether the batch relies on the unique keys of these tables.
-    guards_keys boolean := false;
-    guards_holds boolean := false;
-    guards_places boolean := false;
+    -- For each of these tables: the index of a request that relies on its unique key, if there is one.
+    keys_probe int4;
+    holds_probe int4;
+    places_probe int4;
 begin
     if current_setting('transaction_isolation') <> 'read committed' then
         raise exception 'Tenure needs the isolation level read committed, not %',
@@ -251,7 +251,7 @@ begin
             from unnest(new_indexes) i;
             verdict := @GRANTED@;
             raw := min_token;
-            guards_keys := true;
+            keys_probe := new_indexes[1];
         exception when unique_violation then
             -- This has rolled back all new keys, and nothing else. Clients repeat a lone request only after an error.
             if alone then
@@ -286,22 +286,24 @@ begin
         ahead := executed.ahead;
         holder := executed.holder;
         detail := executed.detail;
-        if verdict = @GRANTED@ or (verdict = @ALREADY_HELD@ and modes[at] <> @EXCLUSIVE@) then
+        if verdict in (@GRANTED@, @ALREADY_HELD@) and modes[at] <> @EXCLUSIVE@ then
+            holds_probe := at;
+        elsif verdict = @GRANTED@ then
             -- An exclusive grant inserts no holder, but `holds` may not have been loaded while it lacks its key.
-            guards_holds := true;
+            holds_probe := coalesce(holds_probe, at);
         elsif ahead is not null then
-            guards_places := true;
+            places_probe := at;
         end if;
         return next;
     end loop;
-    if guards_keys then
-        perform @SCHEMA@.tenure_require_key('@SCHEMA@.keys', '{key}');
+    if keys_probe is not null then
+        perform @SCHEMA@.tenure_probe_key('keys', '{key}', keys[keys_probe], null);
     end if;
-    if guards_holds then
-        perform @SCHEMA@.tenure_require_key('@SCHEMA@.holds', '{key, owner}');
+    if holds_probe is not null then
+        perform @SCHEMA@.tenure_probe_key('holds', '{key, owner}', keys[holds_probe], owners[holds_probe]);
     end if;
-    if guards_places then
-        perform @SCHEMA@.tenure_require_key('@SCHEMA@.places', '{key, seq}');
+    if places_probe is not null then
+        perform @SCHEMA@.tenure_probe_key('places', '{key, seq}', keys[places_probe], owners[places_probe]);
     end if;
     -- A crash can then lose only changes of queue entries, whose waiters join again.
     if skips_flush then

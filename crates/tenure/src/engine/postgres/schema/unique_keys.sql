@@ -1,9 +1,7 @@
--- Fails, with the code of a missing table, unless these columns of a table have a unique key.
---
 -- A restore loads the rows first and creates the keys last. A row that is inserted in between can keep a key from ever
--- being created. `on conflict` with named columns makes the same check, so those statements do not call this.
---
--- Invariant: callers check after their write. Its table lock keeps the answer true until the commit.
+-- being created, so each insert either names its key in `on conflict`, or is followed by `tenure_probe_key`.
+
+-- Fails, with the code of a missing table, unless the catalog has a unique key on these columns of a table.
 create or replace function @SCHEMA@.tenure_require_key(p_table regclass, p_columns name[]) returns void
 language plpgsql as $$
 begin
@@ -12,6 +10,42 @@ begin
         raise undefined_table using message = format('the unique key of %s (%s) is missing',
             (select relname from pg_class where oid = p_table), array_to_string(p_columns, ', '));
     end if;
+end
+$$;
+
+-- Fails like `tenure_require_key`, but needs no privilege on the catalogs, which an administrator may have revoked.
+--
+-- It inserts a row of the caller again. The server plans `on conflict` only with a valid and complete unique index on
+-- exactly those columns, and rejects a deferrable one when it meets a row.
+--
+-- Invariants:
+-- * The caller has locked the row of `p_key`, so the copy always conflicts, and the probe neither writes nor waits.
+-- * Callers probe after their write. Its table lock keeps the answer true until the commit.
+create or replace function @SCHEMA@.tenure_probe_key(p_table text, p_columns name[], p_key text, p_owner bytea)
+returns void language plpgsql as $$
+begin
+    begin
+        case p_table
+        when 'keys' then
+            insert into @SCHEMA@.keys select * from @SCHEMA@.keys where key = p_key on conflict (key) do nothing;
+        when 'holds' then
+            insert into @SCHEMA@.holds select * from @SCHEMA@.holds where key = p_key and owner = p_owner
+                on conflict (key, owner) do nothing;
+        when 'places' then
+            insert into @SCHEMA@.places select * from @SCHEMA@.places where key = p_key and owner = p_owner
+                on conflict (key, seq) do nothing;
+        end case;
+    exception when object_not_in_prerequisite_state then
+        -- There is a deferrable key. Only the catalog tells whether an immediate one exists too.
+        begin
+            perform @SCHEMA@.tenure_require_key(('@SCHEMA@.' || p_table)::regclass, p_columns);
+        exception when insufficient_privilege then
+            raise invalid_column_reference;
+        end;
+    end;
+exception when invalid_column_reference then
+    raise undefined_table using
+        message = format('the unique key of %s (%s) is missing', p_table, array_to_string(p_columns, ', '));
 end
 $$;
 

@@ -145,7 +145,11 @@ async fn create_marks(args: &Init, url: &EngineUrl) -> tenure::Result<Outcome> {
     let mut connection = Database::from_url(url.secret())?.open().await?;
     // Otherwise the library's `init` has checked this table too.
     if args.is_fence_only() {
-        connection.missing_keys(KeyScope::Fence).await?.require_none()?;
+        match connection.missing_keys(KeyScope::Fence).await {
+            // The user may not read the catalogs. The fence proves its key on every entry anyway.
+            Err(error) if error.kind() == ErrorKind::Denied => {}
+            missing => missing?.require_none()?,
+        }
     }
     let mut purpose = if args.is_fence_only() { "fences" } else { "locks and fences" };
     // A user may have permission to use the table but not to create it. Locks also work without the table.

@@ -152,7 +152,7 @@ impl DatabaseConnection {
             DatabaseConnection::Postgres(connection, schema, _) => {
                 let query = sqlx::raw_sql(AssertSqlSafe(missing_keys_query(schema, scope)));
                 let mut missing = MissingKeys::default();
-                for row in with_timeout(query.fetch_all(connection).map_err(connect_error)).await? {
+                for row in with_timeout(query.fetch_all(connection).map_err(catalog_error)).await? {
                     missing.add(row.get(0), row.get(1));
                 }
                 Ok(missing)
@@ -266,6 +266,15 @@ async fn with_timeout<T>(work: impl Future<Output = std::result::Result<T, impl 
         Error::new(ErrorKind::Unavailable, reason)
     };
     tokio::time::timeout(TIMEOUT, work).await.map_err(timed_out)?.map_err(Into::into)
+}
+
+fn catalog_error(error: sqlx::Error) -> Error {
+    match error.as_database_error() {
+        Some(rejection) if rejection.code().as_deref() == Some("42501") => {
+            Error::new(ErrorKind::Denied, rejection.message().to_owned())
+        }
+        _ => connect_error(error),
+    }
 }
 
 fn connect_error(error: sqlx::Error) -> Error {

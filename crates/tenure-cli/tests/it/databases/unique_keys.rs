@@ -154,6 +154,22 @@ async fn requests_check_their_keys_without_the_catalogs_on_postgres() {
 }
 
 #[tokio::test]
+async fn init_needs_no_catalog_of_indexes_on_postgres() {
+    let options = PostgresOptions { password: Some("secret".to_owned()), ..PostgresOptions::default() };
+    let server = PostgresServer::start(options).unwrap();
+    server.spoil();
+    server.sql("revoke select on pg_index, pg_constraint from public");
+    let url = with_long_timeout(&server.url());
+    tenure(&["init", &url, "--only", "fence"]).exits(0);
+    init(&url);
+    assert!(cycle(&connect(&url).await, "new").await.is_none());
+
+    server.sql("delete from tenure.meta; alter table tenure.meta drop constraint meta_pkey");
+    assert_missing(tenure::init(&url).await.err(), "meta (one)");
+    assert!(server.sql("select 1 from tenure.meta").is_empty());
+}
+
+#[tokio::test]
 async fn only_a_complete_index_counts_on_mysql() {
     let (server, url) = mariadb();
     let client = connect(&url).await;

@@ -9,6 +9,7 @@ use super::failure::failure;
 use super::options::Options;
 use super::schema::{self, VERSION};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::engine_common::batch::optional;
 use crate::engine_common::sql::codec::{self, Columns};
 use crate::engine_common::sql::errors::{unavailable, warn_of_outdated_routines};
 use crate::engine_common::sql::unique_keys::{KeyScope, MissingKeys};
@@ -25,15 +26,17 @@ pub(super) async fn init(options: Options) -> Result<()> {
 }
 
 async fn install(client: &Client, options: &Options) -> Result<()> {
-    // The check runs under the lock, so that only the first of several concurrent runs sends the script.
-    let begin = format!("begin isolation level read committed; {}", schema::LOCK);
-    client.batch_execute(&begin).await.map_err(failure)?;
     let query = async |text: String| client.query_typed(&text, &[]).await.map_err(failure);
     let mut missing = MissingKeys::default();
-    for row in query(schema::missing_keys_query(&options.schema, KeyScope::All)).await? {
+    // The user may not be allowed to read `pg_index`. Each request proves its keys anyway.
+    let rows = optional(query(schema::missing_keys_query(&options.schema, KeyScope::All)).await)?;
+    for row in rows.unwrap_or_default() {
         missing.add(row.text(0)?.unwrap_or_default(), row.text(1)?.unwrap_or_default());
     }
     missing.require_none()?;
+    // The check runs under the lock, so that only the first of several concurrent runs sends the script.
+    let begin = format!("begin isolation level read committed; {}", schema::LOCK);
+    client.batch_execute(&begin).await.map_err(failure)?;
     let is_current = codec::single_number(&query(schema::is_current_query(&options.schema)).await?)? != 0
         && check_version(&query(options.sql("select version from @.meta")).await?).is_ok();
     // The script commits the transaction. It also rejects a different version, and restores a missing version row.

@@ -40,7 +40,7 @@ pub(super) fn require_all_keys() -> String {
 }
 
 /// Returns a query for the name and the repair of each missing key. It reads only the catalogs, so it needs no
-/// privileges. The tables of another application are ignored, because the repair would delete their rows.
+/// grants. The tables of another application are ignored, because the repair would delete their rows.
 pub(in crate::engine::postgres) fn missing_keys_query(schema: &str, scope: KeyScope) -> String {
     let lock_keys: &[UniqueKey] = if scope == KeyScope::All { &LOCK_KEYS } else { &[] };
     let row = |key: &UniqueKey| {

@@ -53,5 +53,8 @@ $$;
 do $$
 begin
     @REQUIRE_ALL_KEYS@
+exception when insufficient_privilege then
+    -- Without the catalogs, only the key of the script's own row is proven.
+    insert into @SCHEMA@.meta select * from @SCHEMA@.meta on conflict (one) do nothing;
 end
 $$;

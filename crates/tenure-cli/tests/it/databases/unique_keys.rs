@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use sqlx::{Connection as _, Executor as _, MySqlConnection, PgConnection};
+use sqlx::{Connection as _, Executor as _, MySqlConnection, PgConnection, Row as _};
 use tenure::{Error, Tenure};
 use tenure_testkit::server::{MariadbOptions, MariadbServer, PostgresOptions, PostgresServer};
 
@@ -191,6 +191,38 @@ async fn only_a_complete_index_counts_on_mysql() {
     init(&url);
     tenure(&["prune", &url, "--idle", "0s"]).exits(0);
     assert_eq!(server.value("select count(*) from tenure_keys").as_deref(), Some("0"));
+}
+
+/// Only MySQL implements the catalog as views, which it materializes under this setting.
+#[tokio::test]
+async fn the_checks_read_nothing_about_other_tables_on_mysql() {
+    let (server, url) = mariadb();
+    let rows_read = async || {
+        // A session keeps the plans of its procedures, so each measurement needs a new one.
+        let mut session = MySqlConnection::connect(&server.url()).await.unwrap();
+        let checks = "call tenure_require_key('tenure_keys'); call tenure_status()";
+        session.execute("set optimizer_switch = 'derived_merge=off'").await.unwrap();
+        // The first calls also load the procedures and the definitions of the tables.
+        session.execute(checks).await.unwrap();
+        let before = handler_reads(&mut session).await;
+        session.execute(checks).await.unwrap();
+        handler_reads(&mut session).await - before
+    };
+    let alone = rows_read().await;
+    for number in 0..OTHER_TABLES {
+        server.sql(&format!("create table other_{number} (id int primary key)"));
+    }
+    let among_others = rows_read().await;
+    assert!(among_others < alone + OTHER_TABLES, "{alone} rows before, and {among_others} after");
+    assert!(cycle(&connect(&url).await, "new").await.is_none());
+}
+
+const OTHER_TABLES: u64 = 20;
+
+/// Returns how many rows the session has looked up in an index.
+async fn handler_reads(session: &mut MySqlConnection) -> u64 {
+    let row = session.fetch_one("show session status like 'Handler_read_key'").await.unwrap();
+    row.get_unchecked::<String, _>(1).parse().unwrap()
 }
 
 #[tokio::test]

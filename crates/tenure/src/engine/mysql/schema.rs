@@ -11,7 +11,7 @@ pub(super) const VERSION: i64 = 1;
 ///
 /// Each procedure stores the revision in its comment. An older `tenure init` replaces the comment together with the
 /// procedure, whereas it would keep a table row. Procedures of revision 1 have no comment.
-pub(super) const REVISION: u32 = 12;
+pub(super) const REVISION: u32 = 13;
 pub(super) const REVISION_PREFIX: &str = "tenure revision ";
 
 /// The names of the tables and views. Released clients compare their number, so `tenure_rates` is reported apart.
@@ -168,7 +168,8 @@ pub(super) fn script() -> String {
     let mut text = format!(
         "-- Tenure: lease rows, version {VERSION}, revision {REVISION}. Run this script in the database for the locks, as a user\n\
          -- who may create tables and routines. The procedures change rows with that user's privileges. Running the script\n\
-         -- again keeps all rows, and recreates the procedures.\n\
+         -- again keeps all rows, and recreates the procedures. To run it on MySQL with MariaDB's client, pass\n\
+         -- --comments, which keeps the optimizer hints.\n\
          delimiter //\n",
     );
     let mut all: Vec<String> = SETTINGS.map(str::to_owned).into();

@@ -21,13 +21,23 @@ const MARKS_KEY: UniqueKey = UniqueKey::of_marks("tenure_marks");
 /// Follows the name of a missing key in [`missing_keys_expression`] if its table has no primary key.
 const NO_PRIMARY_KEY: &str = " without primary key";
 
+/// Returns a query of `what` in a view of the catalog, for one table. `table` is an SQL expression.
+///
+/// Without the hint, a MySQL server with `derived_merge=off` would first build the view for all of its tables.
+fn catalog_query(what: &str, view: &str, table: &str) -> String {
+    format!(
+        "select /*+ merge({view}) */ {what} from information_schema.{view}
+        where table_schema = database() and table_name = {table}"
+    )
+}
+
 /// Returns a condition that is true if a unique index has exactly these columns, each in full length. `table` is an SQL
 /// expression. MariaDB checks a unique `HASH` index outside InnoDB, where concurrent inserts can miss each other.
 pub(super) fn has_key(table: &str, columns: &[&str]) -> String {
     format!(
-        "exists (select 1 from information_schema.statistics
-        where table_schema = database() and table_name = {table} and non_unique = 0 and index_type <> 'HASH'
+        "exists ({} and non_unique = 0 and index_type <> 'HASH'
         group by index_name having count(*) = {count} and sum(sub_part is null and column_name in ('{}')) = {count})",
+        catalog_query("1", "statistics", table),
         columns.join("', '"),
         count = columns.len(),
     )
@@ -36,23 +46,21 @@ pub(super) fn has_key(table: &str, columns: &[&str]) -> String {
 /// Returns an expression that lists the missing keys of the visible tables, separated by semicolons. The tables of
 /// another application are ignored, because the repair would delete their rows.
 pub(super) fn missing_keys_expression() -> String {
-    let of_table = |view: &str, table: &str| {
-        format!("from information_schema.{view} where table_schema = database() and table_name = '{table}'")
-    };
+    let select = |what: &str, view: &str, table: &str| catalog_query(what, view, &format!("'{table}'"));
     let owns_locks =
-        format!("exists (select 1 {} and column_name = 'floor_raw')", of_table("columns", "tenure_meta"));
+        format!("exists ({} and column_name = 'floor_raw')", select("1", "columns", "tenure_meta"));
     let owns_marks = format!(
-        "3 = (select count(*) {} and column_name in ('lock_key', 'writers', 'readers'))",
-        of_table("columns", MARKS_KEY.table)
+        "3 = ({} and column_name in ('lock_key', 'writers', 'readers'))",
+        select("count(*)", "columns", MARKS_KEY.table)
     );
     let entry = |key: &UniqueKey, is_owned: &str| {
         format!(
-            "if({is_owned}\n        and exists (select 1 {})\n        and not {},
-        concat('{}', if(exists (select 1 {} and index_name = 'PRIMARY'), space(0), '{NO_PRIMARY_KEY}')), null)",
-            of_table("tables", key.table),
+            "if({is_owned}\n        and exists ({})\n        and not {},
+        concat('{}', if(exists ({} and index_name = 'PRIMARY'), space(0), '{NO_PRIMARY_KEY}')), null)",
+            select("1", "tables", key.table),
             has_key(&format!("'{}'", key.table), key.columns),
             key.name(),
-            of_table("statistics", key.table),
+            select("1", "statistics", key.table),
         )
     };
     let entries = LOCK_KEYS.iter().map(|key| entry(key, &owns_locks)).chain([entry(&MARKS_KEY, &owns_marks)]);

@@ -2,9 +2,9 @@
 -- definer can write despite read_only, and which unique keys are missing.
 create procedure tenure_status()
 begin
-    select (select count(*) from information_schema.tables
+    select (select /*+ merge(tables) */ count(*) from information_schema.tables
             where table_schema = database() and table_name in (@RELATIONS@)) as relations,
-        (select count(*) from information_schema.tables
+        (select /*+ merge(tables) */ count(*) from information_schema.tables
             where table_schema = database() and table_name = 'tenure_rates') as has_rates,
         (select count(*) from information_schema.user_privileges
             where cast(replace(grantee, char(39), space(0)) as binary) = cast(current_user() as binary)

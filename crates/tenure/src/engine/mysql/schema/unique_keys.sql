@@ -1,5 +1,7 @@
 -- Fails, with the error of a missing table, unless the column `name` of this table has a unique key.
 --
+-- An upsert cannot prove that here. It names no key, so a prefix or MariaDB's HASH index would pass too.
+--
 -- Invariant: callers check after their write. Its metadata lock keeps the answer true until the commit.
 create procedure tenure_require_key(in p_table varchar(64) character set ascii)
 begin

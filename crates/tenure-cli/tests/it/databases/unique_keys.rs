@@ -412,6 +412,26 @@ fn the_repair_keeps_the_greatest_duplicates_on_postgres() {
     init(&url);
 }
 
+#[tokio::test]
+async fn the_repair_works_on_published_tables_on_postgres() {
+    let (server, url) = postgres();
+    server.spoil();
+    let client = connect(&url).await;
+    assert!(cycle(&client, "old").await.is_none());
+    server.sql("create publication changes for all tables; alter table tenure.notes replica identity full");
+    for table in ["keys", "marks", "notes"] {
+        server.sql(&format!("alter table tenure.{table} drop constraint {table}_pkey"));
+    }
+    assert_missing(cycle(&client, "old").await, "primary key may be missing");
+    server.sql("insert into tenure.keys select * from tenure.keys");
+
+    server.sql(&printed_repair(&url, &["keys (key)", "marks (name)", "notes (key)"]));
+    assert!(cycle(&client, "old").await.is_none());
+    let changed = "select string_agg(relname, ',') from pg_class
+        where relnamespace = 'tenure'::regnamespace and relkind = 'r' and relreplident <> 'd'";
+    assert_eq!(server.value(changed).as_deref(), Some("notes"));
+}
+
 #[test]
 fn the_repair_keeps_the_greatest_duplicates_on_mysql() {
     let (server, _) = mariadb();

@@ -84,6 +84,12 @@ fn server_error(db_error: &DbError) -> Error {
     }
     let what =
         format!("the server rejected the request: {} ({})", single_line(db_error.message()), code.code());
+    // A published table rejects the update of an existing row before any check of its key.
+    if *code == SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE && db_error.message().contains("replica identity")
+    {
+        let advice = format!("the table's primary key may be missing; {INIT_ADVICE}");
+        return Error::new(ErrorKind::Unsupported, what).advice(advice).schema_missing();
+    }
     let diagnosis = match db_error.message() {
         text if text.contains("no encryption") => definite(ErrorKind::Denied, TLS_ADVICE),
         text if text.contains("client certificate") => {

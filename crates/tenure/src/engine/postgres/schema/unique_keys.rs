@@ -60,7 +60,8 @@ pub(in crate::engine::postgres) fn missing_keys_query(schema: &str, scope: KeySc
             case when wanted.is_primary and not exists (select from pg_index
                 where indrelid = relation.oid and indisprimary
                     and indexrelid not in (select candidate.indexrelid from {matching}))
-                then 'primary key' else 'unique' end)
+                then 'primary key' else 'unique' end,
+            case relation.relreplident when 'f' then 'full' else 'default' end)
         from (values {rows}) wanted(table_name, columns, name, is_primary, repair)
         join pg_class relation on relation.relname = wanted.table_name
             and relation.relnamespace = (select oid from pg_namespace where nspname = {schema})
@@ -74,7 +75,9 @@ pub(in crate::engine::postgres) fn missing_keys_query(schema: &str, scope: KeySc
 }
 
 /// Returns the repair as a template for the server's `format`. Its arguments are the table, the actions that drop
-/// constraints, and the kind of the new one.
+/// constraints, the kind of the new one, and the table's final replica identity.
+///
+/// A published table rejects every update and delete while it has neither a primary key nor another replica identity.
 fn repair_template(key: &UniqueKey) -> String {
     let UniqueKey { rank, merged, .. } = key;
     let same_key = key.columns.iter().map(|column| format!("a.{column} = b.{column}"));
@@ -89,10 +92,12 @@ fn repair_template(key: &UniqueKey) -> String {
     });
     format!(
         "begin;\n\
+         alter table %1$s replica identity full;\n\
          {merge}\
          delete from %1$s a using %1$s b\n  \
            where {same_key} and (a.{rank}, a.tableoid, a.ctid) < (b.{rank}, b.tableoid, b.ctid);\n\
          alter table %1$s %2$sadd %3$s ({columns});\n\
+         alter table %1$s replica identity %4$s;\n\
          commit;"
     )
 }

@@ -459,3 +459,32 @@ fn the_repair_keeps_the_greatest_duplicates_on_mysql() {
     assert_eq!(server.value("select floor_raw from tenure_meta").as_deref(), Some("77"));
     init(&url);
 }
+
+#[tokio::test]
+async fn the_repair_works_with_the_named_permissions_and_required_primary_keys_on_mysql() {
+    let server = MariadbServer::start(MariadbOptions::default()).unwrap();
+    server.spoil();
+    let grant = |permissions: &str| {
+        server.sql(&format!("grant {permissions} on {}.* to installer", server.database()));
+    };
+    server.sql("create user installer");
+    grant(
+        "create, create view, create routine, alter routine, drop, execute, select, insert, update, delete",
+    );
+    let url = server.url().replace("app@", "installer@");
+    init(&with_long_timeout(&url));
+    server.sql(
+        "alter table tenure_meta drop primary key; insert into tenure_meta select * from tenure_meta;
+         alter table tenure_keys drop primary key",
+    );
+    let requirement = server.try_sql("set global sql_require_primary_key = on");
+    requirement.or_else(|_| server.try_sql("set global innodb_force_primary_key = on")).unwrap();
+
+    let repair = printed_repair(&with_long_timeout(&url), &["tenure_meta (one)", "tenure_keys (name)"]);
+    assert!(repair.contains("needs CREATE TEMPORARY TABLES and ALTER"), "{repair}");
+    grant("create temporary tables, alter");
+    let mut session = MySqlConnection::connect(&url).await.unwrap();
+    session.execute(sqlx::raw_sql(sqlx::AssertSqlSafe(repair))).await.unwrap();
+    init(&with_long_timeout(&url));
+    assert!(cycle(&connect(&with_long_timeout(&url)).await, "new").await.is_none());
+}

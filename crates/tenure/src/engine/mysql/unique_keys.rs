@@ -18,6 +18,11 @@ const LOCK_KEYS: [UniqueKey; 7] = [
 ];
 const MARKS_KEY: UniqueKey = UniqueKey::of_marks("tenure_marks");
 
+/// A key on a whole name is too long for other engines and row formats.
+const TABLE_OPTIONS: &str = "engine = innodb row_format = dynamic";
+const REPAIR_GRANTS: &str =
+    "-- In addition to the permissions of tenure init, this needs CREATE TEMPORARY TABLES and ALTER.";
+
 /// Follows the name of a missing key in [`missing_keys_expression`] if its table has no primary key.
 const NO_PRIMARY_KEY: &str = " without primary key";
 
@@ -75,7 +80,7 @@ pub(super) fn missing_keys_expression() -> String {
 pub async fn missing_keys(connection: &mut MySqlConnection, scope: KeyScope) -> Result<MissingKeys> {
     let listed = list(connection, scope).await.map_err(|error| failure(&error).surely())?;
     let lock_keys: &[UniqueKey] = if scope == KeyScope::All { &LOCK_KEYS } else { &[] };
-    let mut missing = MissingKeys::default();
+    let mut missing = MissingKeys::with_remark(REPAIR_GRANTS);
     for key in lock_keys.iter().chain([&MARKS_KEY]) {
         let name = key.name();
         if let Some(rest) = listed.split(';').find_map(|entry| entry.strip_prefix(name.as_str())) {
@@ -103,7 +108,8 @@ async fn list(connection: &mut MySqlConnection, scope: KeyScope) -> sqlx::Result
 }
 
 /// Returns the statements that remove the duplicates and add a constraint of this `kind`. No condition can tell equal
-/// rows apart, so one transaction deletes all duplicates and inserts the one to keep.
+/// rows apart, so one transaction deletes all duplicates and inserts the one to keep. The temporary table has a primary
+/// key, because a server may require one.
 fn repair(key: &UniqueKey, kind: &str) -> String {
     let UniqueKey { table, rank, merged, .. } = key;
     let columns = key.column_list();
@@ -115,7 +121,7 @@ fn repair(key: &UniqueKey, kind: &str) -> String {
     });
     format!(
         "{merge}\
-         create temporary table tenure_kept (index ({columns})) select * from (\n  \
+         create temporary table tenure_kept (primary key ({columns})) {TABLE_OPTIONS} select * from (\n  \
            select {table}.*, count(*) over (partition by {columns}) as copies,\n    \
              row_number() over (partition by {columns} order by {rank} desc) as place from {table}\n  \
            ) ranked where copies > 1 and place = 1;\n\

@@ -67,6 +67,12 @@ pub struct MissingKeys {
 }
 
 impl MissingKeys {
+    /// Returns an empty report whose repair will begin with an SQL comment.
+    #[cfg(feature = "mysql")]
+    pub(crate) fn with_remark(comment: &str) -> MissingKeys {
+        MissingKeys { repairs: vec![comment.to_owned()], ..MissingKeys::default() }
+    }
+
     /// Adds a key, with the statements that remove its duplicates and create it.
     pub fn add(&mut self, name: String, repair: String) {
         self.names.push(name);

@@ -74,3 +74,26 @@ fn commands_commit_whatever_the_servers_defaults_are() {
         assert!(server.sql("select 1 from tenure_marks").is_empty(), "{defaults}");
     }
 }
+
+#[test]
+fn no_table_is_created_in_an_enforced_engine() {
+    let server = MariadbServer::start(MariadbOptions::default()).unwrap();
+    server.spoil();
+    // Only MariaDB has this setting.
+    if !server.value("select version()").unwrap().contains("MariaDB") {
+        return;
+    }
+    server.sql("set global enforce_storage_engine = Aria, global sql_mode = ''");
+    let url = &with_long_timeout(&server.url());
+    for only in [&[][..], &["--only", "fence"]] {
+        tenure(&["init", url]).args(only).exits(64).says("must use InnoDB");
+        let script = tenure(&["init", url, "--print"]).args(only).exits(0).out;
+        let statements = script.replace("delimiter //", "").replace("\n//\n", ";\n");
+        let first_table = statements.split("create procedure").next().unwrap();
+        let error = server
+            .try_sql(&format!("set enforce_storage_engine = Aria, sql_mode = ''; {first_table}"))
+            .unwrap_err();
+        assert!(error.to_string().contains("NO_ENGINE_SUBSTITUTION"), "{error}");
+    }
+    assert!(server.sql("show tables").is_empty());
+}

@@ -86,7 +86,15 @@ fn server_error(number: u16, message: &str) -> Error {
         return writable::read_only();
     }
     let what = format!("the server rejected the request: {} ({number})", single_line(message));
-    let diagnosis = diagnose(number);
+    // MariaDB reports an enforced storage engine with the number of a read-only server.
+    let diagnosis = if message.contains("NO_ENGINE_SUBSTITUTION") {
+        definite(
+            ErrorKind::Unsupported,
+            "the tables must use InnoDB: unset the server's enforce_storage_engine",
+        )
+    } else {
+        diagnose(number)
+    };
     let mut error = Error::new(diagnosis.kind, what);
     if diagnosis.advice != NO_ADVICE {
         error = error.advice(diagnosis.advice);

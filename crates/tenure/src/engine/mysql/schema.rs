@@ -57,10 +57,10 @@ const TEMPORARY_PROCEDURE: &str = "tenure_begin_init";
 ///
 /// Procedures keep the SQL mode in which they were created, so they do not depend on their callers' mode. On a
 /// read-only server the expression yields an invalid mode, which stops the script before a privileged user writes
-/// anything.
+/// anything. Without `NO_ENGINE_SUBSTITUTION`, a server could create the tables in an engine that has no row locks.
 pub(super) const SETTINGS: [&str; 2] = [
-    "set session sql_mode = if(cast(@@global.read_only as char) in ('0', 'OFF'), 'STRICT_ALL_TABLES',
-    'the server is read-only: run this script on the primary')",
+    "set session sql_mode = if(cast(@@global.read_only as char) in ('0', 'OFF'),
+    'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION', 'the server is read-only: run this script on the primary')",
     "set names utf8mb4",
 ];
 

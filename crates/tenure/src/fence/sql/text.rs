@@ -45,8 +45,10 @@ pub fn script(dialect: Dialect, schema: Option<&str>) -> Result<String> {
                  ) with (fillfactor = 50);\n"
             )
         }
+        // MariaDB could otherwise substitute an enforced engine that has no transactions. MySQL skips the comment.
         Dialect::MySql => format!(
-            "CREATE TABLE IF NOT EXISTS {table} (\n  \
+            "/*M! SET STATEMENT sql_mode = 'NO_ENGINE_SUBSTITUTION' FOR */\n\
+             CREATE TABLE IF NOT EXISTS {table} (\n  \
                name VARBINARY(1024) NOT NULL PRIMARY KEY,\n  \
                engine VARBINARY(128) NOT NULL,\n  \
                realm VARBINARY(128) NOT NULL,\n  \

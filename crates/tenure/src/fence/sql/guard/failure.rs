@@ -48,6 +48,11 @@ pub(super) fn failure(operation: &'static str, table: &str, error: sqlx::Error) 
             format!("a permission on {table} is missing: {message}"),
             "a fence needs usage on the schema, and select, insert and update on the table",
         ),
+        "1290" if message.contains("NO_ENGINE_SUBSTITUTION") => (
+            ErrorKind::Unsupported,
+            format!("the table {table} must use InnoDB: {message}"),
+            "unset the server's enforce_storage_engine",
+        ),
         "25006" | "1290" | "1792" | "1836" | "8" | "264" | "1032" => (
             ErrorKind::Denied,
             format!("the database is read-only: {message}"),

@@ -61,7 +61,8 @@ pub(super) async fn examine(url: &str, guarantees: &Guarantees) -> Result<Vec<Fi
     tokio::time::timeout(REQUEST_TIMEOUT * 3, checking).await?
 }
 
-/// Checks that the tables have their unique keys. Returns `None` for other stores, and if the catalog cannot be read.
+/// Checks that the tables have their unique keys, and on MySQL use InnoDB. Returns `None` for other stores, and if the
+/// catalog cannot be read.
 pub(super) async fn unique_keys(url: &str) -> Option<Finding> {
     let database =
         Database::from_url(url).ok().filter(|database| !matches!(database, Database::Sqlite(_)))?;
@@ -75,7 +76,8 @@ pub(super) async fn unique_keys(url: &str) -> Option<Finding> {
     let finding = Level::Error.finding(
         Check::UniqueKeys,
         missing.describe(),
-        "Writes that depend on a missing key fail. With outdated procedures, several clients can hold one lock.",
+        "Writes that depend on a missing key fail. With outdated procedures, or without InnoDB on MySQL, several \
+         clients can hold one lock.",
         "If a restore is running, wait until it has ended. Otherwise stop all clients, wait for the longest TTL, run \
          this SQL as the owner of the tables, and then run `tenure init`:",
     );

@@ -488,3 +488,33 @@ async fn the_repair_works_with_the_named_permissions_and_required_primary_keys_o
     init(&with_long_timeout(&url));
     assert!(cycle(&connect(&with_long_timeout(&url)).await, "new").await.is_none());
 }
+
+#[tokio::test]
+async fn tables_of_another_engine_are_reported_and_converted_on_mysql() {
+    let (server, url) = mariadb();
+    // MySQL has no other engine that allows a key of this length.
+    let engine =
+        if server.value("select version()").unwrap().contains("MariaDB") { "Aria" } else { "MyISAM" };
+    for table in ["tenure_rates", "tenure_marks"] {
+        let key = if engine == "MyISAM" { "drop primary key," } else { "" };
+        server.sql(&format!("alter table {table} {key} engine = {engine}"));
+    }
+    let installer = with_long_timeout(&server.url());
+    tenure(&["init", &installer, "--only", "fence"])
+        .exits(64)
+        .says("the table tenure_marks does not use InnoDB");
+    let found = ["the tables tenure_rates, tenure_marks do not use InnoDB"];
+    let repair = printed_repair(&url, &found);
+    assert_eq!(printed_repair(&installer, &found), repair);
+    let script = tenure(&["init", &installer, "--print"]).exits(0).out;
+    let mut statements = script.split_once("delimiter //\n").unwrap().1.split("\n//\n");
+    let error = statements.find_map(|statement| server.try_sql(statement).err()).unwrap();
+    assert!(error.to_string().contains("does not use InnoDB"), "{error}");
+
+    server.sql(&repair);
+    let others =
+        "select 1 from information_schema.tables where table_schema = database() and engine <> 'InnoDB'";
+    assert!(server.sql(others).is_empty());
+    init(&url);
+    assert!(take(&connect(&url).await).await.is_none());
+}

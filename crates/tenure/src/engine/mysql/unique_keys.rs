@@ -1,4 +1,4 @@
-//! The unique keys of the tables, and the queries that find those that are missing.
+//! The unique keys of the tables, and the queries that find missing keys and tables of other storage engines.
 
 use sqlx::mysql::MySqlConnection;
 use sqlx::{AssertSqlSafe, Executor as _, Row as _};
@@ -26,6 +26,9 @@ const REPAIR_GRANTS: &str =
 /// Follows the name of a missing key in [`missing_keys_expression`] if its table has no primary key.
 const NO_PRIMARY_KEY: &str = " without primary key";
 
+/// Follows the name of a table in [`missing_keys_expression`] if it has another storage engine.
+const NO_INNODB: &str = " without InnoDB";
+
 /// Returns a query of `what` in a view of the catalog, for one table. `table` is an SQL expression.
 ///
 /// Without the hint, a MySQL server with `derived_merge=off` would first build the view for all of its tables.
@@ -48,8 +51,8 @@ pub(super) fn has_key(table: &str, columns: &[&str]) -> String {
     )
 }
 
-/// Returns an expression that lists the missing keys of the visible tables, separated by semicolons. The tables of
-/// another application are ignored, because the repair would delete their rows.
+/// Returns an expression that lists the missing keys and the wrong engines of the visible tables, separated by
+/// semicolons. The tables of another application are ignored, because the repair would delete their rows.
 pub(super) fn missing_keys_expression() -> String {
     let select = |what: &str, view: &str, table: &str| catalog_query(what, view, &format!("'{table}'"));
     let owns_locks =
@@ -68,11 +71,21 @@ pub(super) fn missing_keys_expression() -> String {
             select("1", "statistics", key.table),
         )
     };
-    let entries = LOCK_KEYS.iter().map(|key| entry(key, &owns_locks)).chain([entry(&MARKS_KEY, &owns_marks)]);
-    format!("concat_ws(';',\n    {})", entries.collect::<Vec<_>>().join(",\n    "))
+    let engine_entry = |table: &str, is_owned: &str| {
+        let found = select("1", "tables", table);
+        format!(
+            "if({is_owned}\n        and exists ({found} and engine <> 'InnoDB'), '{table}{NO_INNODB}', null)"
+        )
+    };
+    let mut entries = Vec::new();
+    for (key, is_owned) in LOCK_KEYS.iter().map(|key| (key, &owns_locks)).chain([(&MARKS_KEY, &owns_marks)]) {
+        entries.push(entry(key, is_owned));
+        entries.extend(key.is_primary.then(|| engine_entry(key.table, is_owned)));
+    }
+    format!("concat_ws(';',\n    {})", entries.join(",\n    "))
 }
 
-/// Finds the unique keys that the tables of the connection's database lack.
+/// Finds the unique keys that the tables of the connection's database lack, and the tables that do not use InnoDB.
 ///
 /// # Errors
 /// `Unavailable` if the server does not reply.
@@ -82,6 +95,10 @@ pub async fn missing_keys(connection: &mut MySqlConnection, scope: KeyScope) -> 
     let lock_keys: &[UniqueKey] = if scope == KeyScope::All { &LOCK_KEYS } else { &[] };
     let mut missing = MissingKeys::with_remark(REPAIR_GRANTS);
     for key in lock_keys.iter().chain([&MARKS_KEY]) {
+        let table = key.table;
+        if key.is_primary && listed.contains(&format!("{table}{NO_INNODB}")) {
+            missing.add_table_without_innodb(table, format!("alter table {table} {TABLE_OPTIONS};"));
+        }
         let name = key.name();
         if let Some(rest) = listed.split(';').find_map(|entry| entry.strip_prefix(name.as_str())) {
             let kind = if key.is_primary && rest == NO_PRIMARY_KEY { "primary key" } else { "unique" };

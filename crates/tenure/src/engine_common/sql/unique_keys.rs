@@ -59,10 +59,11 @@ pub enum KeyScope {
     Fence,
 }
 
-/// The unique keys that existing tables lack, and the SQL that restores them.
+/// The unique keys that existing tables lack, the MySQL tables that do not use InnoDB, and the SQL that repairs both.
 #[derive(Clone, Debug, Default)]
 pub struct MissingKeys {
     names: Vec<String>,
+    tables_without_innodb: Vec<&'static str>,
     repairs: Vec<String>,
 }
 
@@ -79,28 +80,42 @@ impl MissingKeys {
         self.repairs.push(repair);
     }
 
-    /// Returns whether no key is missing.
+    /// Adds a table of another storage engine, with the statement that converts it.
+    #[cfg(feature = "mysql")]
+    pub(crate) fn add_table_without_innodb(&mut self, table: &'static str, repair: String) {
+        self.tables_without_innodb.push(table);
+        self.repairs.push(repair);
+    }
+
+    /// Returns whether nothing needs a repair.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.names.is_empty()
+        self.names.is_empty() && self.tables_without_innodb.is_empty()
     }
 
-    /// Returns a sentence that names the keys.
+    /// Returns a sentence that names the tables and the keys.
     #[must_use]
     pub fn describe(&self) -> String {
-        match &self.names[..] {
-            [name] => format!("the unique key of {name} is missing"),
-            names => format!("the unique keys of {} are missing", names.join(", ")),
-        }
+        let engines = match &self.tables_without_innodb[..] {
+            [] => None,
+            [table] => Some(format!("the table {table} does not use InnoDB")),
+            tables => Some(format!("the tables {} do not use InnoDB", tables.join(", "))),
+        };
+        let keys = match &self.names[..] {
+            [] => None,
+            [name] => Some(format!("the unique key of {name} is missing")),
+            names => Some(format!("the unique keys of {} are missing", names.join(", "))),
+        };
+        engines.into_iter().chain(keys).collect::<Vec<_>>().join(", and ")
     }
 
-    /// Returns the SQL that removes the duplicates and creates the keys.
+    /// Returns the SQL that converts the tables, removes the duplicates and creates the keys.
     #[must_use]
     pub fn repair(&self) -> String {
         self.repairs.join("\n")
     }
 
-    /// Fails if a key is missing.
+    /// Fails if anything needs a repair.
     ///
     /// # Errors
     /// The error for missing tables. Its advice ends with the repair, which starts on a new line.

@@ -1,5 +1,5 @@
 -- Reports what a client's user may not be allowed to see: how many of the tables and views exist, whether the
--- definer can write despite read_only, and which unique keys are missing.
+-- definer can write despite read_only, which unique keys are missing, and which tables do not use InnoDB.
 create procedure tenure_status()
 begin
     select (select /*+ merge(tables) */ count(*) from information_schema.tables

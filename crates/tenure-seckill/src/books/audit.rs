@@ -91,6 +91,8 @@ impl Books {
         let repairs = self.key_repairs().await?;
         let mut findings: Vec<Finding> =
             repairs.into_iter().map(|what| Finding { invariant: "keys", what }).collect();
+        let repairs = self.engine_repairs().await?;
+        findings.extend(repairs.into_iter().map(|what| Finding { invariant: "engine", what }));
         for (invariant, meaning, sql) in QUERIES {
             let finding = |row: &AnyRow| {
                 let text = |index: usize| row.try_get::<String, _>(index).unwrap_or_default();

@@ -204,6 +204,24 @@ impl Books {
         Ok(self.missing_keys().await?.iter().map(|key| key.repair(self.endpoints.dialect)).collect())
     }
 
+    /// Describes each MySQL table that does not use InnoDB, with its repair.
+    pub(super) async fn engine_repairs(&self) -> Result<Vec<String>, BooksError> {
+        if self.endpoints.dialect != Dialect::Mysql {
+            return Ok(Vec::new());
+        }
+        let text = "select cast(table_name as char) from information_schema.tables
+                    where table_schema = database() and engine <> 'InnoDB' and table_name like 'seckill%' order by 1";
+        let mut tables = self.fetch(query!(self, text).persistent(false), read_text).await?;
+        tables.retain(|table| ALL.iter().any(|key| key.table == table));
+        let repair = |table| {
+            format!(
+                "the table {table} does not use InnoDB, so its writes are not atomic; stop the nodes, and run \
+                 `alter table {table} engine = InnoDB`"
+            )
+        };
+        Ok(tables.iter().map(repair).collect())
+    }
+
     /// Replaces the server's error for an `on conflict` of a purchase, which does not name the key.
     pub(super) async fn name_missing_key(&self, error: sqlx::Error) -> BooksError {
         let missing = self.missing_keys().await.unwrap_or_default();

@@ -66,6 +66,9 @@ impl Books {
         self.find().await?;
         self.open_connections().await?;
         retry_creation(|| self.create_missing_tables()).await?;
+        for repair in self.engine_repairs().await? {
+            tracing::error!("orders are not safe until this is repaired: {repair}");
+        }
         let repairs = self.key_repairs().await?;
         for repair in &repairs {
             tracing::error!("some writes fail until this is repaired: {repair}");

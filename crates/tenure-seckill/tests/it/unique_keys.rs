@@ -3,8 +3,9 @@
 use std::fmt::Debug;
 
 use serde_json::json;
-use tenure_seckill::books::{BooksError, Bought};
+use tenure_seckill::books::{Books, BooksError, Bought, Guard};
 use tenure_seckill::sale::State;
+use tenure_testkit::server::MariadbServer;
 
 use crate::support::served::{Log, Served, free_port, report, seckill, serve, wait_until};
 use crate::support::{Database, assert_sound, basket, name, new_order, redis, redis_url, sale, tea, wish};
@@ -167,4 +168,31 @@ fn a_node_that_starts_without_keys_reports_them_adds_no_row_and_recovers() {
         assert_eq!(repair(database), 1);
         assert_eq!(node.get("/events").1["events"][0]["position"], json!(1), "{}", database.product());
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_audit_reports_a_table_of_another_engine() {
+    let database = Database::mariadb();
+    let books = database.selling(&[("tea", 9)]).await;
+    database.run("alter table seckill_stock engine = MyISAM");
+    let findings = books.audit(&name("s")).await.unwrap();
+    let [finding] = &findings[..] else { panic!("{findings:?}") };
+    assert_eq!(finding.invariant, "engine");
+    database.run(finding.what.split('`').nth(1).unwrap());
+    assert_sound(&books, "s", 0, 0).await;
+}
+
+/// The driver adds `NO_ENGINE_SUBSTITUTION` to the mode of each session.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_table_is_created_in_an_enforced_engine() {
+    let server = MariadbServer::start(Default::default()).unwrap();
+    server.spoil();
+    // Only MariaDB has this setting.
+    if !server.value("select version()").unwrap().contains("MariaDB") {
+        return;
+    }
+    server.sql("set global enforce_storage_engine = Aria, global sql_mode = ''");
+    let error = Books::open(&server.url(), Guard::default(), 1).await.expect_err("no table can be created");
+    assert!(format!("{error:?}").contains("NO_ENGINE_SUBSTITUTION"), "{error}");
+    assert!(server.sql("show tables").is_empty());
 }

@@ -124,6 +124,9 @@ async fn requests_check_their_keys_without_the_catalogs_on_postgres() {
     let (server, url) = postgres();
     server.spoil();
     server.sql(REVOKE_CATALOGS);
+    for table in ["keys", "holds", "places"] {
+        server.sql(&format!("alter table tenure.{table} add id bigint generated always as identity"));
+    }
     let client = connect(&url).await;
     let waiter = connect(&url).await;
     assert!(cycle(&client, "new").await.is_none());

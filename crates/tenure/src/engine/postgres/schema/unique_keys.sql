@@ -16,7 +16,8 @@ $$;
 -- Fails like `tenure_require_key`, but needs no privilege on the catalogs, which an administrator may have revoked.
 --
 -- It inserts a row of the caller again. The server plans `on conflict` only with a valid and complete unique index on
--- exactly those columns, and rejects a deferrable one when it meets a row.
+-- exactly those columns, and rejects a deferrable one when it meets a row. The columns are named, because an
+-- operator may have added a generated one.
 --
 -- Invariants:
 -- * The caller has locked the row of `p_key`, so the copy always conflicts, and the probe neither writes nor waits.
@@ -27,12 +28,17 @@ begin
     begin
         case p_table
         when 'keys' then
-            insert into @SCHEMA@.keys select * from @SCHEMA@.keys where key = p_key on conflict (key) do nothing;
+            insert into @SCHEMA@.keys (key, raw) select key, raw from @SCHEMA@.keys where key = p_key
+                on conflict (key) do nothing;
         when 'holds' then
-            insert into @SCHEMA@.holds select * from @SCHEMA@.holds where key = p_key and owner = p_owner
+            insert into @SCHEMA@.holds (key, owner, mode, take, total, raw, until, host, since, value)
+                select key, owner, mode, take, total, raw, until, host, since, value from @SCHEMA@.holds
+                where key = p_key and owner = p_owner
                 on conflict (key, owner) do nothing;
         when 'places' then
-            insert into @SCHEMA@.places select * from @SCHEMA@.places where key = p_key and owner = p_owner
+            insert into @SCHEMA@.places (key, seq, owner, mode, take, total, client, term, deadline, host, value)
+                select key, seq, owner, mode, take, total, client, term, deadline, host, value from @SCHEMA@.places
+                where key = p_key and owner = p_owner
                 on conflict (key, seq) do nothing;
         end case;
     exception when object_not_in_prerequisite_state then
@@ -55,6 +61,6 @@ begin
     @REQUIRE_ALL_KEYS@
 exception when insufficient_privilege then
     -- Without the catalogs, only the key of the script's own row is proven.
-    insert into @SCHEMA@.meta select * from @SCHEMA@.meta on conflict (one) do nothing;
+    insert into @SCHEMA@.meta (version) select version from @SCHEMA@.meta on conflict (one) do nothing;
 end
 $$;

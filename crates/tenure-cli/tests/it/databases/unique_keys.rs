@@ -422,17 +422,22 @@ async fn the_repair_works_on_published_tables_on_postgres() {
     let client = connect(&url).await;
     assert!(cycle(&client, "old").await.is_none());
     server.sql("create publication changes for all tables; alter table tenure.notes replica identity full");
-    for table in ["keys", "marks", "notes"] {
+    server.sql(
+        "create unique index identity on tenure.places (key, seq);
+         alter table tenure.places replica identity using index identity, drop constraint places_key_owner_key",
+    );
+    for table in ["keys", "marks", "notes", "places"] {
         server.sql(&format!("alter table tenure.{table} drop constraint {table}_pkey"));
     }
     assert_missing(cycle(&client, "old").await, "primary key may be missing");
     server.sql("insert into tenure.keys select * from tenure.keys");
 
-    server.sql(&printed_repair(&url, &["keys (key)", "marks (name)", "notes (key)"]));
+    server.sql(&printed_repair(&url, &["keys (key)", "marks (name)", "notes (key)", "places (key, owner)"]));
     assert!(cycle(&client, "old").await.is_none());
-    let changed = "select string_agg(relname, ',') from pg_class
+    server.sql("delete from tenure.places");
+    let changed = "select string_agg(relname, ',' order by relname) from pg_class
         where relnamespace = 'tenure'::regnamespace and relkind = 'r' and relreplident <> 'd'";
-    assert_eq!(server.value(changed).as_deref(), Some("notes"));
+    assert_eq!(server.value(changed).as_deref(), Some("notes,places"));
 }
 
 #[test]

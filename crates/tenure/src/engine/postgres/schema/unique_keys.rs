@@ -61,7 +61,7 @@ pub(in crate::engine::postgres) fn missing_keys_query(schema: &str, scope: KeySc
                 where indrelid = relation.oid and indisprimary
                     and indexrelid not in (select candidate.indexrelid from {matching}))
                 then 'primary key' else 'unique' end,
-            case relation.relreplident when 'f' then 'full' else 'default' end)
+            case relation.relreplident when 'd' then 'default' else 'full' end)
         from (values {rows}) wanted(table_name, columns, name, is_primary, repair)
         join pg_class relation on relation.relname = wanted.table_name
             and relation.relnamespace = (select oid from pg_namespace where nspname = {schema})

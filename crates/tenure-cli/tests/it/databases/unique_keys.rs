@@ -164,7 +164,7 @@ async fn init_needs_no_catalog_of_indexes_on_postgres() {
     server.sql("revoke select on pg_index, pg_constraint from public");
     let url = with_long_timeout(&server.url());
     tenure(&["init", &url, "--only", "fence"]).exits(0);
-    init(&url);
+    tenure(&["init", &url]).exits(0).says("the unique keys were not checked");
     assert!(cycle(&connect(&url).await, "new").await.is_none());
 
     server.sql("delete from tenure.meta; alter table tenure.meta drop constraint meta_pkey");

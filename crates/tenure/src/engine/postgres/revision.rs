@@ -30,6 +30,11 @@ async fn install(client: &Client, options: &Options) -> Result<()> {
     let mut missing = MissingKeys::default();
     // The user may not be allowed to read `pg_index`. Each request proves its keys anyway.
     let rows = optional(query(schema::missing_keys_query(&options.schema, KeyScope::All)).await)?;
+    if rows.is_none() {
+        tracing::warn!(
+            "the unique keys were not checked, because this user may not read pg_index and pg_constraint"
+        );
+    }
     for row in rows.unwrap_or_default() {
         missing.add(row.text(0)?.unwrap_or_default(), row.text(1)?.unwrap_or_default());
     }

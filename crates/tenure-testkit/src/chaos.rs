@@ -15,10 +15,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tenure::engine::{
-    AcquireRequest, Answer, Busy, Cursor, Engine, Grant, LockEntry, LossHints, Page, PrunePage, RateReply,
-    RateRequest, Record, RecordPage, Released, Renewed, View,
+    AcquireRequest, Answer, Busy, Cursor, Engine, Grant, LockEntry, Page, Record, RecordPage, Released,
+    Renewed, View,
 };
-use tenure::{Guarantees, Key, Result};
+use tenure::{Key, Result};
 
 pub(crate) use self::connection::Connection;
 use self::connection::Copies;
@@ -80,9 +80,8 @@ impl fmt::Debug for Chaos {
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl Engine for Chaos {
-    fn promises(&self) -> Guarantees {
-        self.inner.promises()
-    }
+    forward_to_inner!(promises, renewal_group, may_lack_clock, takeover_delay, on_doubt);
+    forward_to_inner!(prune, rate_limit);
 
     async fn claim(&self, acquire: &AcquireRequest) -> Result<Answer> {
         let request = (acquire.clone(), self.connection.clone(), self.connection.draw_wake_fault());
@@ -163,29 +162,5 @@ impl Engine for Chaos {
 
     async fn time(&self, key: &Key) -> Result<Duration> {
         self.send(Copies::Late, key.clone(), |inner, key| async move { inner.time(&key).await }).await?
-    }
-
-    async fn prune(&self, idle: Duration, after: Option<Cursor>) -> Result<PrunePage> {
-        self.inner.prune(idle, after).await
-    }
-
-    fn renewal_group(&self, entry: &LockEntry) -> u64 {
-        self.inner.renewal_group(entry)
-    }
-
-    async fn rate_limit(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
-        self.inner.rate_limit(request).await
-    }
-
-    fn may_lack_clock(&self) -> bool {
-        self.inner.may_lack_clock()
-    }
-
-    fn takeover_delay(&self) -> Option<Duration> {
-        self.inner.takeover_delay()
-    }
-
-    fn on_doubt(&self, hints: LossHints) {
-        self.inner.on_doubt(hints);
     }
 }

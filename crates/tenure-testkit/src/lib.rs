@@ -28,6 +28,9 @@
 //! servers ([`server`]), the [`proxy`], the simulators ([`sim`], `cas::sim` and `wire`) and the workloads
 //! ([`work`]) are internal. They exist for Tenure's own tests and tools, and may change in any release.
 
+#[macro_use]
+mod forward;
+
 pub mod broken;
 pub mod cas;
 pub mod chaos;

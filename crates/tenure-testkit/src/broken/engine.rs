@@ -11,11 +11,10 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::FutureExt as _;
 use tenure::engine::{
-    AcquireRequest, Answer, Busy, Cursor, Engine, Grant, LockEntry, LossHints, Mode, Page, PrunePage,
-    RateReply, RateRequest, Record, RecordPage, Released, Renewed, View, Wake, Woken,
+    AcquireRequest, Answer, Busy, Engine, Grant, LockEntry, Mode, Released, Renewed, View, Wake, Woken,
 };
 use tenure::unpoisoned::Mutex;
-use tenure::{Error, Guarantees, Key, Owner, Result, pushed_term, refresh_interval};
+use tenure::{Error, Key, Owner, Result, pushed_term, refresh_interval};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -69,9 +68,8 @@ impl fmt::Debug for BrokenEngine {
 #[async_trait]
 // `update_lock` keeps its default, so that the mistakes in acquire requests also affect a holder's requests.
 impl Engine for BrokenEngine {
-    fn promises(&self) -> Guarantees {
-        self.inner.promises()
-    }
+    forward_to_inner!(promises, renewal_group, may_lack_clock, takeover_delay, on_doubt);
+    forward_to_inner!(note, look, inspect_holders, list, list_records, time, prune, rate_limit);
 
     async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
         if self.broken == Broken::DowngradeWithGap
@@ -130,50 +128,6 @@ impl Engine for BrokenEngine {
         let reply = self.inner.release(&self.aliased(entry)).await?;
         self.after_release(entry).await?;
         Ok(if self.broken == Broken::ReleaseWithoutOwnerCheck { Released::Released } else { reply })
-    }
-
-    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
-        self.inner.note(entry, record).await
-    }
-
-    async fn look(&self, key: &Key) -> Result<View> {
-        self.inner.look(key).await
-    }
-
-    async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
-        self.inner.list(starts_with, after).await
-    }
-
-    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<RecordPage> {
-        self.inner.list_records(starts_with, after).await
-    }
-
-    async fn time(&self, key: &Key) -> Result<Duration> {
-        self.inner.time(key).await
-    }
-
-    async fn prune(&self, idle: Duration, after: Option<Cursor>) -> Result<PrunePage> {
-        self.inner.prune(idle, after).await
-    }
-
-    fn renewal_group(&self, entry: &LockEntry) -> u64 {
-        self.inner.renewal_group(entry)
-    }
-
-    async fn rate_limit(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
-        self.inner.rate_limit(request).await
-    }
-
-    fn may_lack_clock(&self) -> bool {
-        self.inner.may_lack_clock()
-    }
-
-    fn takeover_delay(&self) -> Option<Duration> {
-        self.inner.takeover_delay()
-    }
-
-    fn on_doubt(&self, hints: LossHints) {
-        self.inner.on_doubt(hints);
     }
 }
 

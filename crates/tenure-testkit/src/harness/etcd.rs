@@ -8,12 +8,12 @@ use async_trait::async_trait;
 use rand::Rng;
 use serde_json::{Value, json};
 use tenure::engine::{Engine, etcd};
-use tenure::{Guarantees, Key, Tenure};
+use tenure::{Guarantees, Key};
 
 use super::permissions::{self, Permission};
 use super::{
-    Faults, Harness, LoneClient, OldJob, background, connect_client, connect_lone_client, guarantees_of,
-    percent, with_case_timeout,
+    Faults, Harness, LoneClient, OldJob, background, connect_lone_client, guarantees_of, percent,
+    with_case_timeout,
 };
 use crate::proxy::{Opaque, Proxy};
 use crate::server::etcd::{bytes, end_of, number, text};
@@ -157,6 +157,8 @@ fn proxy_to(server: &EtcdServer) -> Proxy {
 
 #[async_trait]
 impl Harness for EtcdHarness {
+    forward_to_url_and_log!();
+
     fn name(&self) -> &'static str {
         self.name
     }
@@ -169,14 +171,6 @@ impl Harness for EtcdHarness {
         etcd::open(&with_case_timeout(&self.url()), &background())
             .await
             .unwrap_or_else(|error| panic!("{error}"))
-    }
-
-    async fn tenure(&self) -> Tenure {
-        connect_client(&self.url()).await
-    }
-
-    fn client_url(&self) -> Option<String> {
-        Some(self.url())
     }
 
     fn renewal_permissions(&self) -> Vec<Permission<'_>> {
@@ -233,10 +227,6 @@ impl Harness for EtcdHarness {
         found["kvs"].as_array().into_iter().flatten().map(|kv| text(&kv["key"])).collect()
     }
 
-    fn log(&self) -> String {
-        self.server().log()
-    }
-
     fn ttl(&self) -> Duration {
         Duration::from_secs(2)
     }
@@ -248,17 +238,7 @@ impl Harness for EtcdHarness {
 
 #[async_trait]
 impl Faults for EtcdHarness {
-    fn line(&self) -> &Proxy {
-        &self.proxy
-    }
-
-    async fn pause(&self) {
-        self.server().pause().expect("the server runs");
-    }
-
-    async fn resume(&self) {
-        self.server().resume().expect("the server runs");
-    }
+    forward_to_proxy_and_server!();
 
     async fn restart(&self, data: Data) {
         self.server().restart(data).unwrap_or_else(|error| panic!("{error}"));

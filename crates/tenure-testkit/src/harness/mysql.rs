@@ -7,12 +7,12 @@ use std::time::Duration;
 use async_trait::async_trait;
 use rand::Rng;
 use tenure::engine::{Engine, mysql};
-use tenure::{Guarantees, Key, Tenure};
+use tenure::{Guarantees, Key};
 
 use super::permissions::{self, Permission};
 use super::{
-    Faults, Harness, LoneClient, OldJob, background, connect_client, connect_lone_client, guarantees_of,
-    percent, with_case_timeout,
+    Faults, Harness, LoneClient, OldJob, background, connect_lone_client, guarantees_of, percent,
+    with_case_timeout,
 };
 use crate::proxy::{Opaque, Proxy};
 use crate::server::{Data, MariadbOptions, MariadbServer};
@@ -106,6 +106,8 @@ fn proxy_to(server: &MariadbServer) -> Proxy {
 
 #[async_trait]
 impl Harness for MysqlHarness {
+    forward_to_url_and_log!();
+
     fn name(&self) -> &'static str {
         self.name
     }
@@ -118,14 +120,6 @@ impl Harness for MysqlHarness {
         mysql::open(&with_case_timeout(&self.url()), &background())
             .await
             .unwrap_or_else(|error| panic!("{error}"))
-    }
-
-    async fn tenure(&self) -> Tenure {
-        connect_client(&self.url()).await
-    }
-
-    fn client_url(&self) -> Option<String> {
-        Some(self.url())
     }
 
     fn renewal_permissions(&self) -> Vec<Permission<'_>> {
@@ -189,10 +183,6 @@ impl Harness for MysqlHarness {
         self.server.keep();
     }
 
-    fn log(&self) -> String {
-        self.server.log()
-    }
-
     fn faults(&self) -> Option<&dyn Faults> {
         Some(self)
     }
@@ -200,17 +190,7 @@ impl Harness for MysqlHarness {
 
 #[async_trait]
 impl Faults for MysqlHarness {
-    fn line(&self) -> &Proxy {
-        &self.proxy
-    }
-
-    async fn pause(&self) {
-        self.server.pause().expect("the server runs");
-    }
-
-    async fn resume(&self) {
-        self.server.resume().expect("the server runs");
-    }
+    forward_to_proxy_and_server!();
 
     async fn restart(&self, data: Data) {
         self.server.restart(data).unwrap_or_else(|error| panic!("{error}"));

@@ -8,12 +8,12 @@ use async_trait::async_trait;
 use rand::Rng;
 use sqlx::Connection as _;
 use tenure::engine::{Engine, postgres};
-use tenure::{Guarantees, Key, Tenure};
+use tenure::{Guarantees, Key};
 
 use super::permissions::{self, Permission};
 use super::{
-    Faults, Harness, LoneClient, OldJob, background, connect_client, connect_lone_client, guarantees_of,
-    percent, with_case_timeout,
+    Faults, Harness, LoneClient, OldJob, background, connect_lone_client, guarantees_of, percent,
+    with_case_timeout,
 };
 use crate::proxy::{Opaque, Pg, Proxy};
 use crate::server::{Data, PgBouncer, PostgresOptions, PostgresServer};
@@ -161,6 +161,8 @@ const HOLDS: &str = "(select key, owner, until from @.keys where owner is not nu
 
 #[async_trait]
 impl Harness for PostgresHarness {
+    forward_to_url_and_log!();
+
     fn name(&self) -> &'static str {
         self.name
     }
@@ -173,14 +175,6 @@ impl Harness for PostgresHarness {
         postgres::open(&with_case_timeout(&self.url()), &background())
             .await
             .unwrap_or_else(|error| panic!("{error}"))
-    }
-
-    async fn tenure(&self) -> Tenure {
-        connect_client(&self.url()).await
-    }
-
-    fn client_url(&self) -> Option<String> {
-        Some(self.url())
     }
 
     fn renewal_permissions(&self) -> Vec<Permission<'_>> {
@@ -248,10 +242,6 @@ impl Harness for PostgresHarness {
         self.server.keep();
     }
 
-    fn log(&self) -> String {
-        self.server.log()
-    }
-
     fn faults(&self) -> Option<&dyn Faults> {
         Some(self)
     }
@@ -259,17 +249,7 @@ impl Harness for PostgresHarness {
 
 #[async_trait]
 impl Faults for PostgresHarness {
-    fn line(&self) -> &Proxy {
-        &self.proxy
-    }
-
-    async fn pause(&self) {
-        self.server.pause().expect("the server runs");
-    }
-
-    async fn resume(&self) {
-        self.server.resume().expect("the server runs");
-    }
+    forward_to_proxy_and_server!();
 
     async fn restart(&self, data: Data) {
         self.server.restart(data).unwrap_or_else(|error| panic!("{error}"));

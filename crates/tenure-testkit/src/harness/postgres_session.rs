@@ -7,14 +7,13 @@ use async_trait::async_trait;
 use sqlx::postgres::PgConnection;
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _};
 use tenure::engine::{Engine, postgres};
-use tenure::{Guarantees, Key, Tenure};
+use tenure::{Guarantees, Key};
 use tokio::sync::Mutex;
 
 use super::permissions::{self, Permission};
 use super::postgres::{proxy_to, script};
 use super::{
-    Faults, Harness, LoneClient, OldJob, background, connect_client, connect_lone_client, guarantees_of,
-    with_case_timeout,
+    Faults, Harness, LoneClient, OldJob, background, connect_lone_client, guarantees_of, with_case_timeout,
 };
 use crate::patience::HANG;
 use crate::proxy::Proxy;
@@ -52,6 +51,10 @@ impl PostgresSessionHarness {
     #[must_use]
     pub fn server(&self) -> &PostgresServer {
         &self.server
+    }
+
+    fn url(&self) -> String {
+        self.url_through(&self.proxy)
     }
 
     fn url_through(&self, proxy: &Proxy) -> String {
@@ -94,6 +97,8 @@ fn lock_of_expression(key: &str) -> String {
 
 #[async_trait]
 impl Harness for PostgresSessionHarness {
+    forward_to_url_and_log!();
+
     fn name(&self) -> &'static str {
         "postgres-session"
     }
@@ -103,20 +108,12 @@ impl Harness for PostgresSessionHarness {
     }
 
     async fn engine(&self) -> Arc<dyn Engine> {
-        let url = with_case_timeout(&self.url_through(&self.proxy));
+        let url = with_case_timeout(&self.url());
         postgres::open(&url, &background()).await.unwrap_or_else(|error| panic!("{error}"))
     }
 
-    async fn tenure(&self) -> Tenure {
-        connect_client(&self.url_through(&self.proxy)).await
-    }
-
-    fn client_url(&self) -> Option<String> {
-        Some(self.url_through(&self.proxy))
-    }
-
     fn renewal_permissions(&self) -> Vec<Permission<'_>> {
-        let url = self.url_through(&self.proxy);
+        let url = self.url();
         vec![permissions::postgres(&self.server, &url, "tenure", "execute on function @.session_renew")]
     }
 
@@ -178,10 +175,6 @@ impl Harness for PostgresSessionHarness {
         self.server.keep();
     }
 
-    fn log(&self) -> String {
-        self.server.log()
-    }
-
     fn faults(&self) -> Option<&dyn Faults> {
         Some(self)
     }
@@ -189,17 +182,7 @@ impl Harness for PostgresSessionHarness {
 
 #[async_trait]
 impl Faults for PostgresSessionHarness {
-    fn line(&self) -> &Proxy {
-        &self.proxy
-    }
-
-    async fn pause(&self) {
-        self.server.pause().expect("the server runs");
-    }
-
-    async fn resume(&self) {
-        self.server.resume().expect("the server runs");
-    }
+    forward_to_proxy_and_server!();
 
     async fn restart(&self, data: Data) {
         self.server.restart(data).unwrap_or_else(|error| panic!("{error}"));

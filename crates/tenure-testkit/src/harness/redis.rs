@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tenure::engine::{Engine, redis};
-use tenure::{Guarantees, Key, Tenure};
+use tenure::{Guarantees, Key};
 
 use super::permissions::{self, Permission};
 use super::{
-    Faults, Harness, LoneClient, OldJob, background, connect_client, connect_lone_client, guarantees_of,
-    percent, with_case_timeout,
+    Faults, Harness, LoneClient, OldJob, background, connect_lone_client, guarantees_of, percent,
+    with_case_timeout,
 };
 use crate::proxy::{Opaque, Proxy, Resp};
 use crate::raw::{Raw, Value};
@@ -169,6 +169,8 @@ fn owner_in(value: String) -> String {
 
 #[async_trait]
 impl Harness for RedisHarness {
+    forward_to_url_and_log!();
+
     fn name(&self) -> &'static str {
         self.name
     }
@@ -186,14 +188,6 @@ impl Harness for RedisHarness {
             redis::open(&with_case_timeout(&url), &background).await
         };
         engine.unwrap_or_else(|error| panic!("{error}"))
-    }
-
-    async fn tenure(&self) -> Tenure {
-        connect_client(&self.url()).await
-    }
-
-    fn client_url(&self) -> Option<String> {
-        Some(self.url())
     }
 
     fn renewal_permissions(&self) -> Vec<Permission<'_>> {
@@ -245,10 +239,6 @@ impl Harness for RedisHarness {
         self.all_keys().into_iter().filter(|name| !self.is_counter(name)).collect()
     }
 
-    fn log(&self) -> String {
-        self.server.log()
-    }
-
     fn faults(&self) -> Option<&dyn Faults> {
         (!self.options.unix).then_some(self as &dyn Faults)
     }
@@ -260,17 +250,7 @@ impl Harness for RedisHarness {
 
 #[async_trait]
 impl Faults for RedisHarness {
-    fn line(&self) -> &Proxy {
-        &self.proxy
-    }
-
-    async fn pause(&self) {
-        self.server.pause().expect("the server runs");
-    }
-
-    async fn resume(&self) {
-        self.server.resume().expect("the server runs");
-    }
+    forward_to_proxy_and_server!();
 
     async fn restart(&self, data: Data) {
         self.server.restart(data).unwrap_or_else(|error| panic!("{error}"));

@@ -10,12 +10,12 @@ use rustix::time::{ClockId, clock_gettime};
 use tenure::engine::Engine;
 use tenure::engine::zookeeper::{self, Zookeeper};
 use tenure::unpoisoned::Mutex;
-use tenure::{Guarantees, Key, Tenure};
+use tenure::{Guarantees, Key};
 
 use super::permissions::{self, Permission};
 use super::{
-    Faults, Harness, LoneClient, OldJob, background, connect_client, connect_lone_client, guarantees_of,
-    percent, with_case_timeout,
+    Faults, Harness, LoneClient, OldJob, background, connect_lone_client, guarantees_of, percent,
+    with_case_timeout,
 };
 use crate::proxy::{Jute, Opaque, Proxy};
 use crate::raw::zookeeper::{Lives, Zk};
@@ -215,6 +215,8 @@ fn owner(name: &str) -> String {
 
 #[async_trait]
 impl Harness for ZookeeperHarness {
+    forward_to_url_and_log!();
+
     fn name(&self) -> &'static str {
         if self.server().has_tls() { "zookeeper-tls" } else { "zookeeper" }
     }
@@ -227,14 +229,6 @@ impl Harness for ZookeeperHarness {
         zookeeper::open(&with_case_timeout(&self.url()), &background())
             .await
             .unwrap_or_else(|error| panic!("{error}"))
-    }
-
-    async fn tenure(&self) -> Tenure {
-        connect_client(&self.url()).await
-    }
-
-    fn client_url(&self) -> Option<String> {
-        Some(self.url())
     }
 
     fn renewal_permissions(&self) -> Vec<Permission<'_>> {
@@ -294,10 +288,6 @@ impl Harness for ZookeeperHarness {
         of_sessions.lines().filter_map(|line| line.strip_prefix('\t')).map(str::to_owned).collect()
     }
 
-    fn log(&self) -> String {
-        self.server().log()
-    }
-
     fn faults(&self) -> Option<&dyn Faults> {
         Some(self)
     }
@@ -305,17 +295,7 @@ impl Harness for ZookeeperHarness {
 
 #[async_trait]
 impl Faults for ZookeeperHarness {
-    fn line(&self) -> &Proxy {
-        &self.proxy
-    }
-
-    async fn pause(&self) {
-        self.server().pause().expect("the server runs");
-    }
-
-    async fn resume(&self) {
-        self.server().resume().expect("the server runs");
-    }
+    forward_to_proxy_and_server!();
 
     async fn restart(&self, data: Data) {
         self.server().restart(data).unwrap_or_else(|error| panic!("{error}"));

@@ -1,16 +1,14 @@
 //! An engine that records a client's requests and their replies.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::FutureExt as _;
 use tenure::engine::simulated_network::observe_server_changes;
 use tenure::engine::{
-    AcquireRequest, Answer, Busy, Cursor, Engine, Grant, LockEntry, LossHints, Page, PrunePage, RateReply,
-    RateRequest, Record, RecordPage, Released, Renewed, View, Wake, Woken,
+    AcquireRequest, Answer, Busy, Engine, Grant, LockEntry, LossHints, Released, Renewed, Wake, Woken,
 };
-use tenure::{Guarantees, Key, Moment, Owner, Result};
+use tenure::{Key, Moment, Owner, Result};
 
 use super::history::{Recorder, Renewal, What};
 
@@ -67,9 +65,8 @@ impl Watched {
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl Engine for Watched {
-    fn promises(&self) -> Guarantees {
-        self.inner.promises()
-    }
+    forward_to_inner!(promises, renewal_group, may_lack_clock, takeover_delay);
+    forward_to_inner!(note, look, inspect_holders, list, list_records, time, prune, rate_limit);
 
     async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
         let owner = request.owner;
@@ -130,50 +127,6 @@ impl Engine for Watched {
         let answer = self.inner.release(entry).await?;
         self.record(&entry.key, What::Given { owner, sent, answer });
         Ok(answer)
-    }
-
-    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
-        self.inner.note(entry, record).await
-    }
-
-    async fn look(&self, key: &Key) -> Result<View> {
-        self.inner.look(key).await
-    }
-
-    async fn inspect_holders(&self, key: &Key) -> Result<View> {
-        self.inner.inspect_holders(key).await
-    }
-
-    async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
-        self.inner.list(starts_with, after).await
-    }
-
-    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<RecordPage> {
-        self.inner.list_records(starts_with, after).await
-    }
-
-    async fn time(&self, key: &Key) -> Result<Duration> {
-        self.inner.time(key).await
-    }
-
-    async fn prune(&self, idle: Duration, after: Option<Cursor>) -> Result<PrunePage> {
-        self.inner.prune(idle, after).await
-    }
-
-    fn renewal_group(&self, entry: &LockEntry) -> u64 {
-        self.inner.renewal_group(entry)
-    }
-
-    async fn rate_limit(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
-        self.inner.rate_limit(request).await
-    }
-
-    fn may_lack_clock(&self) -> bool {
-        self.inner.may_lack_clock()
-    }
-
-    fn takeover_delay(&self) -> Option<Duration> {
-        self.inner.takeover_delay()
     }
 
     fn on_doubt(&self, hints: LossHints) {

@@ -7,15 +7,11 @@
 //! proxy's locks.
 
 use std::sync::{Arc, MutexGuard};
-use std::time::Duration;
 
 use async_trait::async_trait;
-use tenure::engine::{
-    AcquireRequest, Answer, Cursor, Engine, Grant, LockEntry, LossHints, Page, PrunePage, RateReply,
-    RateRequest, Record, RecordPage, Released, Renewed, View,
-};
+use tenure::engine::{AcquireRequest, Answer, Engine, Grant, LockEntry, Record, Released, Renewed};
 use tenure::unpoisoned::Mutex;
-use tenure::{Error, ErrorKind, Guarantees, Key, Owner, Result};
+use tenure::{Error, ErrorKind, Key, Owner, Result};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -190,9 +186,8 @@ async fn run_late<T>(stall: Stall, work: impl Future<Output = T>) {
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl Engine for Tap {
-    fn promises(&self) -> Guarantees {
-        self.inner.promises()
-    }
+    forward_to_inner!(promises, renewal_group, may_lack_clock, takeover_delay, on_doubt);
+    forward_to_inner!(look, inspect_holders, list, list_records, time, prune, rate_limit);
 
     async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
         let call = self.unless_ignored(&request.key, Call::Acquire);
@@ -242,49 +237,5 @@ impl Engine for Tap {
         let entry = entry.clone();
         let record = record.clone();
         self.pass(Some(Call::Record), async move { inner.note(&entry, &record).await }).await?
-    }
-
-    async fn look(&self, key: &Key) -> Result<View> {
-        self.inner.look(key).await
-    }
-
-    async fn inspect_holders(&self, key: &Key) -> Result<View> {
-        self.inner.inspect_holders(key).await
-    }
-
-    async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
-        self.inner.list(starts_with, after).await
-    }
-
-    async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<RecordPage> {
-        self.inner.list_records(starts_with, after).await
-    }
-
-    async fn time(&self, key: &Key) -> Result<Duration> {
-        self.inner.time(key).await
-    }
-
-    async fn prune(&self, idle: Duration, after: Option<Cursor>) -> Result<PrunePage> {
-        self.inner.prune(idle, after).await
-    }
-
-    fn renewal_group(&self, entry: &LockEntry) -> u64 {
-        self.inner.renewal_group(entry)
-    }
-
-    async fn rate_limit(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
-        self.inner.rate_limit(request).await
-    }
-
-    fn may_lack_clock(&self) -> bool {
-        self.inner.may_lack_clock()
-    }
-
-    fn takeover_delay(&self) -> Option<Duration> {
-        self.inner.takeover_delay()
-    }
-
-    fn on_doubt(&self, hints: LossHints) {
-        self.inner.on_doubt(hints);
     }
 }

@@ -11,12 +11,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use serde_json::{Value, json};
 use tenure::engine::cas::{CasEngine, CellStore, Options, Profile, Reading, Write, Written};
-use tenure::engine::{
-    AcquireRequest, Answer, Cursor, Engine, Grant, LockEntry, LossHints, Page, RateReply, RateRequest,
-    Record, Released, Renewed, View,
-};
+use tenure::engine::{AcquireRequest, Answer, Cursor, Engine, Grant, LockEntry, Released, Renewed, View};
 use tenure::unpoisoned::Mutex;
-use tenure::{Background, Guarantees, Key, Owner, Result};
+use tenure::{Background, Key, Owner, Result};
 use tokio::time::Instant;
 
 use super::link::Link;
@@ -245,10 +242,10 @@ impl BrokenEngine {
 }
 
 #[async_trait]
+// `update_lock` and `inspect_holders` keep their defaults, so that the mistakes in `claim` and `look` affect them too.
 impl Engine for BrokenEngine {
-    fn promises(&self) -> Guarantees {
-        self.inner.promises()
-    }
+    forward_to_inner!(promises, renewal_group, may_lack_clock, takeover_delay, on_doubt);
+    forward_to_inner!(note, list, list_records, time, prune, rate_limit);
 
     async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
         Ok(match self.inner.claim(request).await? {
@@ -271,43 +268,11 @@ impl Engine for BrokenEngine {
         self.inner.release(lock_entry).await
     }
 
-    async fn note(&self, lock_entry: &LockEntry, record: &Record) -> Result<()> {
-        self.inner.note(lock_entry, record).await
-    }
-
     async fn look(&self, key: &Key) -> Result<View> {
         if self.store.mistake == Mistake::ReadsGoBack {
             // A new engine knows nothing with which it could compare the read.
             return cas_engine(self.store.clone(), Options::default(), &self.background).look(key).await;
         }
         self.inner.look(key).await
-    }
-
-    async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
-        self.inner.list(starts_with, after).await
-    }
-
-    async fn time(&self, key: &Key) -> Result<Duration> {
-        self.inner.time(key).await
-    }
-
-    fn renewal_group(&self, lock_entry: &LockEntry) -> u64 {
-        self.inner.renewal_group(lock_entry)
-    }
-
-    async fn rate_limit(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
-        self.inner.rate_limit(request).await
-    }
-
-    fn may_lack_clock(&self) -> bool {
-        self.inner.may_lack_clock()
-    }
-
-    fn takeover_delay(&self) -> Option<Duration> {
-        self.inner.takeover_delay()
-    }
-
-    fn on_doubt(&self, hints: LossHints) {
-        self.inner.on_doubt(hints);
     }
 }

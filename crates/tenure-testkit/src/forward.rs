@@ -1,0 +1,105 @@
+//! Macros that define the methods which several implementations of a trait merely forward.
+
+/// Defines a method of an `#[async_trait]` from an expression for its future. That attribute cannot look into the
+/// macros of an `impl` block, so this has the signature that it would generate.
+macro_rules! async_method {
+    ($name:ident<$($lifetime:lifetime),*>(&$self:ident $(, $argument:ident: $type:ty)*) -> $output:ty $future:block) => {
+        fn $name<'this, $($lifetime,)* 'future>(
+            &'this $self,
+            $($argument: $type),*
+        ) -> futures_util::future::BoxFuture<'future, $output>
+        where
+            'this: 'future,
+            $($lifetime: 'future,)*
+            Self: 'future,
+        $future
+    };
+}
+
+/// Forwards the named methods of an [`Engine`](tenure::engine::Engine) to its field `inner`.
+macro_rules! forward_to_inner {
+    ($($method:ident),+) => { $(forward_to_inner!(@named $method);)+ };
+
+    (@named promises) => { forward_to_inner!(@fn promises() -> tenure::Guarantees); };
+    (@named may_lack_clock) => { forward_to_inner!(@fn may_lack_clock() -> bool); };
+    (@named takeover_delay) => { forward_to_inner!(@fn takeover_delay() -> Option<std::time::Duration>); };
+    (@named renewal_group) => { forward_to_inner!(@fn renewal_group(entry: &tenure::engine::LockEntry) -> u64); };
+    (@named on_doubt) => { forward_to_inner!(@fn on_doubt(hints: tenure::engine::LossHints) -> ()); };
+    (@named note) => {
+        forward_to_inner!(
+            @async note<'a, 'b>(entry: &'a tenure::engine::LockEntry, record: &'b tenure::engine::Record) -> ()
+        );
+    };
+    (@named look) => { forward_to_inner!(@async look<'a>(key: &'a tenure::Key) -> tenure::engine::View); };
+    (@named inspect_holders) => {
+        forward_to_inner!(@async inspect_holders<'a>(key: &'a tenure::Key) -> tenure::engine::View);
+    };
+    (@named time) => { forward_to_inner!(@async time<'a>(key: &'a tenure::Key) -> std::time::Duration); };
+    (@named list) => {
+        forward_to_inner!(
+            @async list<'a>(prefix: &'a str, after: Option<tenure::engine::Cursor>) -> tenure::engine::Page
+        );
+    };
+    (@named list_records) => {
+        forward_to_inner!(
+            @async list_records<'a>(prefix: &'a str, after: Option<tenure::engine::Cursor>)
+                -> tenure::engine::RecordPage
+        );
+    };
+    (@named prune) => {
+        forward_to_inner!(
+            @async prune<>(idle: std::time::Duration, after: Option<tenure::engine::Cursor>)
+                -> tenure::engine::PrunePage
+        );
+    };
+    (@named rate_limit) => {
+        forward_to_inner!(
+            @async rate_limit<'a>(request: &'a tenure::engine::RateRequest) -> Vec<tenure::engine::RateReply>
+        );
+    };
+
+    (@fn $name:ident($($argument:ident: $type:ty),*) -> $output:ty) => {
+        fn $name(&self, $($argument: $type),*) -> $output {
+            self.inner.$name($($argument),*)
+        }
+    };
+    (@async $name:ident<$($lifetime:lifetime),*>($($argument:ident: $type:ty),*) -> $output:ty) => {
+        async_method!($name<$($lifetime),*>(&self $(, $argument: $type)*) -> tenure::Result<$output> {
+            self.inner.$name($($argument),*)
+        });
+    };
+}
+
+/// Defines the methods of a [`Harness`](crate::harness::Harness) that need only its `url` and its `server`.
+macro_rules! forward_to_url_and_log {
+    () => {
+        async_method!(tenure<>(&self) -> tenure::Tenure {
+            Box::pin(async move { $crate::harness::connect_client(&self.url()).await })
+        });
+
+        fn client_url(&self) -> Option<String> {
+            Some(self.url())
+        }
+
+        fn log(&self) -> String {
+            self.server().log()
+        }
+    };
+}
+
+/// Defines the methods of [`Faults`](crate::harness::Faults) that need only its field `proxy` and its `server`.
+macro_rules! forward_to_proxy_and_server {
+    () => {
+        fn line(&self) -> &$crate::proxy::Proxy {
+            &self.proxy
+        }
+
+        async_method!(pause<>(&self) -> () {
+            Box::pin(async move { self.server().pause().expect("the server runs") })
+        });
+
+        async_method!(resume<>(&self) -> () {
+            Box::pin(async move { self.server().resume().expect("the server runs") })
+        });
+    };
+}

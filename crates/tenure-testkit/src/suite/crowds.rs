@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use tenure::{Key, Lease, Lock, Tenure};
 use tokio::task::JoinSet;
 
-use super::tools::assertions::assert_not_taken;
+use super::tools::assertions::assert_held;
 use super::tools::clients::{pass_on, release_all, within};
 use super::tools::keys::{LONG_TTL, key, short_ttl};
 use super::tools::polling::eventually;
@@ -99,7 +99,7 @@ async fn r28_the_callers_of_a_job_cost_no_other_client_its_lease(h) needs [Proce
     let lease = acquire_with_short_ttl(other.mutex(key("unrelated")), short_ttl(h)).await;
     (1..CALLERS).for_each(|_| call());
     tokio::time::sleep(short_ttl(h) * 2).await;
-    assert_not_taken(&lease).await;
+    assert_held(&lease).await;
     let _ = run.succeed().await.expect("recorded");
     for has_run in within(HANG, "the callers", callers.join_all()).await {
         assert!(!has_run.unwrap_or_else(|error| end_after_timeout(&error)), "the job ran twice");
@@ -126,7 +126,7 @@ async fn assert_renewed_among_rivals(h: &dyn Harness, lock: fn(&Tenure, &Key) ->
     eventually(HANG, "the rivals get answers", true, are_answered).await;
     tokio::time::sleep(ttl * 3 / 2).await;
     stop.store(true, Ordering::Relaxed);
-    assert_not_taken(&lease).await;
+    assert_held(&lease).await;
     let _ = lease.release().await.expect("released");
     within(HANG, "the end of the rivals", rivals.join_all()).await;
 }

@@ -12,7 +12,7 @@ use tenure::{Ends, ErrorKind, Key, Lease, LossCause, Moment, Released, Tenure};
 use tokio::sync::oneshot;
 
 use super::tools::assertions::{
-    assert_free, assert_no_leftovers, assert_not_taken, assert_validity_ends_before_expiry,
+    assert_free, assert_held, assert_no_leftovers, assert_validity_ends_before_expiry,
     release_and_assert_empty,
 };
 use super::tools::clients::{pass_on, within};
@@ -365,23 +365,26 @@ async fn r2_leases_are_renewed_while_others_come_and_go(h) needs [Processors] {
         });
     }
     let start = Instant::now();
+    let mut least_remaining = ttl;
     while start.elapsed() < ttl * 5 / 4 {
         for lease in leases.iter().step_by(10) {
             let remaining = h.remaining(lease.key()).await;
-            assert_not_taken(lease).await;
-            let remaining = remaining.expect("it is held");
-            if remaining < ttl / 3 {
-                end_after_miss(format!("only {remaining:?} were left of {ttl:?}"));
-            }
+            assert_held(lease).await;
+            least_remaining = least_remaining.min(remaining.expect("it is held"));
         }
         tokio::time::sleep(Duration::from_millis(25)).await;
     }
     stop.store(true, Ordering::SeqCst);
-    for cycles in others.join_all().await {
+    let cycles = others.join_all().await;
+    // A missed time bound ends the case, so it must not come before the check for a loss.
+    join_all(leases.iter().map(assert_held)).await;
+    if least_remaining < ttl / 3 {
+        end_after_miss(format!("only {least_remaining:?} were left of {ttl:?}"));
+    }
+    for cycles in cycles {
         cycles.unwrap_or_else(|error: tenure::Error| end_after_timeout(&error));
     }
     for lease in leases {
-        assert_not_taken(&lease).await;
         assert_eq!(lease.release().await.expect("a reply"), Released::Released);
     }
     assert_no_leftovers(h).await;

@@ -3,11 +3,10 @@
 use std::time::{Duration, Instant};
 
 use tenure::engine::LockEntry;
-use tenure::{Error, ErrorKind, Key, Lease, LossCause, Moment};
+use tenure::{Error, ErrorKind, Key, Lease, Moment};
 
 use super::clients::assert_refused;
 use super::polling::eventually;
-use super::runner::end_after_miss;
 use crate::harness::Harness;
 use crate::patience::HANG;
 
@@ -99,11 +98,8 @@ pub(crate) async fn assert_validity_ends_before_expiry(h: &dyn Harness, lease: &
     );
 }
 
-/// Asserts that a lease is held. An expiry under load is only a missed time bound.
-pub(crate) async fn assert_not_taken(lease: &Lease) {
-    if !lease.is_held() {
-        assert_eq!(lease.lost().await, LossCause::Expired);
-        // The error names the key, and why its last renewal failed.
-        end_after_miss(lease.run(async {}).await.expect_err("the lease is lost"));
-    }
+/// Asserts that a lease is held. Load does not excuse a loss.
+pub(crate) async fn assert_held(lease: &Lease) {
+    // The error names the key, and why its last renewal failed.
+    assert!(lease.is_held(), "{}", lease.run(async {}).await.expect_err("the lease is lost"));
 }

@@ -120,12 +120,10 @@ fi
 
 test=(scripts/ram-disk.sh "${test[@]}")
 begun=$SECONDS passed=yes
-# This test gives its database 600 ms for each transaction. Among two dozen other tests, a slow machine can miss that
-# for a whole minute, so a complete run leaves it for last.
-sale_search=search::every_answer_of_two_nodes_is_true_under_random_faults
+# A complete run leaves the tests that need the machine alone for last.
 postponed=()
 if [ ${#suite_arguments[@]} -gt 0 ] && [ $# -eq 0 ]; then
-    postponed=(-- --skip "$sale_search")
+    postponed=(-- --skip ::alone::)
 fi
 if [ ${#suite_arguments[@]} -gt 0 ]; then
     # Two jobs run the test programs, because each program ends with a few tests that only wait. Both jobs walk through
@@ -150,7 +148,7 @@ if [ ${#suite_arguments[@]} -gt 0 ]; then
     tee -a "$log" <"$log.background"
 fi
 if [ ${#postponed[@]} -gt 0 ]; then
-    "${test[@]}" --workspace --test it_sale -- --exact "$sale_search" </dev/null 2>&1 | tee -a "$log" || passed=no
+    "${test[@]}" --workspace --test 'it*' -- ::alone:: --test-threads=1 </dev/null 2>&1 | tee -a "$log" || passed=no
 fi
 check_results "$log" || passed=no
 say "packages ${packages} s, building ${building} s, tests $((SECONDS - begun)) s"

@@ -35,20 +35,9 @@ pub(crate) struct Check {
 struct Stage {
     name: &'static str,
     summary: &'static str,
-    /// Returns the groups, which run one after another.
-    plan: fn(&Workspace) -> Vec<Group<'_>>,
-}
-
-/// Jobs that can run alongside each other.
-struct Group<'a> {
+    /// How many of its jobs run alongside each other. Those that need the machine alone run first, one at a time.
     concurrency: usize,
-    jobs: Vec<Job<'a>>,
-}
-
-impl<'a> Group<'a> {
-    fn new(concurrency: usize, jobs: impl IntoIterator<Item = Job<'a>>) -> Group<'a> {
-        Group { concurrency, jobs: jobs.into_iter().collect() }
-    }
+    plan: fn(&Workspace) -> Vec<Job<'_>>,
 }
 
 /// What the stages make their jobs from.
@@ -92,10 +81,10 @@ impl Check {
         let workspace = Workspace::build(root)?;
         let stages = selection.plan(self, &workspace)?;
         let mut preparations = BTreeSet::new();
-        for (stage, groups) in &stages {
-            for job in groups.iter().flat_map(|group| &group.jobs) {
+        for (stage, jobs) in &stages {
+            for job in jobs {
                 if selection.only_lists {
-                    println!("{stage:15}{}", job.name);
+                    println!("{:15}{}", stage.name, job.name);
                 }
                 preparations.extend(job.preparations());
             }
@@ -108,8 +97,8 @@ impl Check {
 
         let folder = root.join("target").join(self.name).join(selection.folder_name());
         let mut runner = Runner::new(root, Journal::open(&folder, inputs)?, started.elapsed());
-        for (stage, groups) in &stages {
-            runner.run_stage(stage, groups)?;
+        for (stage, jobs) in &stages {
+            runner.run_stage(stage, jobs)?;
         }
         runner.finish()?;
         if journal::hash_inputs(root)? != inputs {

@@ -14,6 +14,8 @@ const TIMEOUT: &str = "60m";
 pub(super) struct Job<'a> {
     /// Unique within a stage.
     pub(super) name: String,
+    /// Whether no other job may run meanwhile.
+    pub(super) is_alone: bool,
     work: Work<'a>,
 }
 
@@ -79,7 +81,8 @@ impl<'a> Tests<'a> {
     fn into_job(self, part: Option<&str>) -> Job<'a> {
         let Program { package, target, .. } = self.program;
         let words = [Some(package.as_str()), Some(target), part, self.server, self.release];
-        Job { name: words.into_iter().flatten().collect::<Vec<_>>().join(" "), work: Work::Tests(self) }
+        let name = words.into_iter().flatten().collect::<Vec<_>>().join(" ");
+        Job { name, is_alone: false, work: Work::Tests(self) }
     }
 
     fn download(&self) -> Option<&'static str> {
@@ -109,11 +112,23 @@ impl<'a> Tests<'a> {
 
 impl<'a> Job<'a> {
     pub(super) fn script(step: Step) -> Job<'a> {
-        Job { name: step.to_string(), work: Work::Script(step) }
+        Job { name: step.to_string(), is_alone: false, work: Work::Script(step) }
     }
 
     pub(super) fn xtask(arguments: &[&str]) -> Job<'a> {
         Job::script(Step::cargo(&["xtask"]).args(arguments))
+    }
+
+    pub(super) fn alone(self) -> Job<'a> {
+        Job { is_alone: true, ..self }
+    }
+
+    /// Returns a job for each test that needs the machine alone, and this job with the other tests.
+    pub(super) fn split_off_alone(mut self) -> Vec<Job<'a>> {
+        let Work::Tests(tests) = &mut self.work else { return vec![self] };
+        let alone = tests.names.extract_if(.., |name| tests.program.is_alone(name)).collect();
+        let alone = Tests { names: alone, ..*tests }.separately();
+        alone.into_iter().map(Job::alone).chain([self]).collect()
     }
 
     /// Keeps only the selected tests, or all if the job's own name is selected. Returns whether anything remains.

@@ -18,6 +18,8 @@ pub(super) struct Program {
     /// The package's folder, in which the tests expect to run.
     pub(super) folder: PathBuf,
     pub(super) tests: Vec<String>,
+    /// The cases of the conformance suite that its listing marks as `[alone]`.
+    pub(super) marked_alone: Vec<String>,
 }
 
 /// The kind of a test, which decides its stage.
@@ -54,6 +56,11 @@ impl Program {
         }
     }
 
+    /// Returns whether a test declares that it needs the machine alone, by its mark or by a module named `alone`.
+    pub(super) fn is_alone(&self, test: &str) -> bool {
+        test.contains("::alone::") || self.marked_alone.iter().any(|marked| marked == test)
+    }
+
     /// Returns whether the tests start the servers of Kubernetes or S3.
     pub(super) fn needs_cloud(&self) -> bool {
         matches!(self.target.trim_start_matches("suite_"), "cloud" | "kubernetes" | "s3")
@@ -74,14 +81,20 @@ impl Program {
             path: message["executable"].as_str()?.into(),
             folder: folder.to_owned(),
             tests: Vec::new(),
+            marked_alone: Vec::new(),
         })
     }
 
     fn list_tests(&mut self) -> Result<(), String> {
         let listing = output(clean_command(&self.path).arg("--list").current_dir(&self.folder))?;
-        // The name of a test whose server is missing follows the reason.
-        let names = listing.lines().filter_map(|line| line.strip_suffix(": test")?.rsplit(' ').next());
-        self.tests = names.map(str::to_owned).collect();
+        for line in listing.lines().filter_map(|line| line.strip_suffix(": test")) {
+            // A mark, or the reason why the test cannot run, may precede its name.
+            let (mark, name) = line.rsplit_once(' ').unwrap_or(("", line));
+            if mark == "[alone]" {
+                self.marked_alone.push(name.to_owned());
+            }
+            self.tests.push(name.to_owned());
+        }
         self.tests.sort();
         Ok(())
     }

@@ -4,7 +4,7 @@
 //! it passes those, it is repeated once at the end of its stage, alone and without that file. A second miss then fails
 //! it. A test that has failed is never repeated.
 //!
-//! The threads of a group share only the index of the next job and the journal, to which they append whole lines.
+//! The threads of a stage share only the index of the next job and the journal, to which they append whole lines.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -13,7 +13,7 @@ use std::process::Stdio;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use super::Group;
+use super::Stage;
 use super::job::Job;
 use super::journal::{Journal, Outcome, at};
 
@@ -51,37 +51,37 @@ impl<'a> Runner<'a> {
         Runner { root, journal, rows, repetitions: Vec::new(), failures: Vec::new() }
     }
 
-    pub(super) fn run_stage(&mut self, stage: &'static str, groups: &[Group<'_>]) -> Result<(), String> {
+    pub(super) fn run_stage(&mut self, stage: &Stage, jobs: &[Job<'_>]) -> Result<(), String> {
         let started = Instant::now();
-        let mut row = Row { stage, ..Row::default() };
-        let mut finished = Vec::new();
-        for group in groups {
-            finished.extend(self.run_group(stage, group)?);
-        }
+        let mut row = Row { stage: stage.name, ..Row::default() };
+        let (alone, others): (Vec<_>, Vec<_>) = jobs.iter().partition(|job| job.is_alone);
+        let mut finished = self.run_concurrently(stage.name, &alone, 1)?;
+        finished.extend(self.run_concurrently(stage.name, &others, stage.concurrency)?);
         for (job, outcome) in finished {
             row.passed += outcome.passed;
             row.omitted += outcome.omitted;
             match outcome.failure {
                 Some(failure) => self.failures.push(failure),
-                None => self.repeat_late_tests(stage, job)?,
+                None => self.repeat_late_tests(stage.name, job)?,
             }
         }
         self.rows.push(Row { elapsed: started.elapsed(), ..row });
         Ok(())
     }
 
-    fn run_group<'g>(
+    fn run_concurrently<'j>(
         &self,
         stage: &str,
-        group: &'g Group<'g>,
-    ) -> Result<Vec<(&'g Job<'g>, Outcome)>, String> {
+        jobs: &[&'j Job<'j>],
+        concurrency: usize,
+    ) -> Result<Vec<(&'j Job<'j>, Outcome)>, String> {
         let next = AtomicUsize::new(0);
         let work = || -> Vec<_> {
-            let jobs = std::iter::from_fn(|| group.jobs.get(next.fetch_add(1, Ordering::Relaxed)));
+            let jobs = std::iter::from_fn(|| jobs.get(next.fetch_add(1, Ordering::Relaxed)).copied());
             jobs.map(|job| Ok((job, self.run_job(stage, job, Attempt::First)?))).collect()
         };
         std::thread::scope(|scope| {
-            let workers: Vec<_> = (0..group.concurrency).map(|_| scope.spawn(work)).collect();
+            let workers: Vec<_> = (0..concurrency).map(|_| scope.spawn(work)).collect();
             workers.into_iter().flat_map(|worker| worker.join().expect("a worker does not panic")).collect()
         })
     }
@@ -209,5 +209,5 @@ fn count_passed(output: &str) -> u64 {
 /// Returns an indented line for each test that has failed.
 fn failed_tests(output: &str) -> String {
     let names = output.lines().filter_map(|line| line.strip_prefix("test ")?.strip_suffix("... FAILED"));
-    names.map(|name| format!("\n    {}", name.trim_end())).collect()
+    names.map(|name| format!("\n    {}", name.trim())).collect()
 }

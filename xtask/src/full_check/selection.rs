@@ -1,6 +1,7 @@
 //! The command line of a full check, and the jobs that it selects.
 
-use super::{Check, Group, Workspace};
+use super::job::Job;
+use super::{Check, Stage, Workspace};
 
 /// Engines whose tests are also named after a server.
 const SERVERS_OF_ENGINES: [(&str, &str); 2] = [("mysql", "mariadb"), ("redis", "sentinel")];
@@ -36,12 +37,12 @@ impl<'a> Selection<'a> {
         if arguments.is_empty() { "all".to_owned() } else { super::journal::file_name(&arguments) }
     }
 
-    /// Returns the name and the groups of each stage that has a selected job.
+    /// Returns each stage that has selected jobs, with those jobs.
     pub(super) fn plan<'w>(
         &self,
         check: &Check,
         workspace: &'w Workspace,
-    ) -> Result<Vec<(&'static str, Vec<Group<'w>>)>, String> {
+    ) -> Result<Vec<(&'static Stage, Vec<Job<'w>>)>, String> {
         let mut unmatched = self.words.clone();
         let mut is_selected = |name: &str| {
             unmatched.retain(|word| !selects(word, name));
@@ -52,16 +53,14 @@ impl<'a> Selection<'a> {
             if !self.stages.is_empty() && !self.stages.contains(&stage.name) {
                 continue;
             }
-            let mut groups = (stage.plan)(workspace);
-            for group in &mut groups {
-                if group.jobs.is_empty() {
-                    return Err(format!("the build lacks tests of the stage {}", stage.name));
-                }
-                group.jobs.retain_mut(|job| job.restrict(&mut is_selected));
+            let mut jobs: Vec<_> =
+                (stage.plan)(workspace).into_iter().flat_map(Job::split_off_alone).collect();
+            if jobs.is_empty() {
+                return Err(format!("the build lacks tests of the stage {}", stage.name));
             }
-            groups.retain(|group| !group.jobs.is_empty());
-            if !groups.is_empty() {
-                stages.push((stage.name, groups));
+            jobs.retain_mut(|job| job.restrict(&mut is_selected));
+            if !jobs.is_empty() {
+                stages.push((stage, jobs));
             }
         }
         if let Some(word) = unmatched.first() {

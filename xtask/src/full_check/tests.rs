@@ -8,9 +8,6 @@ use tempfile::TempDir;
 use super::job::Tests;
 use super::*;
 
-const SLOW_RECONNECT: &str = "mysql-tls::faults::a_lease_survives_a_slow_reconnect";
-const LARGE_STORE: &str = "etcd::maintenance::r24_holders_are_not_disturbed_in_a_large_store";
-const LARGE_TLS_STORE: &str = "etcd-tls::maintenance::r24_holders_are_not_disturbed_in_a_large_store";
 const PASS: &str = "echo 'test result: ok. 1 passed; 0 failed; 0 ignored'";
 /// Does what the test kit does when the test `a` misses a time bound.
 const MISS: &str = r#"printf 'a\ttoo slow\n' >>"${TENURE_MISSED_BOUNDS:?}""#;
@@ -23,15 +20,16 @@ fn program(target: &str, tests: &[&str]) -> Program {
         path: Default::default(),
         folder: Default::default(),
         tests: tests.iter().map(|test| (*test).to_owned()).collect(),
+        marked_alone: vec!["etcd::maintenance::marked".to_owned()],
     }
 }
 
 fn workspace() -> Workspace {
     let slow = [
+        "compatibility::alone::programs",
         "compatibility::mixed_fleet::sqlite",
-        "compatibility::programs::work",
+        "load::alone::real",
         "load::many",
-        "load::sim::real",
         "new_module::mariadb",
         "release::kills",
         "search::wire::cluster",
@@ -40,9 +38,12 @@ fn workspace() -> Workspace {
         program("it", &["release::forces"]),
         program("nightly", &slow),
         program("new_target", &["anything"]),
-        program("suite", &["etcd::small"]),
-        program("suite_nightly", &[LARGE_STORE, SLOW_RECONNECT, "mysql::large", "sqlite::large"]),
-        program("suite_release", &[LARGE_TLS_STORE, "mysql-tls::large"]),
+        program("suite", &["etcd::claims::small"]),
+        program(
+            "suite_nightly",
+            &["etcd::locks::large", "etcd::maintenance::marked", "mysql::large", "sqlite::large"],
+        ),
+        program("suite_release", &["mysql-tls::large"]),
     ];
     Workspace { programs, releases: vec!["aaaaaaa".to_owned(), "bbbbbbb".to_owned()] }
 }
@@ -51,9 +52,9 @@ fn workspace() -> Workspace {
 fn planned(check: &Check, arguments: &[&str]) -> Result<Vec<[String; 3]>, String> {
     let workspace = workspace();
     let mut tests = Vec::new();
-    for (stage, groups) in Selection::parse(check, arguments)?.plan(check, &workspace)? {
-        for job in groups.iter().flat_map(|group| &group.jobs) {
-            tests.extend(job.tests().iter().map(|test| [stage, &job.name, test].map(str::to_owned)));
+    for (stage, jobs) in Selection::parse(check, arguments)?.plan(check, &workspace)? {
+        for job in jobs {
+            tests.extend(job.tests().iter().map(|test| [stage.name, &job.name, test].map(str::to_owned)));
         }
     }
     Ok(tests)
@@ -68,9 +69,9 @@ fn a_test_runs_once_in_the_stage_that_its_target_or_module_names() {
     let all = [planned(&nightly::CHECK, &[]).unwrap(), planned(&release::CHECK, &[]).unwrap()].concat();
     for (test, expected) in [
         ("release::forces", "quick"),
-        ("compatibility::programs::work", "compatibility"),
+        ("compatibility::alone::programs", "compatibility"),
         ("load::many", "load"),
-        ("load::sim::real", "load"),
+        ("load::alone::real", "load"),
         ("new_module::mariadb", "faults"),
         ("anything", "faults"),
         ("release::kills", "programs"),
@@ -85,9 +86,9 @@ fn a_test_runs_once_in_the_stage_that_its_target_or_module_names() {
 
 #[test]
 fn the_release_check_has_the_versions_that_the_nightly_run_omits() {
-    assert_eq!(job_names(&nightly::CHECK, &["etcd::small"]), ["crate suite etcd"]);
+    assert_eq!(job_names(&nightly::CHECK, &["etcd::claims::small"]), ["crate suite etcd"]);
     assert_eq!(
-        job_names(&release::CHECK, &["etcd::small"]),
+        job_names(&release::CHECK, &["etcd::claims::small"]),
         ["crate suite etcd-3.6.17", "crate suite etcd-3.7.4"]
     );
     assert_eq!(job_names(&nightly::CHECK, &["mixed_fleet"]), ["crate nightly bbbbbbb"]);
@@ -99,25 +100,20 @@ fn the_release_check_has_the_versions_that_the_nightly_run_omits() {
 
 #[test]
 fn a_stage_and_an_engine_can_be_selected() {
-    let all =
-        ["crate suite_nightly mysql-tls", "crate suite_nightly mysql", "crate nightly new_module::mariadb"];
+    let all = ["crate suite_nightly mysql", "crate nightly new_module::mariadb"];
     assert_eq!(job_names(&nightly::CHECK, &["mysql"]), all);
-    assert_eq!(job_names(&nightly::CHECK, &["mysql", "faults"]), all[2..]);
+    assert_eq!(job_names(&nightly::CHECK, &["mysql", "faults"]), all[1..]);
 }
 
 #[test]
-fn the_slow_reconnect_has_one_job_of_its_own_on_each_mysql_version() {
-    let jobs =
-        ["8.0.19", "9.6"].map(|version| format!("crate suite_nightly {SLOW_RECONNECT} mysql-{version}"));
-    assert_eq!(job_names(&release::CHECK, &[SLOW_RECONNECT]), jobs);
-}
-
-#[test]
-fn the_large_etcd_store_has_one_job_of_its_own() {
-    assert_eq!(job_names(&nightly::CHECK, &[LARGE_STORE]), [format!("crate suite_nightly {LARGE_STORE}")]);
+fn a_test_runs_alone_if_its_mark_or_its_module_says_so() {
+    let workspace = workspace();
+    let stages = Selection::default().plan(&nightly::CHECK, &workspace).unwrap();
+    let jobs = stages.iter().flat_map(|(_, jobs)| jobs).filter(|job| job.is_alone);
+    let alone: Vec<_> = jobs.map(Job::tests).filter(|tests| !tests.is_empty()).collect();
     assert_eq!(
-        job_names(&release::CHECK, &[LARGE_TLS_STORE]),
-        [format!("crate suite_release {LARGE_TLS_STORE}")]
+        alone,
+        [["etcd::maintenance::marked"], ["load::alone::real"], ["compatibility::alone::programs"]]
     );
 }
 
@@ -152,7 +148,8 @@ impl Scripted {
     fn run(&self, inputs: u64) -> Runner<'_> {
         let journal = Journal::open(&self.folder.path().join("journal"), inputs).unwrap();
         let mut runner = Runner::new(&self.root, journal, Duration::ZERO);
-        runner.run_stage("quick", &[Group::new(2, [Tests::all_of(&self.program).together(2)])]).unwrap();
+        let stage = Stage { name: "quick", summary: "", concurrency: 2, plan: |_| Vec::new() };
+        runner.run_stage(&stage, &[Tests::all_of(&self.program).together(2)]).unwrap();
         runner
     }
 

@@ -35,9 +35,12 @@ mod load {
 }
 
 mod release {
-    mod cron;
     mod earlier_scripts;
     mod maintenance;
     mod torture;
-    mod windows;
+
+    mod alone {
+        mod cron;
+        mod windows;
+    }
 }

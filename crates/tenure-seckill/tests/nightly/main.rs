@@ -23,6 +23,9 @@ mod load {
 }
 
 mod release {
-    mod kills;
     mod other_shop;
+
+    mod alone {
+        mod kills;
+    }
 }

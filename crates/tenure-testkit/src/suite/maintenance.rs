@@ -33,8 +33,8 @@ async fn r24_holders_are_not_disturbed(h) {
     prune_and_list(h, 30).await;
 }
 
-/// The same holds for a store with 100,000 idle keys and run records.
-async fn r24_holders_are_not_disturbed_in_a_large_store(h) needs [Processors] {
+/// The same holds for a store with 100,000 idle keys and run records. On etcd, that saturates two cores for a minute.
+async fn r24_holders_are_not_disturbed_in_a_large_store(h) needs [Processors] alone on ["etcd"] {
     // A search can cost more for each held lock. A compare-and-swap store would only take longer to fill.
     let bystander = h.tenure().await;
     let mut held = Vec::new();

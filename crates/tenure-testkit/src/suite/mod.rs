@@ -33,12 +33,14 @@ mod tools;
 
 /// Defines cases and registers them: `cases! { group: /// Doc. async fn name(h) needs [..] is [..] { .. } }`.
 ///
-/// A case that was released under another name has `#[formerly(old_name)]` after its documentation.
+/// A case that was released under another name has `#[formerly(old_name)]` after its documentation. One that needs
+/// the machine alone on some engines has `alone on ["engine"]` before its body.
 macro_rules! cases {
     ($group:ident: $(
         $(#[doc = $doc:literal])*
         $(#[formerly($former:ident)])?
-        async fn $name:ident($harness:ident) $(needs [$($need:ident),+])? $(is [$($mark:ident),+])? $body:block
+        async fn $name:ident($harness:ident) $(needs [$($need:ident),+])? $(is [$($mark:ident),+])?
+        $(alone on [$($engine:literal),+])? $body:block
     )+) => {
         $(
             $(#[doc = $doc])*
@@ -59,6 +61,7 @@ macro_rules! cases {
                 current_name: stringify!($name),
                 needs: &[$($($crate::harness::Need::$need),+)?],
                 marks: &[$($($crate::suite::Mark::$mark),+)?],
+                alone_on: &[$($($engine),+)?],
                 run: |harness| Box::pin($name(harness)),
             }),+
         ];
@@ -161,6 +164,8 @@ pub struct Case {
     /// The name of the case's function, which states what must be true.
     current_name: &'static str,
     marks: &'static [Mark],
+    /// The engines on which no other test may run meanwhile. The names of their contenders start with these.
+    alone_on: &'static [&'static str],
     run: Run,
 }
 
@@ -295,6 +300,8 @@ pub struct Traits {
     pub is_repetition: bool,
     /// Whether the contender lacks a need of the case.
     is_omitted: bool,
+    /// Whether the test needs the machine alone. A listing shows that as `[alone]`.
+    is_alone: bool,
 }
 
 /// Which name the tests of a renamed case have.
@@ -336,9 +343,12 @@ fn plan(
         let missing = (contender.missing)();
         let quick = quick(contender);
         let contender = *contender;
-        let mut add = |traits, name: String, run: Box<dyn FnOnce() -> Result<Completion, Failed> + Send>| {
+        let mut add = |traits: Traits,
+                       name: String,
+                       run: Box<dyn FnOnce() -> Result<Completion, Failed> + Send>| {
             let trial = match missing.clone() {
-                None => Trial::ignorable_test(name.clone(), move || run_on_named_thread(name, run)),
+                None => Trial::ignorable_test(name.clone(), move || run_on_named_thread(name, run))
+                    .with_kind(if traits.is_alone { "alone" } else { "" }),
                 Some(reason) => {
                     let kind = format!("cannot run: {reason}");
                     Trial::test(name, || Err(reason.into())).with_kind(kind).with_ignored_flag(!require_all)
@@ -349,7 +359,7 @@ fn plan(
         for (need, _) in contender.lacks {
             let name = format!("{}::lacks::{need:?}", contender.name);
             let when = if quick.contains(&"") { When::Quick } else { When::Nightly };
-            let traits = Traits { when, is_repetition: false, is_omitted: false };
+            let traits = Traits { when, is_repetition: false, is_omitted: false, is_alone: false };
             add(traits, name, Box::new(move || check_need_is_unmet(contender, *need)));
         }
         for case in contender.cases() {
@@ -363,6 +373,7 @@ fn plan(
                     when: When::of(case, *guise, quick),
                     is_repetition: case.is_repetition(&contender, *guise),
                     is_omitted: lack.is_some(),
+                    is_alone: case.alone_on.iter().any(|engine| contender.name.starts_with(engine)),
                 };
                 let run = move || match lack {
                     Some((_, reason)) => Ok(omitted(reason)),

@@ -13,7 +13,6 @@ mod package;
 mod pairs;
 mod postgres_faults;
 mod redlock;
-mod release;
 #[path = "../support/releases.rs"]
 mod releases;
 mod sentinel;
@@ -26,17 +25,28 @@ mod wrong_clock;
 mod zookeeper;
 
 mod compatibility {
-    pub(crate) mod programs;
+    pub(crate) mod alone {
+        pub(crate) mod programs;
+    }
 }
 
 mod load {
     mod many;
     mod rate_limits;
-    mod sim;
+
+    mod alone {
+        mod sim;
+    }
 }
 
 mod other_servers {
     mod etcd_separate_http;
+}
+
+mod release {
+    mod alone {
+        mod programs;
+    }
 }
 
 mod search {

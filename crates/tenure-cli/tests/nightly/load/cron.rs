@@ -123,9 +123,14 @@ fn no_time_runs_twice_or_is_lost_in_silence_under_faults() {
     listed.exits(0);
 }
 
-#[test]
-fn three_hundred_jobs_that_are_due_together_run_once_within_the_connection_limit() {
-    run_three_hundred_jobs(|| tenure(&[]));
+/// The jobs saturate two cores, and a single timeout fails the test.
+mod alone {
+    use super::*;
+
+    #[test]
+    fn three_hundred_jobs_that_are_due_together_run_once_within_the_connection_limit() {
+        run_three_hundred_jobs(|| tenure(&[]));
+    }
 }
 
 /// Checks a midnight on three replicas of `program`, and returns the resident memory of each afterwards, in KiB.

@@ -28,7 +28,7 @@ fn the_restored_programs_pass_with_their_own_release() {
         "#,
         releases::source("ec28f570").display()
     ));
-    package.write("src/lib.rs", include_str!("../../../../tenure/tests/it/earlier_programs.rs"));
+    package.write("src/lib.rs", include_str!("../../../../../tenure/tests/it/earlier_programs.rs"));
     assert!(!package.cargo(&["test", "--quiet", "--lib"]).contains(" 0 passed"));
 }
 

@@ -5,7 +5,7 @@ use std::process::Command;
 use tempfile::TempDir;
 use tenure_testkit::server::RedisServer;
 
-use crate::compatibility::programs::run_programs_of;
+use crate::compatibility::alone::programs::run_programs_of;
 use crate::package::{Package, cargo, root};
 use crate::releases;
 

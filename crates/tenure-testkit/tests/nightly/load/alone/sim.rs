@@ -1,4 +1,4 @@
-//! The simulator's workload on a real server.
+//! The simulator's workload on a real server. Its request timeout of 250 ms tolerates no other load.
 
 use tenure_testkit::broken::Broken;
 use tenure_testkit::server::{RedisOptions, RedisServer};

@@ -45,15 +45,18 @@ struct Workspace {
     programs: Vec<Program>,
     /// The commits of the released versions, oldest first.
     releases: Vec<String>,
+    /// Also selects the server version whose turn it is.
+    first_seed: u64,
 }
 
 impl Workspace {
-    fn build(root: &Path) -> Result<Workspace, String> {
+    fn build(root: &Path, first_seed: u64) -> Result<Workspace, String> {
         run_steps(root, &[Step::new("scripts/packages.sh", &["nightly"])])?;
         let releases = output(clean_command(root.join("scripts/released.sh")).arg("list"))?;
         Ok(Workspace {
             programs: programs::build(root)?,
             releases: releases.lines().map(str::to_owned).collect(),
+            first_seed,
         })
     }
 }
@@ -78,7 +81,9 @@ impl Check {
         let selection = Selection::parse(self, arguments)?;
         let started = Instant::now();
         let inputs = journal::hash_inputs(root)?;
-        let workspace = Workspace::build(root)?;
+        let folder = root.join("target").join(self.name).join(selection.folder_name());
+        let first_seed = journal::first_seed(&folder, inputs)?;
+        let workspace = Workspace::build(root, first_seed)?;
         let stages = selection.plan(self, &workspace)?;
         let mut preparations = BTreeSet::new();
         for (stage, jobs) in &stages {
@@ -95,8 +100,7 @@ impl Check {
         let _only_check = lock(root)?;
         run_steps(root, &Vec::from_iter(preparations))?;
 
-        let folder = root.join("target").join(self.name).join(selection.folder_name());
-        let mut runner = Runner::new(root, Journal::open(&folder, inputs)?, started.elapsed());
+        let mut runner = Runner::new(root, Journal::open(&folder, inputs, first_seed)?, started.elapsed());
         for (stage, jobs) in &stages {
             runner.run_stage(stage, jobs)?;
         }

@@ -40,20 +40,14 @@ pub(super) struct Journal {
 
 impl Journal {
     /// Continues the unfinished check in a folder if it had the same inputs. Otherwise, it empties the folder.
-    pub(super) fn open(folder: &Path, inputs: u64) -> Result<Journal, String> {
+    pub(super) fn open(folder: &Path, inputs: u64, first_seed: u64) -> Result<Journal, String> {
         let path = folder.join(UNFINISHED);
-        let text = std::fs::read_to_string(&path).unwrap_or_default();
-        let mut lines = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
-        let header = lines.next().filter(|header| header["inputs"] == inputs);
-        let (first_seed, earlier) = match header.and_then(|header| header["first_seed"].as_u64()) {
-            Some(first_seed) => (first_seed, lines.filter_map(|line| parse_result(&line)).collect()),
-            None => {
-                let first_seed = choose_first_seed()?;
-                let header = json!({ "inputs": inputs, "first_seed": first_seed });
-                start(folder, &header).map_err(|error| at(folder, &error))?;
-                (first_seed, HashMap::new())
-            }
-        };
+        let lines = unfinished(folder, inputs);
+        if lines.is_empty() {
+            let header = json!({ "inputs": inputs, "first_seed": first_seed });
+            start(folder, &header).map_err(|error| at(folder, &error))?;
+        }
+        let earlier = lines.iter().filter_map(parse_result).collect();
         let file = File::options().append(true).open(&path).map_err(|error| at(&path, &error))?;
         Ok(Journal { folder: folder.to_owned(), file, earlier, first_seed })
     }
@@ -85,6 +79,13 @@ impl Journal {
     }
 }
 
+/// Returns the lines of the unfinished check in a folder, or none if it had other inputs.
+fn unfinished(folder: &Path, inputs: u64) -> Vec<Value> {
+    let text = std::fs::read_to_string(folder.join(UNFINISHED)).unwrap_or_default();
+    let lines: Vec<Value> = text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
+    if lines.first().is_some_and(|header| header["inputs"] == inputs) { lines } else { Vec::new() }
+}
+
 fn start(folder: &Path, header: &Value) -> io::Result<()> {
     if folder.exists() {
         std::fs::remove_dir_all(folder)?;
@@ -103,7 +104,11 @@ fn parse_result(line: &Value) -> Option<(String, Outcome)> {
     Some((line["job"].as_str()?.to_owned(), outcome))
 }
 
-fn choose_first_seed() -> Result<u64, String> {
+/// Returns the seed of the check that would be continued, or else a new one.
+pub(super) fn first_seed(folder: &Path, inputs: u64) -> Result<u64, String> {
+    if let Some(seed) = unfinished(folder, inputs).first().and_then(|header| header["first_seed"].as_u64()) {
+        return Ok(seed);
+    }
     match std::env::var("TENURE_FIRST_SEED") {
         Ok(text) => text.parse().map_err(|_| format!("TENURE_FIRST_SEED must be a number, but is {text:?}")),
         Err(_) => Ok(RandomState::new().hash_one(()) % SEED_RANGE),

@@ -4,7 +4,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use super::job::{Job, Tests};
 use super::programs::Kind;
-use super::{Check, Stage, Workspace};
+use super::{Check, Stage, Workspace, servers};
 use crate::check::ALL_FEATURES;
 use crate::process::Step;
 
@@ -53,6 +53,12 @@ pub(crate) const CHECK: Check = Check {
             concurrency: 3,
             plan: compatibility,
         },
+        Stage {
+            name: "rotation",
+            summary: "One other server version, with the tests that the release check omits for it",
+            concurrency: 2,
+            plan: |workspace| largest_first(servers::in_rotation(workspace).map(|tests| tests.together(8))),
+        },
     ],
 };
 
@@ -78,7 +84,7 @@ pub(super) fn suite(workspace: &Workspace, kind: Kind) -> Vec<Job<'_>> {
 }
 
 /// A long job that started last would leave the machine almost idle.
-fn largest_first<'a>(jobs: impl Iterator<Item = Job<'a>>) -> Vec<Job<'a>> {
+pub(super) fn largest_first<'a>(jobs: impl Iterator<Item = Job<'a>>) -> Vec<Job<'a>> {
     let mut jobs: Vec<_> = jobs.collect();
     jobs.sort_by_key(|job| std::cmp::Reverse(job.tests().len()));
     jobs

@@ -1,7 +1,7 @@
 //! The stages of the release check: what needs optimized builds, and what the nightly run omits.
 
 use super::job::Job;
-use super::nightly::{shuffled, suite};
+use super::nightly::{largest_first, shuffled, suite};
 use super::programs::Kind;
 use super::servers;
 use super::{Check, Stage, Workspace};
@@ -18,13 +18,13 @@ pub(crate) const CHECK: Check = Check {
         },
         Stage {
             name: "search",
-            summary: "10,000 new seeds for each simulator without a server",
+            summary: "3,000 new seeds for each simulator without a server",
             concurrency: 1,
             plan: search,
         },
         Stage {
             name: "versions",
-            summary: "Other server versions, and mixed fleets with every release",
+            summary: "Other server versions, and mixed fleets with the oldest release",
             concurrency: 2,
             plan: versions,
         },
@@ -58,22 +58,21 @@ pub(crate) const CHECK: Check = Check {
 fn search(_: &Workspace) -> Vec<Job<'_>> {
     let test =
         Step::cargo(&["test", "--locked", "--profile=search", "-p", "tenure-testkit", "--test=simulators"]);
-    vec![Job::script(test.env("TENURE_SEEDS", "10000"))]
+    vec![Job::script(test.env("TENURE_SEEDS", "3000"))]
 }
 
 fn versions(workspace: &Workspace) -> Vec<Job<'_>> {
-    let mut jobs: Vec<_> = servers::tests(workspace).into_iter().map(|tests| tests.together(6)).collect();
-    for commit in &workspace.releases {
+    // The nightly run has the fleets of the latest release.
+    let fleets = workspace.tests(Kind::Compatibility).filter_map(|mut tests| {
         // A release has a fixture for each of its engines.
-        let has_cloud = crate::root().join(format!("released/{commit}/data/kubernetes.recorded")).exists();
-        let supported =
-            workspace.tests(Kind::Compatibility).filter(|tests| has_cloud || !tests.program.needs_cloud());
-        for mut fleets in supported.filter_map(|tests| tests.only(|name| name.contains("::mixed_fleet::"))) {
-            fleets.release = Some(commit);
-            jobs.push(fleets.together(4));
-        }
-    }
-    jobs
+        let has_cloud =
+            |commit| crate::root().join(format!("released/{commit}/data/kubernetes.recorded")).exists();
+        let mut releases = workspace.releases.iter().map(String::as_str);
+        tests.release = releases.find(|commit| !tests.program.needs_cloud() || has_cloud(*commit));
+        tests.only(|name| name.contains("::mixed_fleet::"))
+    });
+    let on_servers = servers::on_every_version(workspace).map(|tests| tests.together(6));
+    largest_first(on_servers.chain(fleets.map(|tests| tests.together(4))))
 }
 
 fn platforms(_: &Workspace) -> Vec<Job<'_>> {

@@ -2,7 +2,7 @@
 
 use super::Workspace;
 use super::job::Tests;
-use super::programs::Kind;
+use super::programs::{Kind, Program};
 
 struct Product {
     /// The engine's name, which selects the tests.
@@ -17,7 +17,7 @@ struct Product {
 
 const ALL_TARGETS: &[&str] = &["suite", "suite_nightly", "it", "it_sale", "it_stores"];
 
-const PRODUCTS: [Product; 7] = [
+static PRODUCTS: [Product; 7] = [
     Product {
         engine: "redis",
         targets: &["suite"],
@@ -57,23 +57,48 @@ const PRODUCTS: [Product; 7] = [
     },
 ];
 
-/// Returns each engine's tests, once for every version that is not installed.
-pub(super) fn tests(workspace: &Workspace) -> Vec<Tests<'_>> {
-    let mut repeated = Vec::new();
-    for product in &PRODUCTS {
+/// The groups of the suite in which a server's version matters most: the lock protocol, logins and maintenance.
+const SERVER_GROUPS: [&str; 8] =
+    ["admission", "claims", "maintenance", "owners", "queues", "renewals", "security", "startup"];
+
+/// Returns the tests that depend on the server, for every version.
+pub(super) fn on_every_version(workspace: &Workspace) -> impl Iterator<Item = Tests<'_>> {
+    let all = other_versions().flat_map(|(product, version)| product.tests(workspace, version));
+    all.filter_map(|tests| tests.only(|name| depends_on_server(tests.program, name)))
+}
+
+/// Returns the remaining tests, for the version that the seed selects.
+pub(super) fn in_rotation(workspace: &Workspace) -> impl Iterator<Item = Tests<'_>> {
+    let versions: Vec<_> = other_versions().collect();
+    let (product, version) = versions[usize::try_from(workspace.first_seed).unwrap_or(0) % versions.len()];
+    let all = product.tests(workspace, version);
+    all.filter_map(|tests| tests.only(|name| !depends_on_server(tests.program, name)))
+}
+
+fn depends_on_server(program: &Program, test: &str) -> bool {
+    let group = test.split("::").nth(1).unwrap_or_default();
+    program.target == "it_stores"
+        || program.kind_of(test) == Kind::OtherServers
+        || (program.kind_of(test) == Kind::Suite && SERVER_GROUPS.contains(&group))
+}
+
+/// Returns the versions that are not installed.
+fn other_versions() -> impl Iterator<Item = (&'static Product, &'static str)> {
+    let all =
+        PRODUCTS.iter().flat_map(|product| product.versions.iter().map(move |version| (product, *version)));
+    all.filter(|(product, version)| product.installed != Some(version))
+}
+
+impl Product {
+    /// Returns all tests of the engine, for one version.
+    fn tests<'w>(&self, workspace: &'w Workspace, version: &'static str) -> impl Iterator<Item = Tests<'w>> {
         let programs =
-            workspace.programs.iter().filter(|program| product.targets.contains(&program.target.as_str()));
-        let candidates = programs.map(Tests::all_of).chain(workspace.tests(Kind::OtherServers));
-        for mut tests in candidates.filter_map(|tests| tests.only(|name| name.contains(product.engine))) {
-            for version in
-                product.versions.iter().copied().filter(|version| Some(*version) != product.installed)
-            {
-                tests.server = Some(version);
-                repeated.push(tests.clone());
-            }
-        }
+            workspace.programs.iter().filter(|program| self.targets.contains(&program.target.as_str()));
+        programs.map(Tests::all_of).chain(workspace.tests(Kind::OtherServers)).filter_map(move |mut tests| {
+            tests.server = Some(version);
+            tests.only(|name| name.contains(self.engine))
+        })
     }
-    repeated
 }
 
 #[cfg(test)]

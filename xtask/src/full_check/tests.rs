@@ -8,6 +8,8 @@ use tempfile::TempDir;
 use super::job::Tests;
 use super::*;
 
+/// Selects etcd 3.6.17 for the rotation.
+const ETCD_SEED: u64 = 9;
 const PASS: &str = "echo 'test result: ok. 1 passed; 0 failed; 0 ignored'";
 /// Does what the test kit does when the test `a` misses a time bound.
 const MISS: &str = r#"printf 'a\ttoo slow\n' >>"${TENURE_MISSED_BOUNDS:?}""#;
@@ -45,7 +47,7 @@ fn workspace() -> Workspace {
         ),
         program("suite_release", &["mysql-tls::large"]),
     ];
-    Workspace { programs, releases: vec!["aaaaaaa".to_owned(), "bbbbbbb".to_owned()] }
+    Workspace { programs, releases: vec!["aaaaaaa".to_owned(), "bbbbbbb".to_owned()], first_seed: ETCD_SEED }
 }
 
 /// Returns the stage, the job and the name of each selected test.
@@ -92,10 +94,18 @@ fn the_release_check_has_the_versions_that_the_nightly_run_omits() {
         ["crate suite etcd-3.6.17", "crate suite etcd-3.7.4"]
     );
     assert_eq!(job_names(&nightly::CHECK, &["mixed_fleet"]), ["crate nightly bbbbbbb"]);
-    assert_eq!(
-        job_names(&release::CHECK, &["mixed_fleet"]),
-        ["crate nightly aaaaaaa", "crate nightly bbbbbbb"]
-    );
+    assert_eq!(job_names(&release::CHECK, &["mixed_fleet"]), ["crate nightly aaaaaaa"]);
+}
+
+#[test]
+fn every_version_gets_its_remaining_tests_in_rotation() {
+    assert_eq!(job_names(&nightly::CHECK, &["rotation"]), ["crate suite_nightly etcd-3.6.17"]);
+    let mut versions = BTreeSet::new();
+    for first_seed in 0..100 {
+        let workspace = Workspace { first_seed, ..workspace() };
+        versions.extend(servers::in_rotation(&workspace).filter_map(|tests| tests.server));
+    }
+    assert_eq!(Vec::from_iter(versions), ["etcd-3.6.17", "etcd-3.7.4", "mysql-8.0.19", "mysql-9.6"]);
 }
 
 #[test]
@@ -146,7 +156,7 @@ impl Scripted {
 
     /// Runs a stage. Dropping the result interrupts the check.
     fn run(&self, inputs: u64) -> Runner<'_> {
-        let journal = Journal::open(&self.folder.path().join("journal"), inputs).unwrap();
+        let journal = Journal::open(&self.folder.path().join("journal"), inputs, 7).unwrap();
         let mut runner = Runner::new(&self.root, journal, Duration::ZERO);
         let stage = Stage { name: "quick", summary: "", concurrency: 2, plan: |_| Vec::new() };
         runner.run_stage(&stage, &[Tests::all_of(&self.program).together(2)]).unwrap();
@@ -184,7 +194,7 @@ fn a_failed_test_is_not_repeated_after_a_miss_or_an_interruption() {
 #[test]
 fn a_failure_in_an_interrupted_job_is_kept() {
     let test = Scripted::new(PASS);
-    let journal = Journal::open(&test.folder.path().join("journal"), 1).unwrap();
+    let journal = Journal::open(&test.folder.path().join("journal"), 1, 7).unwrap();
     std::fs::write(journal.path("quick crate it", "log"), "test a ... FAILED\n").unwrap();
     assert!(test.run(1).finish().unwrap_err().contains("failed before the interruption"));
 }
@@ -204,6 +214,7 @@ fn a_program_that_does_not_run_its_tests_fails_the_check() {
 fn only_an_unfinished_check_with_the_same_inputs_is_continued() {
     let test = Scripted::new(PASS);
     drop(test.run(1));
+    assert_eq!(journal::first_seed(&test.folder.path().join("journal"), 1), Ok(7));
     test.run(1).finish().unwrap();
     assert_eq!(test.strict_runs(), 1);
     drop(test.run(1));

@@ -1,10 +1,13 @@
 //! The simulator's workload on a real server. Its request timeout of 250 ms tolerates no other load.
 
 use tenure_testkit::broken::Broken;
+use tenure_testkit::seeds;
 use tenure_testkit::server::{RedisOptions, RedisServer};
 use tenure_testkit::sim::{Setup, on_redis};
 
 use crate::verdicts::assert_sound;
+
+const SEEDS: u64 = 6;
 
 /// The checks that detect broken engines must find nothing in a correct one, even under the conditions that expose
 /// those engines.
@@ -19,11 +22,12 @@ async fn a_real_server_is_sound() {
         Broken::RenewalAlwaysKept,
         Broken::PushedGrantWithoutShortTerm,
     ];
-    for broken in std::iter::once(None).chain(shown.map(Some)) {
-        let runs = (0..6).map(|seed| on_redis(&url, seed, Setup::live(seed, broken), None));
-        for report in futures_util::future::try_join_all(runs).await.unwrap() {
-            println!("seed {}: {:?}", report.seed, report.setup);
-            assert_sound(&report.verdict, report.history, &report.setup.expectations(false));
-        }
+    // The runs last in real time, so each setup gets only one of its seeds. They take turns from night to night.
+    let setups = std::iter::once(None).chain(shown.map(Some)).zip(seeds::first()..);
+    let runs =
+        setups.map(|(broken, turn)| on_redis(&url, turn % SEEDS, Setup::live(turn % SEEDS, broken), None));
+    for report in futures_util::future::try_join_all(runs).await.unwrap() {
+        println!("seed {}: {:?}", report.seed, report.setup);
+        assert_sound(&report.verdict, report.history, &report.setup.expectations(false));
     }
 }

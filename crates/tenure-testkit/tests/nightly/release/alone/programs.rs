@@ -147,9 +147,10 @@ fn metrics_reach_the_exporters_of_both_versions() {
     assert_eq!(holders.count(), 2, "{said}");
 }
 
+/// The nightly run has those of the latest release.
 #[test]
 fn the_programs_of_every_release_keep_working() {
-    for commit in releases::all() {
+    for commit in releases::all().into_iter().filter(|commit| *commit != releases::selected()) {
         println!("testing the programs of {commit}");
         run_programs_of(commit);
     }

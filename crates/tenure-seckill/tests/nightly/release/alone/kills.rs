@@ -12,12 +12,13 @@ use crate::support::{Database, redis};
 
 const UNITS: u32 = 1000;
 
-/// Builds the release profile, unless `SECKILL_OPTIMIZED` names such a build.
+/// Builds the profile `quick`, unless `SECKILL_OPTIMIZED` names an optimized build.
 fn optimized() -> PathBuf {
     if let Some(program) = std::env::var_os("SECKILL_OPTIMIZED") {
         return program.into();
     }
-    let arguments = ["build", "--release", "--locked", "--package=tenure-seckill", "--message-format=json"];
+    let arguments =
+        ["build", "--profile=quick", "--locked", "--package=tenure-seckill", "--message-format=json"];
     let output = Command::new(env!("CARGO")).args(arguments).stderr(Stdio::inherit()).output().unwrap();
     assert!(output.status.success(), "the build failed");
     let executable = |line| Some(serde_json::from_str::<Value>(line).ok()?["executable"].as_str()?.into());

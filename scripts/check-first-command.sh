@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs the first command of the README in a fresh clone of the last commit, on two cores. Fails if it takes over three
-# minutes.
+# Runs the first command of the README in a fresh clone of the last commit, on two cores, and prints its time. That
+# depends on the machine, so xtask/src/first_command.rs limits what the command compiles instead.
 #
 # The crates are downloaded before the clock starts, so that the result does not depend on the network.
 set -euo pipefail
@@ -8,7 +8,6 @@ cd "$(dirname "$0")/.."
 
 say() { printf 'check-first-command.sh: %s\n' "$*" >&2; }
 
-limit=180
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
 git clone --quiet --config advice.detachedHead=false . "$folder/clone"
@@ -21,12 +20,8 @@ cores=$(python3 -c 'import os; print(*sorted(os.sched_getaffinity(0))[:2], sep="
 unset CARGO_TARGET_DIR RUSTC_WRAPPER TENURE_URL_FILE
 export TENURE_URL=sqlite:$folder/locks.sqlite
 say "running $command"
-begun=$SECONDS
 time taskset --cpu-list "$cores" sh -c "$command" >"$folder/output"
-seconds=$((SECONDS - begun))
 if ! grep -xE 'held with token [0-9]+' "$folder/output"; then
     say "the program did not print its fencing token, but: $(cat "$folder/output")"
     exit 1
 fi
-say "it took $seconds s, and may take $limit s"
-[ "$seconds" -le "$limit" ]

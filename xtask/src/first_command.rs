@@ -1,8 +1,13 @@
 //! Tests what the README's first command compiles. Unlike its duration, that does not depend on the machine.
 
+use std::collections::HashSet;
+
 use serde_json::Value;
 
 use crate::process::{clean_command, output};
+
+/// About 5% above the count on Linux, which takes three minutes on two slow cores.
+const MAX_CRATES: usize = 245;
 
 /// Returns Cargo's plan for `cargo tenure`, which has one unit for each call of the compiler or of a build script.
 fn units() -> Vec<Value> {
@@ -19,6 +24,16 @@ fn units() -> Vec<Value> {
         .env("RUSTC_BOOTSTRAP", "1");
     let graph: Value = serde_json::from_str(&output(cargo.current_dir(crate::root())).unwrap()).unwrap();
     graph["units"].as_array().unwrap().clone()
+}
+
+#[test]
+fn few_crates_are_compiled_and_none_is_optimized() {
+    let units = units();
+    let crates: HashSet<_> = units.iter().map(|unit| &unit["pkg_id"]).collect();
+    assert!(crates.len() <= MAX_CRATES, "it compiles {} crates", crates.len());
+    for unit in &units {
+        assert_eq!(unit["profile"]["opt_level"], "0", "{}", unit["pkg_id"]);
+    }
 }
 
 /// Stripping can misalign a procedural macro with Xcode 27, and macOS then refuses to load it.

@@ -1,6 +1,6 @@
 //! The first screen of the README: its first command works, and its transcript is what the command prints.
 //!
-//! `scripts/check-first-command.sh` runs the first command with its build, and checks how long that takes.
+//! `scripts/check-first-command.sh` runs the first command with its build.
 
 use std::path::Path;
 use std::process::Command;

@@ -1,40 +1,91 @@
 name: ci
 on:
   push:
+    branches: [main]
   pull_request:
   schedule:
     - cron: "0 2 * * *"
+  # Start the workflow by hand for the release check.
+  workflow_dispatch:
 permissions:
   contents: read
+concurrency:
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
+  cancel-in-progress: true
+env:
+  # In a container, the checkout belongs to another user.
+  GIT_CONFIG_COUNT: 1
+  GIT_CONFIG_KEY_0: safe.directory
+  GIT_CONFIG_VALUE_0: "*"
 jobs:
+  # Together, this job and the next do what .ci/run does.
   tests:
     runs-on: ubuntu-latest
-    container:
+    container: &with-servers
       image: rust:1.95-bookworm
       # The tests create namespaces, keep the servers' data in /dev/shm, and need an init process to reap orphans.
       options: --privileged --init --shm-size 8g
-    env:
-      # The checkout belongs to a different user than the one in the container.
-      GIT_CONFIG_COUNT: 1
-      GIT_CONFIG_KEY_0: safe.directory
-      GIT_CONFIG_VALUE_0: "*"
     steps:
       - uses: actions/checkout@v4
+      - uses: Swatinem/rust-cache@v2
+      - run: scripts/test.sh
+  lints:
+    runs-on: ubuntu-latest
+    container: rust:1.95-bookworm
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup component add clippy rustfmt
+      - uses: Swatinem/rust-cache@v2
+      - run: cargo xtask check
+  oldest-rust:
+    runs-on: ubuntu-latest
+    container: rust:1.94-bookworm
+    steps:
+      - uses: actions/checkout@v4
+      - uses: Swatinem/rust-cache@v2
+      - run: cargo check --locked --workspace --features tenure/full,tenure-cli/kubernetes,tenure-cli/s3
+  nightly:
+    if: github.event_name == 'schedule'
+    strategy:
+      fail-fast: false
+      matrix:
+        check: [nightly]
+        stage: [static, quick, suite, faults, load, search, compatibility, rotation]
+    runs-on: ubuntu-latest
+    container: *with-servers
+    steps: &one-stage
+      - uses: actions/checkout@v4
         with:
-          # The nightly tests build released versions from the history.
+          # The tests build released versions from the history.
           fetch-depth: 0
-      - run: .ci/run
-      # The nightly run downloads servers with micromamba, and needs a newer Go than Debian's.
+      - run: rustup component add clippy rustfmt
+      # The checks download servers with micromamba, and need a newer Go than Debian's.
       - uses: mamba-org/setup-micromamba@v2
-        if: github.event_name == 'schedule'
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
       - uses: actions/setup-go@v5
-        if: github.event_name == 'schedule'
         with:
           go-version: stable
-      - run: cargo xtask nightly
-        if: github.event_name == 'schedule'
+      - uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ matrix.stage }}
+          cache-directories: ~/.cache/tenure
+      - run: cargo xtask ${{ matrix.check }} ${{ matrix.stage }}
+      - uses: actions/upload-artifact@v4
+        if: failure()
+        with:
+          name: ${{ matrix.check }}-${{ matrix.stage }}
+          path: target/${{ matrix.check }}/${{ matrix.stage }}
+  release:
+    if: github.event_name == 'workflow_dispatch'
+    strategy:
+      fail-fast: false
+      matrix:
+        check: [release]
+        stage: [variants, search, versions, programs, platforms, packages, benchmarks]
+    runs-on: ubuntu-latest
+    container: *with-servers
+    steps: *one-stage
   # The other tests read /proc, so these jobs run the library's own tests and take a lock as a user would.
   macos:
     runs-on: macos-latest

@@ -128,6 +128,15 @@ fn a_test_runs_alone_if_its_mark_or_its_module_says_so() {
 }
 
 #[test]
+fn the_workflow_has_a_job_for_every_stage() {
+    let workflow = include_str!("../../../.github/workflows/ci.yml");
+    for check in [nightly::CHECK, release::CHECK] {
+        let stages: Vec<_> = check.stages.iter().map(|stage| stage.name).collect();
+        assert!(workflow.contains(&format!("stage: [{}]", stages.join(", "))), "{stages:?}");
+    }
+}
+
+#[test]
 fn an_argument_that_selects_nothing_is_rejected() {
     for argument in ["mysqll", "--status", ""] {
         let error = planned(&nightly::CHECK, &["etcd", argument]).unwrap_err();

@@ -38,7 +38,7 @@ begin
         when 'places' then
             insert into @SCHEMA@.places (key, seq, owner, mode, take, total, client, term, deadline, host, value)
                 select key, seq, owner, mode, take, total, client, term, deadline, host, value from @SCHEMA@.places
-                where key = p_key and owner = p_owner
+                where ctid = @SCHEMA@.entry_of(p_key, p_owner) and key = p_key
                 on conflict (key, seq) do nothing;
         end case;
     exception when object_not_in_prerequisite_state then

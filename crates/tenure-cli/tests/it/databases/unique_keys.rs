@@ -28,7 +28,8 @@ fn postgres() -> (PostgresServer, String) {
 }
 
 /// Revokes the catalogs that describe tables and their keys.
-const REVOKE_CATALOGS: &str = "revoke select on pg_index, pg_indexes, pg_constraint, pg_attribute, pg_class, pg_namespace, pg_proc from public";
+const REVOKE_CATALOGS: &str = "revoke select on pg_index, pg_indexes, pg_constraint, pg_attribute, pg_class,
+    pg_namespace, pg_proc from public";
 
 /// Returns a database, and the URL of a user who has only `EXECUTE`.
 fn mariadb() -> (MariadbServer, String) {

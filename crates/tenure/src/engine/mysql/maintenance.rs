@@ -26,8 +26,8 @@ const MIN_INIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often a prune is repeated after a deadlock. A request can cause one by inserting a name that is being deleted.
 const MAX_PRUNE_CONFLICTS: u8 = 3;
 
-/// Creates or updates the schema on a dedicated connection. Sends no DDL if the schema is current, or if its tables need
-/// a repair, which it returns.
+/// Creates or updates the schema on a dedicated connection. Sends no DDL if the schema is current, or if its tables
+/// need a repair, which it returns.
 pub(super) async fn init(options: Options) -> Result<MissingKeys> {
     let timeout = options.timeout.max(MIN_INIT_TIMEOUT);
     let installing = async {

@@ -16,7 +16,7 @@ begin
     end if;
     if exists (select /*+ merge(tables) */ 1 from information_schema.tables
         where table_schema = database() and table_name in (@RELATIONS@, 'tenure_rates') and engine <> 'InnoDB') then
-        signal sqlstate '45000' set message_text = 'a table of Tenure does not use InnoDB: tenure doctor prints the repair';
+        signal sqlstate '45000' set message_text = 'a table does not use InnoDB: tenure doctor prints the repair';
     end if;
     insert ignore into tenure_meta (one, version, floor_raw) values (1, 1, 0);
     if (select version from tenure_meta where one = 1) <> 1 then

@@ -141,7 +141,12 @@ impl Books {
     async fn publish_events(&self) -> Result<(), BooksError> {
         let mut tx = self.begin().await?;
         // The reads follow this lock, so on MySQL too their snapshot includes the work of the previous publisher.
-        query!(self, "update seckill_feed set last_place = last_place").execute(&mut *tx).await?;
+        let locked =
+            query!(self, "update seckill_feed set last_place = last_place").execute(&mut *tx).await?;
+        // A login need not be allowed to insert this row, so no probe can prove its key.
+        if locked.rows_affected() > 1 {
+            return Err(keys::FEED.missing().into());
+        }
         let last = query!(self, "select last_place from seckill_feed").fetch_one(&mut *tx).await?;
         let mut position: i64 = last.try_get(0)?;
         let text = "select id, number, sale, buyer, state, at from seckill_new_events order by id limit ?";
@@ -164,7 +169,7 @@ impl Books {
             ids.push(event.try_get::<i64, _>(0)?);
         }
         insert.execute(&mut *tx).await?;
-        self.require_keys(&mut tx, &[keys::NEW_EVENTS, keys::EVENTS, keys::FEED]).await?;
+        self.require_keys(&mut tx, &[keys::NEW_EVENTS, keys::EVENTS]).await?;
         self.delete_new_events(&mut tx, &ids).await?;
         query!(self, "update seckill_feed set last_place = ?", position).execute(&mut *tx).await?;
         Ok(tx.commit().await?)

@@ -7,11 +7,17 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use futures_util::TryStreamExt as _;
 use sqlx::any::AnyRow;
 use sqlx::{AnyConnection, AssertSqlSafe, Row};
 
+use super::error::{has_code, is_conflict_target_missing};
 use super::schema::Dialect;
 use super::{Books, BooksError, read_pair, read_text};
+
+/// PostgreSQL's error codes.
+const INSUFFICIENT_PRIVILEGE: &str = "42501";
+const READ_ONLY: &str = "25006";
 
 /// A key that `schema.rs` declares. Any valid, complete and immediate unique index on its columns provides it.
 #[derive(Clone, Copy, Debug)]
@@ -97,6 +103,16 @@ impl UniqueKey {
         ))
     }
 
+    /// Returns a statement that writes nothing, and that PostgreSQL can plan only with this key. Unlike a query of the
+    /// catalogs, it needs no privilege beyond those of a write.
+    fn probe(&self) -> String {
+        format!(
+            "insert into {} select where false on conflict ({}) do nothing",
+            self.table,
+            self.columns.join(", ")
+        )
+    }
+
     fn repair(self, dialect: Dialect) -> String {
         let UniqueKey { table, duplicates, .. } = self;
         let columns = self.columns.join(", ");
@@ -174,6 +190,26 @@ fn unique_columns(line: &str) -> Option<String> {
     Some(columns.replace(" DESC", "").replace(['`', '"'], "").to_lowercase())
 }
 
+/// Returns the missing keys, for a login that may not read PostgreSQL's catalogs.
+async fn probe_each(
+    connection: &mut AnyConnection,
+    keys: Vec<UniqueKey>,
+) -> Result<Vec<UniqueKey>, sqlx::Error> {
+    let mut missing = Vec::new();
+    for key in keys {
+        match sqlx::raw_sql(AssertSqlSafe(key.probe())).execute(&mut *connection).await {
+            Ok(_) => {}
+            Err(error) if is_conflict_target_missing(&error) => missing.push(key),
+            Err(error) if has_code(&error, &[INSUFFICIENT_PRIVILEGE, READ_ONLY]) => tracing::warn!(
+                "a unique key of {} was not checked, because this login may neither read pg_index nor insert rows",
+                key.table
+            ),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(missing)
+}
+
 impl Books {
     /// Fails unless all `keys` exist. Call it after the insert that needs them, in the same transaction.
     pub(super) async fn require_keys(
@@ -181,7 +217,16 @@ impl Books {
         connection: &mut AnyConnection,
         keys: &[UniqueKey],
     ) -> Result<(), sqlx::Error> {
-        self.unique_indexes(connection, keys).await?.require(keys)
+        if self.endpoints.dialect != Dialect::Postgres {
+            return self.unique_indexes(connection, keys).await?.require(keys);
+        }
+        let probes: Vec<String> = keys.iter().map(UniqueKey::probe).collect();
+        let mut results = sqlx::raw_sql(AssertSqlSafe(probes.join("; "))).execute_many(connection);
+        for key in keys {
+            let name_the_key = |error| if is_conflict_target_missing(&error) { key.missing() } else { error };
+            results.try_next().await.map_err(name_the_key)?;
+        }
+        results.try_next().await.map(drop)
     }
 
     /// Returns the keys that existing tables lack.
@@ -190,10 +235,18 @@ impl Books {
             let existing = self.catalog().await?;
             let mut keys = ALL.to_vec();
             keys.retain(|key| existing.iter().any(|name| name == key.table));
-            if !keys.is_empty() {
-                let indexes = self.unique_indexes(&mut *self.pool.acquire().await?, &keys).await?;
-                keys.retain(|key| !indexes.provides(key));
+            if keys.is_empty() {
+                return Ok(keys);
             }
+            // The catalogs also serve a login that may only read, and show that a key is deferrable.
+            let mut connection = self.pool.acquire().await?;
+            let indexes = match self.unique_indexes(&mut connection, &keys).await {
+                Err(error) if has_code(&error, &[INSUFFICIENT_PRIVILEGE]) => {
+                    return Ok(probe_each(&mut connection, keys).await?);
+                }
+                indexes => indexes?,
+            };
+            keys.retain(|key| !indexes.provides(key));
             Ok(keys)
         })
         .await

@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use serde_json::json;
 use tenure_seckill::books::{Books, BooksError, Bought, Guard};
 use tenure_seckill::sale::State;
-use tenure_testkit::server::MariadbServer;
+use tenure_testkit::server::{MariadbServer, PostgresOptions, PostgresServer};
 
 use crate::support::served::{Log, Served, free_port, report, seckill, serve, wait_until};
 use crate::support::{Database, assert_sound, basket, name, new_order, redis, redis_url, sale, tea, wish};
@@ -129,6 +129,32 @@ async fn postgres_needs_the_key_of_the_new_events_and_accepts_no_deferrable_key(
         "alter table seckill_orders drop constraint seckill_orders_sale_live_key, add unique (sale, live) deferrable",
     );
     assert_lacks(books.buy(&tea("bob"), None).await, "seckill_orders", "sale, live");
+}
+
+#[test]
+fn a_node_checks_its_keys_without_the_catalog_of_indexes_on_postgres() {
+    // Without a password the node would log in as the superuser, who has every permission.
+    let options = PostgresOptions { password: Some("secret".to_owned()), ..Default::default() };
+    let server = PostgresServer::start(options).unwrap();
+    server.spoil();
+    let login = server.login();
+    let (user, _) = login.split_once(':').unwrap();
+    let database = Database::Postgres(server);
+    database.run("revoke select on pg_index from public");
+    let node = Served::start(&database.url(), "memory");
+    node.open(5);
+    database.run(&format!("revoke insert on seckill_feed from {user}"));
+    assert_eq!(node.buy_until_decided("ann").0, 201);
+
+    database.run("alter table seckill_events drop constraint seckill_events_pkey");
+    assert_eq!(node.get("/events").0, 503);
+    assert_eq!(repair(&database), 1);
+    assert_eq!(node.get("/events").1["events"][0]["position"], json!(1));
+
+    database.run("alter table seckill_feed drop constraint seckill_feed_pkey");
+    database.run("insert into seckill_feed select * from seckill_feed");
+    assert_eq!(node.buy_until_decided("bob").0, 201);
+    assert_eq!(node.get("/events").0, 503);
 }
 
 #[test]

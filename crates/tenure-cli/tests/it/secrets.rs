@@ -7,9 +7,8 @@ use std::process::Command;
 
 use rustix::process::Signal;
 use tempfile::TempDir;
-use tenure_testkit::patience::rounds;
 
-use self::secret_urls::{FORMS, POSTGRES, SECRET, SecretUrls, echoed_by_database};
+use self::secret_urls::{FORMS, POSTGRES, SECRET, SecretUrls, echoed_by_database, sampled};
 use crate::support::{End, Launch, Running, Setup, redis, tenure, until, with_long_timeout};
 
 /// Each subcommand that takes a URL, at its highest log level. `URL` stands for the URL.
@@ -60,11 +59,6 @@ fn command(line: &str, url: &str) -> Command {
     command
 }
 
-/// The nightly run tries each subcommand with each URL. Every third pair still covers all subcommands and all URLs.
-fn sampled<T>(pairs: impl Iterator<Item = T>) -> impl Iterator<Item = T> {
-    pairs.step_by(3 / rounds(3_usize))
-}
-
 /// Returns `None` for the one case in which a value is the requested output: the SQL script must name its schema.
 fn subcommand(line: &str, url: &str) -> Option<Command> {
     let prints_schema = line.starts_with("init --print") && url.contains("&schema=");
@@ -99,7 +93,7 @@ fn no_engine_prints_a_secret() {
     let urls = SecretUrls::new();
     let runs = urls.all().into_iter().zip(SUBCOMMANDS[1..].iter().cycle());
     let runs = runs.flat_map(|(url, line)| [(SUBCOMMANDS[0], url.clone()), (*line, url)]);
-    assert_no_leak(&urls, outcomes(runs.filter_map(|(line, url)| subcommand(line, &url))));
+    assert_no_leak(&urls, outcomes(sampled(runs).filter_map(|(line, url)| subcommand(line, &url))));
 }
 
 /// PostgreSQL is the engine for which every subcommand has work to do.

@@ -8,7 +8,7 @@ use std::process::Command;
 use tempfile::TempDir;
 use tenure_testkit::server::{MariadbServer, PostgresServer};
 
-use self::secret_urls::{MYSQL, POSTGRES, REDIS, SECRET, SecretUrls, echoed_by_database};
+use self::secret_urls::{MYSQL, POSTGRES, REDIS, SECRET, SecretUrls, echoed_by_database, sampled};
 use crate::support::served::{seckill, wait_until};
 
 /// Runs each command until it ends or serves, and fails with the lines that have a secret in them.
@@ -54,7 +54,7 @@ fn the_url_of_the_database_is_not_printed() {
     databases.extend(echoed_by_database("mysql", &address, &mariadb.login(), mariadb.database()));
     let commands =
         databases.iter().flat_map(|url| [serve("SECKILL_DB", url), seckill(&["audit", "s", "--db", url])]);
-    assert_no_leak(&urls, commands);
+    assert_no_leak(&urls, sampled(commands));
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn the_urls_of_the_cache_and_the_locks_are_not_printed() {
     let mut caches = urls.of(&REDIS);
     caches.push(caches[2].replace('#', "&protocol="));
     let commands = caches.iter().flat_map(|url| [serve("SECKILL_CACHE", url), serve("SECKILL_LOCK", url)]);
-    assert_no_leak(&urls, commands);
+    assert_no_leak(&urls, sampled(commands));
 }
 
 #[test]

@@ -7,6 +7,7 @@
 #![allow(dead_code)]
 
 use tempfile::TempDir;
+use tenure_testkit::patience::rounds;
 use tokio::net::TcpSocket;
 
 /// Text that must never be printed.
@@ -143,6 +144,11 @@ pub(crate) fn echoed_by_database(scheme: &str, address: &str, login: &str, datab
         urls.push(with_password(&format!("options=-c+{SECRET}=1")));
     }
     urls
+}
+
+/// Selects all of a test's commands in the nightly run, and otherwise every third.
+pub(crate) fn sampled<T>(commands: impl Iterator<Item = T>) -> impl Iterator<Item = T> {
+    commands.step_by(3 / rounds(3_usize))
 }
 
 fn addresses(sockets: &[TcpSocket]) -> String {

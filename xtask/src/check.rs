@@ -14,13 +14,13 @@ By default, run the checks of CI:
   clippy        Lint the code and its tests, with the features of the quick tests
   tidy          Check links, layers, comment widths and the other rules that clippy does not cover
   dependencies  Check the Rust version that the dependencies require, and their number
-  minimal       Lint the command without features, the examples, and the library for only Redis or Kubernetes
   format        Check the formatting of the Rust code
   python        Lint and type-check the Python code
   node          Lint the Node example and the buyer's page
 
 The nightly run also has these:
   cloud         Lint with Kubernetes and S3 too
+  minimal       Lint the command without features, the examples, and the library for only Redis or Kubernetes
   determinism   Lint the library's use of clocks and random numbers
   docs          Build the API documentation without warnings, and the manual
   semver        Compare the public API and the features with those of the last release
@@ -77,7 +77,7 @@ pub(crate) fn run(root: &Path, names: &[&str]) -> Result<(), String> {
     // Cargo locks its target folder, but the other tools can run alongside it.
     std::thread::scope(|scope| {
         let others = scope.spawn(|| run(root, &["format", "python", "node"]));
-        let with_cargo = run(root, &["clippy", "tidy", "dependencies", "minimal"]);
+        let with_cargo = run(root, &["clippy", "tidy", "dependencies"]);
         merge_errors([with_cargo, others.join().expect("checks do not panic")])
     })
 }
@@ -90,7 +90,7 @@ fn run_one(root: &Path, name: &str) -> Result<(), String> {
     }
     match name {
         "clippy" => run_steps(root, &lint_workspace(&WITHOUT_CLOUD, &TARGETS_WITHOUT_CLOUD)),
-        "minimal" => run_steps(root, &lint_minimal_builds(root)),
+        "minimal" => run_steps(root, &lint_minimal_builds()),
         "cloud" => run_steps(root, &lint_workspace(&ALL_FEATURES, &["--test=*"])),
         "determinism" => run_steps(root, &[lint_determinism(root)]),
         "tidy" => require_none(tidy::violations(root)?),
@@ -133,15 +133,12 @@ fn lint_determinism(root: &Path) -> Step {
 
 /// Lints what the README tells users to build, and the library as `tenure-kubernetes` uses it. The lint of the
 /// workspace cannot, because it enables all features.
-fn lint_minimal_builds(root: &Path) -> [Step; 4] {
+fn lint_minimal_builds() -> [Step; 4] {
     let command =
         Step::cargo(&["clippy", "--package=tenure-cli", "--locked", "--no-default-features", "--no-deps"]);
     let examples =
         Step::cargo(&["clippy", "--package=tenure-examples", "--locked", "--features=sql", "--no-deps"]);
-    // Cargo locks its target folder, and CI runs this check alongside the build of the tests.
-    let folder = root.join("target/minimal");
     [command.args(&DENY_WARNINGS), examples.args(&DENY_WARNINGS), lint_library("redis"), lint_library("cas")]
-        .map(|step| step.env("CARGO_TARGET_DIR", &folder.to_string_lossy()))
 }
 
 fn lint_library(features: &str) -> Step {

@@ -1,5 +1,7 @@
 //! The entries in a key's queue: their tokens, the entries of other programs, and expired sessions.
 
+use tenure_testkit::proxy::Kind;
+
 use super::*;
 
 /// Concurrent acquire requests are batched, but each gets a distinct token, whatever its mode and TTL. The tokens are
@@ -279,4 +281,26 @@ async fn a_distant_server_has_the_whole_timeout_to_connect() {
     let proxy = Proxy::start(server.address(), Jute).unwrap();
     proxy.delay(Direction::Request, Duration::from_millis(600));
     tenure::connect(format!("zk://{}/locks?timeout=60s", proxy.address())).await.unwrap();
+}
+
+/// The server deletes an empty directory whenever it likes, even between two requests that were sent together.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_ancestor_that_vanishes_while_its_child_is_created_fails_no_acquire() {
+    let server = server();
+    let (proxy, mut raw) = lossy_proxy(&server);
+    let (engine, request) = engine(proxy.address()).await;
+    let trap = proxy.trap(|kind, message| kind == Kind::Request && message.holds("/locks/a/b"));
+    let request = request("a/b/c");
+    let delete_ancestor = async {
+        until("the child's creation is held", HANG, async || trap.first().is_some()).await;
+        trap.stop();
+        // Meanwhile, the server finds that the ancestor exists.
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        assert!(raw.delete("/locks/a").unwrap());
+        for caught in trap.caught() {
+            caught.deliver().await;
+        }
+    };
+    let (answer, ()) = tokio::join!(engine.claim(&request), delete_ancestor);
+    grant_of(answer);
 }

@@ -156,6 +156,19 @@ impl Session {
         mode: CreateMode,
         data: &[u8],
     ) -> Outcome<()> {
+        /// How often the creation is repeated because the server has deleted an empty ancestor meanwhile.
+        const MAX_RETRIES: usize = 10;
+
+        for _ in 0..MAX_RETRIES {
+            match self.try_create_with_ancestors(path, mode, data).await {
+                Err(failure) if failure.is(code::NO_NODE) => {}
+                outcome => return outcome,
+            }
+        }
+        self.try_create_with_ancestors(path, mode, data).await
+    }
+
+    async fn try_create_with_ancestors(&self, path: &str, mode: CreateMode, data: &[u8]) -> Outcome<()> {
         let steps = ancestors(path).map(|ancestor| {
             let create = if ancestor == path {
                 Write::Create(path.to_owned(), data.to_vec(), mode)

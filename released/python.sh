@@ -21,6 +21,10 @@ awk -F ' *[|] *`?|` *[|]' -v commit="$1" '$2 == commit && $3 ~ /^test_/ { print 
     while read -r test; do
         sed -i "s/def $test(/def exempt_$test(/" "$scratch"/python/tests/test_*.py
     done
+# CPython itself deadlocks in a child if a thread is still waiting for the GIL at a fork without hooks. The current test
+# of such a fork lets its threads settle first, so the released ones get the same pause.
+find "$scratch/python/tests" -name test_lifecycle.py -exec \
+    sed -i 's/^\( *\)if ctypes.PyDLL(None).fork() != 0:/\1time.sleep(0.3)\n&/' {} +
 # One test compares the package's Lua scripts with those of the library. Both must come from this tree.
 ln -s "$root/crates" "$scratch/crates"
 TENURE_COMMAND=$(command -v "${TENURE:-tenure}") PYTHONPATH=$root/python/src PYTHONDONTWRITEBYTECODE=1 \

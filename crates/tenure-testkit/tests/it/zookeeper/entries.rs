@@ -304,3 +304,25 @@ async fn an_ancestor_that_vanishes_while_its_child_is_created_fails_no_acquire()
     let (answer, ()) = tokio::join!(engine.claim(&request), delete_ancestor);
     grant_of(answer);
 }
+
+/// The client deletes an entry whose TTL has passed. That can happen while a renewal, which has found the entry, waits
+/// for its reply.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_late_renewal_does_not_confirm_an_entry_that_has_expired_meanwhile() {
+    let server = server();
+    let (proxy, mut raw) = lossy_proxy(&server);
+    let (engine, acquire_request) = engine(proxy.address()).await;
+    let ttl = Duration::from_secs(6);
+    let request = AcquireRequest { term: ttl, ..acquire_request("a") };
+    assert!(matches!(engine.claim(&request).await.unwrap(), Answer::Granted(_)));
+    tokio::time::sleep(ttl - Duration::from_secs(1)).await;
+    proxy.hold(Direction::Reply, true);
+    let entries = [request.lock_entry()];
+    let (renewed, ()) = tokio::join!(engine.renew(&entries), async {
+        tokio::time::sleep(Duration::from_millis(1500)).await;
+        proxy.hold(Direction::Reply, false);
+    });
+    tokio::time::sleep(Duration::from_millis(300)).await;
+    let exists = !raw.children("/locks/a").unwrap().is_empty();
+    assert!(exists || !matches!(renewed[0], Renewed::Kept(_)), "{renewed:?}");
+}

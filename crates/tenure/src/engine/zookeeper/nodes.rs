@@ -245,9 +245,9 @@ impl Nodes {
         });
     }
 
-    /// Makes the entry expire no earlier than `time`.
-    pub(super) fn postpone_expiry(&self, node: &Node, time: Moment) {
-        self.set_expiry(node, |old| old.map_or(time, |old| old.max(time)));
+    /// Makes the entry expire no earlier than `time`. Returns false if it is gone, or its deletion has begun.
+    pub(super) fn postpone_expiry(&self, node: &Node, time: Moment) -> bool {
+        self.set_expiry(node, |old| old.map_or(time, |old| old.max(time)))
     }
 
     /// Makes the entry expire no later than `time`, unless its expiry is postponed again.
@@ -255,13 +255,13 @@ impl Nodes {
         self.set_expiry(node, |old| old.map_or(time, |old| old.min(time)));
     }
 
-    fn set_expiry(&self, node: &Node, choose: impl FnOnce(Option<Moment>) -> Moment) {
+    fn set_expiry(&self, node: &Node, choose: impl FnOnce(Option<Moment>) -> Moment) -> bool {
         let mut registry = self.lock();
         if !registry.is_current(node) {
-            return;
+            return false;
         }
         let live = registry.by_owner.get_mut(&node.owner).filter(|registered| !registered.has_expired);
-        let Some(registered) = live else { return };
+        let Some(registered) = live else { return false };
         let old_expiry = registered.expires_at;
         let new_expiry = choose(old_expiry);
         registered.expires_at = Some(new_expiry);
@@ -274,6 +274,7 @@ impl Nodes {
         if precedes_next_check {
             self.wake_expiry.notify_one();
         }
+        true
     }
 
     /// Schedules another attempt to delete an expired entry.

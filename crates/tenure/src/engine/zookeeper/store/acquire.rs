@@ -62,7 +62,9 @@ impl Store {
             Ok(Answer::Busy(busy)) if busy.ahead.is_none() => self.nodes.forget(&node),
             Err(error) if !error.may_have_taken_effect() => self.nodes.forget(&node),
             // The caller must release the entry. If it does not, the entry still expires.
-            Err(_) => self.nodes.postpone_expiry(&node, self.now() + request.term),
+            Err(_) => {
+                self.nodes.postpone_expiry(&node, self.now() + request.term);
+            }
             Ok(_) => {}
         }
         answer

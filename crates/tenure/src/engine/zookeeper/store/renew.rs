@@ -78,6 +78,9 @@ impl Store {
             if !state.holds {
                 // A waiter's expiry is postponed before the reply, so that an outage does not cost it its position.
                 self.nodes.postpone_expiry(&node, sent + pushed_term(lock_entry.term));
+            } else if state.valid_until <= sent {
+                // A handoff would otherwise expire while its extension waits for a slow reply.
+                self.nodes.postpone_expiry(&node, sent + lock_entry.term);
             }
             let Some(session) = state.session.clone() else {
                 answers[index] = Renewed::Unknown(request_in_progress());
@@ -193,6 +196,8 @@ impl Store {
         move_timeout: Duration,
     ) -> Result<Renewed> {
         let ttl = lock_entry.term;
+        // A move may take longer than a handoff lasts. A longer TTL counts only once the move has succeeded.
+        self.nodes.postpone_expiry(node, sent + ttl.min(node.state().ttl));
         let extended = if self.sessions.supports(session, ttl) {
             node.extend_validity(session, sent, ttl)
         } else {
@@ -227,7 +232,10 @@ impl Store {
                     }
                 }
             };
-        self.nodes.postpone_expiry(node, self.now() + ttl);
+        if !self.nodes.postpone_expiry(node, self.now() + ttl) {
+            // The entry has expired since the request was sent, and is being deleted.
+            return Ok(Renewed::Lost);
+        }
         // This can exceed the entry's TTL, because a longer validity that was granted earlier still applies.
         Ok(Renewed::Kept(valid_until.since(sent)))
     }

@@ -384,9 +384,8 @@ impl Pipeline {
                 tracing::debug!(target: LOG_TARGET, script = script.name, "resending an uncached script");
             });
             request.bytes = script.with_source(&request.bytes);
-            if request.interest.is_active() {
-                request.deadline = Some(now + self.timeout);
-            }
+            // The server has replied in time, so this round trip gets its own timeout.
+            request.deadline = Some(now + self.timeout);
             self.queued.push_back(Request { deadline: request.deadline, ..Request::one(script.load()) });
             self.queued.push_back(Request { script: None, mergeable: None, ..request });
             return None;

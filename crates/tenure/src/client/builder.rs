@@ -165,7 +165,7 @@ impl Builder {
         self.set_parameter("Builder::prefix".to_owned(), "prefix".to_owned(), prefix.into())
     }
 
-    /// Sets the timeout of a request or a connection attempt, and replaces `timeout` in the URL. It must be from 10 ms
+    /// Sets the timeout of a request or a step of a login, and replaces `timeout` in the URL. It must be from 10 ms
     /// to 1 h, and is 2 s by default. SQLite and the memory engine have no server, and reject it when connecting.
     #[doc(alias = "timeout")]
     pub fn request_timeout(self, timeout: Duration) -> Builder {

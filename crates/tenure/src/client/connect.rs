@@ -40,7 +40,8 @@ use crate::base::error::Result;
 /// - `Invalid` for a malformed URL, or a `ttl` outside the engine's bounds.
 /// - `Denied` if the store rejects the login, or a required permission is missing.
 /// - `Unsupported` if the store's version is too old.
-/// - `Unavailable` if the store cannot be reached. An attempt that fails within the request timeout is repeated once.
+/// - `Unavailable` if the store cannot be reached, or is so slow that connecting takes ten request timeouts. An attempt
+///   that fails within the request timeout is repeated once.
 ///
 /// # Cancel safety
 /// Connecting acquires nothing. Dropping the future closes any connections that it opened.

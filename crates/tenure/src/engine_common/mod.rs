@@ -12,6 +12,14 @@ pub(crate) mod credentials;
 pub(crate) mod dial;
 pub(crate) mod driver;
 pub(crate) mod local_wakeup;
+#[cfg(any(
+    feature = "etcd",
+    feature = "mysql",
+    feature = "postgres",
+    feature = "redis-plain",
+    feature = "zookeeper"
+))]
+pub(crate) mod login;
 #[cfg(any(feature = "etcd", feature = "mysql", feature = "postgres", feature = "redis-plain"))]
 pub(crate) mod mailboxes;
 #[cfg(any(feature = "etcd", feature = "zookeeper"))]

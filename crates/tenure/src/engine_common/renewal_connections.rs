@@ -9,7 +9,8 @@
 //! | Answers | Any | The main connection. Its reply closes an idle spare. |
 //! | Is silent, and a lease waits for it | A first attempt | The main connection |
 //! | Is silent, and no lease waits for it | A first attempt | The spare, and the main connection if that times out |
-//! | Is silent | Any other | The spare |
+//! | Is silent | A second attempt | The spare |
+//! | Is silent | Any other | Both, because it has no further attempt |
 //!
 //! If the spare answers while the main connection stays silent, the main connection is hung, and the next request
 //! replaces it. The spare replaces its own socket after a timeout.
@@ -19,6 +20,8 @@
 use std::collections::BTreeMap;
 use std::sync::MutexGuard;
 use std::time::Duration;
+
+use futures_util::future::{Either, select_ok};
 
 use crate::base::background::Background;
 use crate::base::time::Moment;
@@ -39,7 +42,7 @@ pub(crate) trait Reconnecting {
 pub(crate) struct RenewalConnections<C> {
     pub(crate) main: C,
     pub(crate) spare: C,
-    /// The timeout of both connections.
+    /// The timeout of the spare.
     timeout: Duration,
     state: Mutex<State>,
     background: Background,
@@ -94,7 +97,7 @@ impl<C: Reconnecting> RenewalConnections<C> {
         Unfinished { state: &self.state, number }
     }
 
-    /// Sends a renewal on the connection that suits the current [`Interest`]. It may be sent on both, in turn.
+    /// Sends a renewal on the connection that suits the current [`Interest`]. It may be sent on both.
     pub(crate) async fn send<'a, T, E, F>(&'a self, renew: impl Fn(&'a C) -> F) -> Result<T, E>
     where
         F: Future<Output = Result<T, E>>,
@@ -107,8 +110,14 @@ impl<C: Reconnecting> RenewalConnections<C> {
         let silent_since = self.lock().silent_since.filter(|since| now.since(*since) >= max_silence);
         if let Some(since) = silent_since {
             let on_spare = async { self.send_on_spare(renew(&self.spare), since).await };
-            if kind != Some(AttemptKind::First) {
-                return on_spare.await;
+            match kind {
+                Some(AttemptKind::First) => {}
+                Some(AttemptKind::Second) => return on_spare.await,
+                None => {
+                    let on_main = Box::pin(self.send_on_main(renew(&self.main)));
+                    let both = [Either::Left(on_main), Either::Right(Box::pin(on_spare))];
+                    return select_ok(both).await.map(|(reply, _)| reply);
+                }
             }
             // No second attempt would come. On Redlock, for example, the other servers have renewed the leases.
             let is_forgotten = !self.lock().on_main.values().any(Interest::is_active);

@@ -92,6 +92,8 @@ fn a_retry_after_an_outage_runs_the_job_that_it_had_recorded() {
 fn a_retry_after_an_outage_does_not_skip_a_tick_that_was_overtaken() {
     let setup = Setup::new();
     let (proxy, url) = muting_proxy(&setup);
+    // The outage shows only when a refresh has timed out.
+    let url = url.replace("timeout=60s", "timeout=10s");
     let holder = setup.holder(&["job"]);
     let run = setup.sh_on(&url, &["--outlast=5m", "--tick=2", "job"], "echo ran");
     until_queued(&setup.url(), "job");

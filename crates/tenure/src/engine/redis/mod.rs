@@ -69,6 +69,7 @@ use crate::contract::{
 };
 pub use crate::engine_common::credentials::Credentials;
 use crate::engine_common::driver::Waiters;
+use crate::engine_common::login::{MAX_TIMEOUTS, connect_within};
 use crate::engine_common::mailboxes::{self, Mailboxes};
 use crate::engine_common::rate_queue::RateQueue;
 use crate::engine_common::renewal_connections::RenewalConnections;
@@ -125,10 +126,15 @@ impl Options {
     /// - `Unavailable` if the server cannot be reached, or is a replica.
     pub async fn connect(self, background: &Background) -> Result<Redis> {
         let redis = Redis::new(self, background.owner(), None, EventSender::default(), background);
-        // The first connection checks the permissions, so its error takes precedence.
-        for connected in join_all(redis.connections().map(Connection::connect)).await {
-            connected.map_err(|error| redis.options.redactor.error(error))?;
-        }
+        let logins = async {
+            // The first connection checks the permissions, so its error takes precedence.
+            join_all(redis.connections().map(Connection::connect))
+                .await
+                .into_iter()
+                .try_for_each(|login| login.map(drop))
+        };
+        let connected = connect_within(redis.options.timeout * MAX_TIMEOUTS, background, logins).await;
+        connected.map_err(|error| redis.options.redactor.error(error).operation("connect").engine(ENGINE))?;
         if let Some(sentinels) = &redis.options.sentinels {
             let following = sentinels.clone().follow(redis.options.clone(), Arc::downgrade(&redis.group));
             background.renewals().spawn(following);

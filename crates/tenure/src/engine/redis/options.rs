@@ -295,7 +295,7 @@ impl Options {
         Ok(self)
     }
 
-    /// Sets the timeout for each request and for connecting. The default is 2 s, and the value is clamped to between
+    /// Sets the timeout for each request and login step. The default is 2 s, and the value is clamped to between
     /// 10 ms and 1 h. Renewals use half of it.
     #[doc(alias = "timeout", alias = "request_timeout")]
     pub fn request_limit(mut self, timeout: Duration) -> Options {

@@ -27,6 +27,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::unpoisoned::Mutex;
 use crate::base::url::parse::Url;
 use crate::engine_common::credentials::{Credentials, Source};
+use crate::engine_common::login::while_answered;
 
 /// The interval at which a quiet Sentinel is polled, because a notification can be lost with its socket.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -75,6 +76,10 @@ impl std::error::Error for NotASentinel {}
 
 fn is_caused_by<T: std::error::Error + 'static>(error: &Error) -> bool {
     error.source().is_some_and(|source| source.is::<T>())
+}
+
+fn no_reply(timeout: Duration) -> Error {
+    Error::new(ErrorKind::Unavailable, format!("the Sentinel did not reply within {timeout:?}"))
 }
 
 /// Counts the answers that have the address of `primary`.
@@ -133,27 +138,31 @@ impl Sentinels {
             || self.agreed(named).is_some_and(|primary| !primary.has_address_of(current))
     }
 
-    /// Queries all Sentinels until a majority agrees, all have answered, or the timeout expires.
-    pub(super) async fn primary(&self, options: &Options, within: Duration) -> Result<Primary> {
+    /// Queries all Sentinels until a majority agrees or all have answered. Each step must be answered within
+    /// `step_timeout`. Once a Sentinel has named a primary, the others get half of that time, because one may be down.
+    pub(super) async fn primary(&self, options: &Options, step_timeout: Duration) -> Result<Primary> {
         let sentinels = self.options_for_each(options);
         let mut queries: FuturesUnordered<_> =
-            sentinels.iter().map(|sentinel| self.connect_and_query(sentinel)).collect();
+            sentinels.iter().map(|sentinel| self.connect_and_query(sentinel, step_timeout)).collect();
         let mut named = Vec::new();
         let mut errors = Vec::new();
-        let asking = async {
+        while named.is_empty()
+            && let Some(answer) = queries.next().await
+        {
+            match answer {
+                Ok(primary) => named.push(primary),
+                Err(error) => errors.push(error),
+            }
+        }
+        let others = async {
             while self.agreed(&named).is_none()
                 && let Some(answer) = queries.next().await
             {
-                match answer {
-                    Ok(primary) => named.push(primary),
-                    Err(error) => errors.push(error),
-                }
+                named.extend(answer.ok());
             }
         };
-        if timeout(within, asking).await.is_err() {
-            let what = format!("{} of the Sentinels did not reply within {within:?}", queries.len());
-            errors.push(Error::new(ErrorKind::Unavailable, what));
-        }
+        // Without a majority, the answers so far decide.
+        let _ = timeout(step_timeout / 2, others).await;
         newest(&named).cloned().ok_or_else(|| self.no_primary(&errors))
     }
 
@@ -180,9 +189,9 @@ impl Sentinels {
         })
     }
 
-    async fn connect_and_query(&self, sentinel: &Options) -> Result<Primary> {
+    async fn connect_and_query(&self, sentinel: &Options, step_timeout: Duration) -> Result<Primary> {
         let asking = async { self.query(&mut Dialog::open(sentinel).await?).await };
-        asking.await.map_err(|error| {
+        while_answered(step_timeout, asking, || no_reply(step_timeout)).await.map_err(|error| {
             // Socket and protocol errors already name their server.
             if is_caused_by::<io::Error>(&error) || is_caused_by::<NotResp>(&error) {
                 error
@@ -269,17 +278,16 @@ impl Sentinels {
         group: &Weak<ConnectionGroup>,
         record: &(impl Fn(Option<Primary>) -> Vec<Primary> + Sync),
     ) -> Result<()> {
-        let timed_out =
-            |_| Error::new(ErrorKind::Unavailable, format!("{} is not responding", sentinel.address()));
+        let step_timeout = sentinel.connect_timeout;
+        let no_reply = || no_reply(step_timeout).prefixed(&format!("{}: ", sentinel.address()));
         let subscribing = async {
             let mut dialog = Dialog::open(sentinel).await?;
             dialog.subscribe(b"+switch-master").await?;
-            Ok::<_, Error>(dialog)
+            Ok(dialog)
         };
-        let mut dialog = timeout(sentinel.connect_timeout, subscribing).await.map_err(timed_out)??;
+        let mut dialog = while_answered(step_timeout, subscribing, no_reply).await?;
         loop {
-            let primary =
-                timeout(sentinel.connect_timeout, self.query(&mut dialog)).await.map_err(timed_out)??;
+            let primary = while_answered(step_timeout, self.query(&mut dialog), no_reply).await?;
             let Some(group) = group.upgrade() else { return Ok(()) };
             let named = record(Some(primary));
             group.leave_primary_if(|current| self.is_replaced(current, &named));

@@ -279,7 +279,7 @@ impl Url {
         self.parameter("prefix").unwrap_or_default()
     }
 
-    /// Returns the timeout for each request and for connecting.
+    /// Returns the timeout for each request and login step.
     ///
     /// # Errors
     /// `Invalid` if `timeout` is not a duration between 10 ms and 1 h.

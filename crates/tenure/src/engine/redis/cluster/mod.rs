@@ -35,6 +35,7 @@ use crate::contract::{
 };
 use crate::engine_common::credentials::Credentials;
 use crate::engine_common::driver;
+use crate::engine_common::login::{MAX_TIMEOUTS, connect_within};
 use crate::engine_common::settings::Settings;
 
 const ENGINE: &str = "cluster";
@@ -158,7 +159,7 @@ impl Options {
         Ok(self)
     }
 
-    /// Sets the timeout for each request, including its redirections, and for connecting. The default is 2 s.
+    /// Sets the timeout for each request, including its redirections, and for each login step. The default is 2 s.
     #[doc(alias = "timeout", alias = "request_timeout")]
     pub fn request_limit(mut self, timeout: Duration) -> Options {
         self.node = self.node.request_limit(timeout);
@@ -180,7 +181,8 @@ impl Options {
             task_nodes.install_map(task_nodes.fetch_map().await?);
             task_nodes.probe().await
         });
-        let connected = connecting.await.unwrap_or_else(|_| Err(closed()));
+        let connecting = async { connecting.await.unwrap_or_else(|_| Err(closed())) };
+        let connected = connect_within(nodes.options.timeout * MAX_TIMEOUTS, background, connecting).await;
         connected.map_err(|error| error.called("connect").within(ENGINE))?;
         Ok(Cluster { nodes })
     }
@@ -329,7 +331,7 @@ impl driver::Driver for Cluster {
     async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
         self.nodes
             .request(self.nodes.slot(&request.key)?, Repeat::OnlyIfNotExecuted, |node| async move {
-                node.ready_to_acquire(request.term).await?;
+                node.open_renewal_socket()?;
                 node.redis.claim(request).await
             })
             .await
@@ -338,7 +340,6 @@ impl driver::Driver for Cluster {
     async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
         self.nodes
             .request(self.nodes.slot(&entry.key)?, Repeat::OnlyIfNotExecuted, |node| async move {
-                node.ready().await?;
                 node.redis.update_lock(entry, value).await
             })
             .await

@@ -1,7 +1,6 @@
 //! One node of a cluster: the single-server engine, with the steps that a node needs before each request.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use futures_util::future::join_all;
 
@@ -33,42 +32,23 @@ impl Node {
 
     /// Fetches this node's view of the slot map.
     pub(super) async fn map(&self) -> Result<SlotMap> {
+        self.ready().await?;
         let commands = [command(&[b"CLUSTER", b"INFO"]), command(&[b"CLUSTER", b"SLOTS"])].concat();
         let replies = self.redis.commands.request(Request::several(commands, 2)).await?;
         SlotMap::read(replies.list()?, &self.address)
     }
 
-    /// Prepares for an acquire request or a release, which need an open socket and its replication id.
+    /// Opens the socket for commands if there is none. Acquire requests and releases need its replication id.
     pub(super) async fn ready(&self) -> Result<()> {
-        let is_new = self.redis.renewals.main.lock().repl_id.is_none();
-        if is_new {
-            // This opens the renewal socket before the first renewal is due.
-            self.redis.renewals.main.send(Request::command(&[b"PING"]))?;
-        }
         // The request itself has not been sent yet.
         self.redis.commands.ensure_repl_id().await.map_err(Error::surely)
     }
 
-    /// As [`ready`](Node::ready), but on a new node it waits for both sockets, whose handshakes run concurrently.
-    /// Waiting for the renewal socket alone would use up a short timeout of the caller.
-    pub(super) async fn ready_to_acquire(&self, ttl: Duration) -> Result<()> {
-        if !self.redis.commands.has_tried_to_connect.initialized() {
-            // The wait counts against the lease.
-            self.open_sockets((ttl / 6).min(self.redis.options.timeout / 4)).await?;
-        }
-        self.ready().await
-    }
-
-    /// Opens the socket for commands, and gives the first attempt to open the renewal socket at most `timeout`. A node
-    /// that becomes slow later may not finish a handshake before a lease ends (slow stores, R22).
-    pub(super) async fn open_sockets(&self, timeout: Duration) -> Result<()> {
-        let Redis { background, renewals, .. } = &self.redis;
-        let deadline = background.now() + timeout;
-        self.ready().await?;
-        tokio::select! {
-            biased;
-            () = renewals.main.has_tried_to_connect.wait() => {}
-            () = background.sleep_until(deadline) => {}
+    /// Begins to open the renewal socket if there is none, so that it is ready before the first renewal is due.
+    pub(super) fn open_renewal_socket(&self) -> Result<()> {
+        let renewals = &self.redis.renewals.main;
+        if renewals.lock().repl_id.is_none() {
+            renewals.send(Request::command(&[b"PING"]))?;
         }
         Ok(())
     }

@@ -198,7 +198,11 @@ impl Nodes {
         let mut may_have_taken_effect = false;
         let mut was_redirected = false;
         loop {
-            let attempt = async { request(self.of_slot(slot)?).await };
+            let attempt = async {
+                let node = self.of_slot(slot)?;
+                node.ready().await?;
+                request(node).await
+            };
             let error = match self.await_refreshing_map(slot, attempt).await {
                 Ok(answer) => return Ok(answer),
                 Err(error) => error,
@@ -240,10 +244,7 @@ impl Nodes {
     }
 
     pub(super) async fn release(self: &Arc<Self>, entry: &LockEntry) -> Result<Released> {
-        let release = |node: Arc<Node>| async move {
-            node.ready().await?;
-            node.redis.release(entry).await
-        };
+        let release = |node: Arc<Node>| async move { node.redis.release(entry).await };
         let released = self.request(self.slot(&entry.key)?, Repeat::OnlyIfNotExecuted, release).await;
         // The owner is finished even if no node was ready to take the release.
         self.mailboxes.finish(entry.owner);
@@ -262,8 +263,6 @@ impl Nodes {
         let request = |node: Arc<Node>| async move {
             let reply = node.redis.commands.request(Request::one(probe.clone())).await?;
             check_probe(&self.options.prefix, reply)?;
-            // The renewal socket opens second, so that commands get a node's last free connection.
-            node.open_sockets(self.options.timeout / 4).await?;
             node.redis.ensure_subscribed(slot).await.map(drop)
         };
         self.request(slot, Repeat::Always, request).await

@@ -145,23 +145,25 @@ impl Connection {
         }
     }
 
-    /// Creates the connections for renewals, and starts the spare. Both use half the request timeout, because a renewal
-    /// can be repeated at any time.
+    /// Creates the connections for renewals, and starts the spare. A renewal can be repeated at any time, so both give
+    /// up on a silent address after half of the request timeout, and so does a request on the spare.
     pub(super) fn for_renewals(
         options: &Options,
         group: &Arc<ConnectionGroup>,
         background: &Background,
     ) -> RenewalConnections<Connection> {
-        let [main, spare] = [MAIN_RENEWAL_GRACE, Duration::ZERO].map(|grace| {
-            let halved = Options { timeout: options.timeout / 2, ..options.clone() };
-            let mut connection = Connection::new(halved, group, background.renewals());
+        let halved = Options { timeout: options.timeout / 2, ..options.clone() };
+        let limits = [(options.timeout, MAIN_RENEWAL_GRACE), (halved.timeout, Duration::ZERO)];
+        let [main, spare] = limits.map(|(timeout, grace)| {
+            let mut connection = Connection::new(halved.clone(), group, background.renewals());
+            connection.lock().timeout = timeout;
             connection.lock().grace = grace;
             // No lease can be lost before the first socket is open, so the full timeout applies.
             connection.loading_timeout = options.timeout;
             connection
         });
         spare.start(None);
-        RenewalConnections::new(main, spare, options.timeout / 2, background)
+        RenewalConnections::new(main, spare, halved.timeout, background)
     }
 
     /// Pings an idle socket, so that it is replaced before a request needs it. Call this when another socket to the
@@ -174,11 +176,29 @@ impl Connection {
     }
 
     /// On a cluster, opens a socket if there is none. The handshake provides the replication id.
+    ///
+    /// A client connects to a node only when it needs that node, so this waits for the first login as `connect` does.
     pub(super) async fn ensure_repl_id(&self) -> Result<()> {
-        if self.lock().repl_id.is_some() {
+        let has_socket = || self.lock().repl_id.is_some();
+        if has_socket() {
             return Ok(());
         }
-        self.request(Request::command(&[b"PING"])).await.map(drop)
+        // The notification counts from here, so no socket is missed after the second check.
+        let installed = self.socket_installed.notified();
+        if has_socket() {
+            return Ok(());
+        }
+        let error = tokio::select! {
+            biased;
+            () = installed => return Ok(()),
+            // The task opens a socket only for a request.
+            reply = self.request(Request::command(&[b"PING"])) => match reply {
+                Ok(_) => return Ok(()),
+                Err(error) => error,
+            },
+        };
+        self.has_tried_to_connect.wait().await;
+        if has_socket() { Ok(()) } else { Err(error) }
     }
 
     /// Opens the first socket and returns the server's run id. Retries while the server is loading its data. The task

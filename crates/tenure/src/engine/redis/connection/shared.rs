@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Context;
 
 use futures_util::task::AtomicWaker;
-use tokio::sync::{SetOnce, oneshot};
+use tokio::sync::{Notify, SetOnce, oneshot};
 
 use super::pipeline::{Pipeline, node_unavailable};
 use super::request::{Request, notify};
@@ -32,8 +32,9 @@ pub(crate) struct Shared {
     /// The greatest token counter that a handshake has reported. A token that is not above it comes from a counter
     /// that was reset, and must not be granted.
     pub(super) minimum: AtomicU64,
-    /// Set once a socket is installed, or the task has failed to open one.
-    pub(crate) has_tried_to_connect: SetOnce<()>,
+    /// Set once a socket is installed, the task has failed to open one, or none can be opened any more.
+    pub(super) has_tried_to_connect: SetOnce<()>,
+    pub(super) socket_installed: Notify,
 }
 
 impl Shared {
@@ -123,6 +124,7 @@ impl Shared {
         pipeline.replaced = true;
         drop(pipeline);
         notify(completions);
+        let _ = self.has_tried_to_connect.set(());
         self.task_waker.wake();
     }
 }

@@ -147,6 +147,7 @@ impl Task {
         }
         self.group.install(&self.shared, writer, server, repl_id);
         let _ = self.shared.has_tried_to_connect.set(());
+        self.shared.socket_installed.notify_waiters();
         reader
     }
 
@@ -307,8 +308,8 @@ impl Task {
             !pipeline.has_queued() && pipeline.identity.as_ref().is_some_and(|identity| identity.is_due(now));
         if !socket_is_dead && self.waiter_count() > 0 && (is_silent || needs_check) {
             let mut ping = Request { check: Check::Ahead, ..Request::command(&[b"PING"]) };
-            // A liveness check has a shorter timeout than a request.
-            ping.deadline = is_silent.then(|| now + self.options.timeout / 4);
+            // A liveness check gets no grace beyond the request timeout.
+            ping.deadline = is_silent.then(|| now + self.options.timeout.saturating_sub(pipeline.grace));
             // If the pipeline is full, its requests test the socket instead.
             let _ = pipeline.enqueue(ping);
         }
@@ -416,6 +417,7 @@ impl Drop for Task {
         // The requests are dropped after the pipeline is unlocked.
         let pending = self.shared.lock().end();
         drop(pending);
+        let _ = self.shared.has_tried_to_connect.set(());
     }
 }
 

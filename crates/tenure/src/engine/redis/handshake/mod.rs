@@ -19,13 +19,14 @@ use super::connection::{Reader, Writer};
 use super::identity::{Server, promotion_in};
 use super::lock::names;
 use super::lock::requests::{self, micros};
-use super::lock::scripts::{RAISE, Script, VOTE_OPEN, VOTE_RELEASE, VOTE_RENEW};
+use super::lock::scripts::{RAISE, RENEW, Script, VOTE_OPEN, VOTE_RELEASE, VOTE_RENEW};
 use super::options::{Deployment, Options};
 use super::resp::{Encoder, Value, command, field};
 use super::sentinel::Primary;
 use super::server_error::{is_no_script, is_unknown_command};
 use crate::base::background::log_off_renewal_thread;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::engine_common::login::while_answered;
 
 /// The minimum versions of a single server, a Redlock voter and a cluster node.
 const MIN_SERVER_VERSION: (u32, u32) = (6, 0);
@@ -52,14 +53,13 @@ pub(super) struct Established {
 /// Opens a socket and runs the handshake. With a `channel`, it also subscribes to that channel and checks the user's
 /// permissions.
 ///
-/// The login must succeed `within` the given time. The server is then known to be alive, so the remaining round trips
-/// get as much time again, up to the connect timeout.
+/// Each step must be answered within `timeout`.
 pub(super) async fn establish(
     options: &Options,
     channel: Option<&[u8]>,
-    within: Duration,
+    timeout: Duration,
 ) -> Result<Established> {
-    let timed_out = |timeout: Duration| {
+    let no_reply = || {
         let what = format!("{} did not reply within {timeout:?}", options.address());
         let advice = match (&options.socket, &options.tls) {
             (Some(_), _) => "check the path, and that the server is running",
@@ -71,33 +71,29 @@ pub(super) async fn establish(
         };
         Error::new(ErrorKind::Unavailable, what).advice(advice)
     };
-    let mut primary_options = None;
-    let primary_options = &mut primary_options;
-    let log_in = async move {
-        let credentials = options.credentials.get(within).await?;
-        let named = match &options.sentinels {
-            Some(sentinels) => Some(sentinels.primary(options, within / 2).await?),
+    let connecting = async {
+        let credentials = options.credentials.get(timeout).await?;
+        let primary = match &options.sentinels {
+            Some(sentinels) => Some(options.at(sentinels.primary(options, timeout).await?)),
             None => None,
         };
-        let options = match named {
-            Some(primary) => primary_options.insert(options.at(primary)),
-            None => options,
-        };
-        Dialog::open_as(options, credentials).await
+        let options = primary.as_ref().unwrap_or(options);
+        let log_in = async { handshake(Dialog::open_as(options, credentials).await?, channel).await };
+        while_answered(timeout, log_in, no_reply).await
     };
-    let total = within.saturating_mul(2).min(options.connect_timeout).max(within);
-    let result = tokio::time::timeout(total, async {
-        let dialog = tokio::time::timeout(within, log_in).await.map_err(|_| timed_out(within))??;
-        handshake(dialog, channel).await
-    });
-    let result = result.await.unwrap_or_else(|_| Err(timed_out(total)));
-    result.map_err(|error| error.engine(ENGINE).operation("connect"))
+    connecting.await.map_err(|error| error.engine(ENGINE).operation("connect"))
 }
 
 /// Runs the handshake on an authenticated socket.
 async fn handshake(mut dialog: Dialog<'_>, channel: Option<&[u8]>) -> Result<Established> {
     let options = dialog.options;
-    let info = checked_info(&mut dialog).await?;
+    let mut commands = command(&[b"INFO"]);
+    if matches!(options.deployment, Deployment::Cluster) {
+        // A node's renewal socket opens alongside its first lease, whose first renewal must not wait for more round
+        // trips than necessary.
+        commands.extend([permissions::may_renew(&options.prefix), RENEW.load()].concat());
+    }
+    let info = checked_info(options, &dialog.request_permitted("INFO", &commands).await?)?;
     if options.database != 0 {
         let number = options.database.to_string();
         dialog.request_permitted("SELECT", &command(&[b"SELECT", number.as_bytes()])).await?;
@@ -125,7 +121,9 @@ async fn handshake(mut dialog: Dialog<'_>, channel: Option<&[u8]>) -> Result<Est
     let minimum = match options.deployment {
         Deployment::Single => raise_counter(&mut dialog, &server, promotion_in(&info)).await?,
         Deployment::Cluster => {
-            permissions::check_node_renews(&mut dialog).await?;
+            permissions::check_node_renews(options, &dialog.receive().await?)?;
+            // The reply to SCRIPT LOAD is ignored, because that permission is optional.
+            dialog.receive().await?;
             MIN_CLUSTER_TOKEN
         }
         Deployment::Redlock { silence, ahead } => {
@@ -137,11 +135,11 @@ async fn handshake(mut dialog: Dialog<'_>, channel: Option<&[u8]>) -> Result<Est
 }
 
 /// Returns the server's `INFO`. Fails if the server is too old, is Garnet, or is a Sentinel.
-async fn checked_info(dialog: &mut Dialog<'_>) -> Result<String> {
-    let text = dialog.request_permitted("INFO", &command(&[b"INFO"])).await?.lossy();
+fn checked_info(options: &Options, reply: &Value) -> Result<String> {
+    let text = reply.lossy();
     let version = field(&text, "redis_version").unwrap_or_default();
     let mut numbers = version.split('.').map(|part| part.parse::<u32>().unwrap_or(0));
-    let (major, minor) = match dialog.options.deployment {
+    let (major, minor) = match options.deployment {
         Deployment::Single => MIN_SERVER_VERSION,
         Deployment::Redlock { .. } => MIN_VOTER_VERSION,
         Deployment::Cluster => MIN_CLUSTER_VERSION,
@@ -156,7 +154,7 @@ async fn checked_info(dialog: &mut Dialog<'_>) -> Result<String> {
         return Err(Error::new(ErrorKind::Unsupported, what).advice("use Redis or Valkey"));
     }
     if mode_in(&text) == Some("sentinel") {
-        let what = format!("{} is a Sentinel, which cannot store locks", dialog.options.address());
+        let what = format!("{} is a Sentinel, which cannot store locks", options.address());
         return Err(
             Error::new(ErrorKind::Invalid, what).advice("connect with redis+sentinel://HOST?master=NAME")
         );

@@ -1,8 +1,8 @@
 //! Turns a server's ACL errors into errors that name the missing permission.
 
-use super::Dialog;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine::redis::lock::names;
+use crate::engine::redis::options::Options;
 use crate::engine::redis::resp::{self, Value};
 use crate::engine::redis::server_error::server_error;
 
@@ -38,13 +38,15 @@ pub(crate) fn check_probe(prefix: &str, reply: Value) -> Result<()> {
     Err(missing_permission(command, &acl_rule(prefix, command, server_text), server_text))
 }
 
-/// Checks that a cluster node permits renewals. Each node has its own users, and the probe script reaches only one
-/// node.
-pub(super) async fn check_node_renews(dialog: &mut Dialog<'_>) -> Result<()> {
-    let options = dialog.options;
+/// Returns the command that asks a cluster node whether it permits renewals. Each node has its own users, and the probe
+/// script reaches only one node.
+pub(super) fn may_renew(prefix: &str) -> Vec<u8> {
     let source = include_bytes!("../lua/permissions/may_renew.lua");
-    let reply =
-        dialog.request(&resp::command(&[b"EVAL", source, b"0", &names::unused(&options.prefix)])).await?;
+    resp::command(&[b"EVAL", source, b"0", &names::unused(prefix)])
+}
+
+/// Checks the reply to [`may_renew`].
+pub(super) fn check_node_renews(options: &Options, reply: &Value) -> Result<()> {
     // An error means that the node cannot tell.
     if !matches!(reply, Value::Text(_)) {
         return Ok(());

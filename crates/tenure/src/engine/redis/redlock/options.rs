@@ -15,6 +15,7 @@ use crate::base::error::Result;
 use crate::base::time::DEFAULT_TIMEOUT;
 use crate::engine::redis::options::{Options as ServerOptions, invalid};
 use crate::engine_common::credentials::Credentials;
+use crate::engine_common::login::{MAX_TIMEOUTS, connect_within};
 use crate::engine_common::settings::Settings;
 
 /// The allowed number of servers. Two would tolerate no failure, and many cost more than they add.
@@ -113,7 +114,7 @@ impl Options {
         self
     }
 
-    /// Sets the timeout for each request to a server, and for connecting. The default is 2 s.
+    /// Sets the timeout for each request to a server, and for each login step. The default is 2 s.
     #[doc(alias = "timeout", alias = "request_timeout")]
     pub fn request_limit(mut self, timeout: Duration) -> Options {
         self.servers = self.servers.into_iter().map(|server| server.request_limit(timeout)).collect();
@@ -130,7 +131,8 @@ impl Options {
     pub async fn connect(self, background: &Background) -> Result<Redlock> {
         // A timeout below the default is enforced by each server's connection.
         let timeout = self.servers.iter().map(|server| server.timeout).fold(DEFAULT_TIMEOUT, Duration::max);
-        let (voters, ballots) = Server::connect_all(self.servers, self.max_ttl, background).await?;
+        let connecting = Server::connect_all(self.servers, self.max_ttl, background);
+        let (voters, ballots) = connect_within(timeout * MAX_TIMEOUTS, background, connecting).await?;
         Ok(Redlock::new(Voters::new(voters, ballots, timeout, background), self.max_ttl))
     }
 

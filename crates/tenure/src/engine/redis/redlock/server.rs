@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::{join, join_all};
+use tokio::sync::watch;
 
 use super::answers::no_majority;
 use super::ballots::Ballots;
@@ -81,12 +82,22 @@ impl Server {
         max_ttl: Duration,
         background: &Background,
     ) -> Result<(Vec<Arc<dyn Voter>>, Ballots)> {
+        let timeout = servers.iter().map(|server| server.timeout).max().unwrap_or_default();
         let new = |options| Server::new(options, silence(max_ttl), background);
         let servers: Vec<Server> = servers.into_iter().map(new).collect();
+        let connected = &watch::Sender::new(0);
+        let majority = servers.len() / 2 + 1;
+        // A slow minority must not delay every client for the whole of its logins.
+        let overdue = move || async move {
+            let _ = connected.subscribe().wait_for(|count| *count >= majority).await;
+            background.sleep_until(background.now() + timeout).await;
+        };
         let connecting = servers.iter().map(|server| async move {
-            let (run_id, _) = join(server.commands.connect(), server.renewals.main.connect()).await;
+            let commands = connect_unless(overdue(), &server.commands);
+            let (run_id, _) = join(commands, connect_unless(overdue(), &server.renewals.main)).await;
             let at = background.now();
             if run_id.is_ok() {
+                connected.send_modify(|count| *count += 1);
                 // A failure is reported by the first acquire, because inspection needs no renewals.
                 let _ = join(server.check_hint_permissions(), server.check_renewals()).await;
             }
@@ -270,6 +281,18 @@ impl Server {
             self.subscriber.forbid(&rejection.lossy());
         }
         Ok(removals.iter().map(|removal| Some(parse_removal(removal))).collect())
+    }
+}
+
+/// Opens the first socket of a connection. If `overdue` resolves first, a later request opens it.
+async fn connect_unless(overdue: impl Future<Output = ()>, connection: &Connection) -> Result<String> {
+    tokio::select! {
+        biased;
+        run_id = connection.connect() => run_id,
+        () = overdue => {
+            connection.start(None);
+            Err(Error::new(ErrorKind::Unavailable, "the server is much slower than the others"))
+        }
     }
 }
 

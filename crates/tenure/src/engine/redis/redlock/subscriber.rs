@@ -25,6 +25,7 @@ use crate::engine::redis::handshake::Dialog;
 use crate::engine::redis::options::Options;
 use crate::engine::redis::resp::{Encoder, Value};
 use crate::engine::redis::server_error::{is_unknown_command, server_error};
+use crate::engine_common::login::while_answered;
 
 /// How long the socket stays open without subscriptions.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -163,8 +164,8 @@ impl Shared {
 
     /// Serves one socket, until it breaks or is no longer needed.
     async fn serve(&self) -> Result<()> {
-        let opening = timeout(self.options.connect_timeout, Dialog::open(&self.options));
-        let mut dialog = opening.await.map_err(|_| not_responding())??;
+        let opening = Dialog::open(&self.options);
+        let mut dialog = while_answered(self.options.connect_timeout, opening, not_responding).await?;
         loop {
             // A quiet socket is not tested, because that would cost requests, and its waiters poll anyway.
             if let Some(commands) = self.take_changes() {

@@ -33,7 +33,8 @@ pub(crate) async fn any_address<T, E: From<io::Error>, A: Future<Output = Result
 ) -> Result<T, E> {
     let mut addresses: Vec<_> = tokio::net::lookup_host((host, port)).await?.collect();
     arrange(&mut addresses);
-    race(addresses.into_iter().map(attempt).collect(), head_start).await
+    let connected = race(addresses.into_iter().map(attempt).collect(), head_start).await;
+    connected.unwrap_or_else(|| Err(io::Error::other("the host name resolves to no address").into()))
 }
 
 /// Connects to one address. Keepalive probes begin when the stream has been idle for `idle`.
@@ -69,22 +70,22 @@ pub(crate) async fn speaks_tls(host: &str, port: u16) -> bool {
 }
 
 /// Returns the first attempt that succeeds, and drops the others. Each attempt starts when an earlier one fails, or
-/// when the previous one has had its head start.
-async fn race<T, E: From<io::Error>>(
+/// when the previous one has had its head start. Returns `None` if there are no attempts.
+pub(crate) async fn race<T, E>(
     attempts: Vec<impl Future<Output = Result<T, E>>>,
     head_start: Duration,
-) -> Result<T, E> {
+) -> Option<Result<T, E>> {
     let mut attempts = attempts.into_iter();
     let mut running = FuturesUnordered::new();
-    let mut last_error = io::Error::other("the host name resolves to no address").into();
+    let mut last_failure = None;
     loop {
         running.extend(attempts.next());
         tokio::select! {
             biased;
             connected = running.next() => match connected {
-                Some(Ok(connection)) => return Ok(connection),
-                Some(Err(error)) => last_error = error,
-                None => return Err(last_error),
+                Some(Ok(_)) => return connected,
+                Some(Err(_)) => last_failure = connected,
+                None => return last_failure,
             },
             () = tokio::time::sleep(head_start), if attempts.len() > 0 => {}
         }
@@ -116,7 +117,7 @@ mod tests {
         }
         let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addresses = [address, server.local_addr().unwrap()];
-        let stream = race(addresses.map(TcpStream::connect).into(), HEAD_START).await.unwrap();
+        let stream = race(addresses.map(TcpStream::connect).into(), HEAD_START).await.unwrap().unwrap();
         assert_eq!(stream.peer_addr().unwrap(), addresses[1]);
     }
 

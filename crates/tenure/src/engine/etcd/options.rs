@@ -11,6 +11,7 @@ pub(super) use crate::base::time::MAX_TTL;
 use crate::base::url::parse::{self, Url, invalid};
 use crate::base::url::redact::Redactor;
 use crate::engine_common::credentials::{Credentials, Source};
+use crate::engine_common::login::{MAX_TIMEOUTS, connect_within};
 use crate::engine_common::settings::Settings;
 use crate::engine_common::tls::TlsConfig;
 
@@ -151,7 +152,7 @@ impl Options {
         Ok(self)
     }
 
-    /// Sets the timeout for each request and for connecting. The default is two seconds, and the value is clamped to
+    /// Sets the timeout for each request and login step. The default is two seconds, and the value is clamped to
     /// the range from 10 ms to one hour.
     #[doc(alias("timeout", "request_timeout"))]
     pub fn request_limit(mut self, timeout: Duration) -> Options {
@@ -167,7 +168,8 @@ impl Options {
     /// `Invalid` if `max_ttl` is below the server's minimum TTL.
     pub async fn connect(self, background: &Background) -> Result<Etcd> {
         let redactor = self.redactor.clone();
-        let connected = Etcd::connect(self, background).await;
+        let limit = self.timeout * MAX_TIMEOUTS;
+        let connected = connect_within(limit, background, Etcd::connect(self, background)).await;
         // Connecting creates no lock entry, so its errors never leave anything to undo.
         connected.map_err(|error| with_connect_context(redactor.error(error).surely()))
     }

@@ -15,7 +15,7 @@ use super::LOG_TARGET;
 use super::failure::{Failure, UNKNOWN};
 use super::framing::{Frames, encode};
 use super::proto::{KeepAliveRequest, Rpc};
-use crate::base::background::log_off_renewal_thread;
+use crate::base::background::{Background, log_off_renewal_thread};
 use crate::base::time::Moment;
 
 /// The HTTP/2 flow control window: how much the server may send before it must wait for the client.
@@ -28,7 +28,7 @@ pub(super) struct Channel {
     sender: SendRequest<Bytes>,
     /// The scheme and address with which the URI of every request starts.
     origin: String,
-    /// When the server last responded or was pinged, in the nanoseconds of a [`Moment`].
+    /// When the server last responded, in the nanoseconds of a [`Moment`].
     last_activity: AtomicU64,
     pings: tokio::sync::Mutex<PingPong>,
     /// The task that drives the connection.
@@ -50,7 +50,7 @@ impl Channel {
     pub(super) async fn handshake(
         socket: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
         origin: String,
-        now: Moment,
+        background: &Background,
     ) -> Result<Channel, Failure> {
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(WINDOW_BYTES);
@@ -79,7 +79,7 @@ impl Channel {
         Ok(Channel {
             sender,
             origin,
-            last_activity: AtomicU64::new(now.as_nanos()),
+            last_activity: AtomicU64::new(background.now().as_nanos()),
             pings: pings.into(),
             task: task.abort_handle(),
             is_closed: AtomicBool::new(false),
@@ -96,17 +96,15 @@ impl Channel {
         !self.is_closed.load(Ordering::Acquire) && !self.task.is_finished()
     }
 
-    /// Whether the channel appears to be alive. An idle channel is pinged first, because a request that is lost on a
-    /// dead connection has an unknown outcome and must be undone.
-    pub(super) async fn is_alive(&self, ping_timeout: Duration, now: Moment) -> bool {
-        let last_activity = Moment::from_nanos(self.last_activity.load(Ordering::Relaxed));
-        if now.since(last_activity) < PING_AFTER_IDLE {
-            return true;
-        }
-        let ping = async { self.pings.lock().await.ping(Ping::opaque()).await.is_ok() };
-        let is_alive = tokio::time::timeout(ping_timeout, ping).await == Ok(true);
-        self.record_activity(now);
-        is_alive
+    /// Whether the channel should be pinged before it is used. A request that is lost on a dead connection has an
+    /// unknown outcome, and must be undone.
+    pub(super) fn is_idle(&self, now: Moment) -> bool {
+        now.since(Moment::from_nanos(self.last_activity.load(Ordering::Relaxed))) >= PING_AFTER_IDLE
+    }
+
+    /// Returns whether the server has answered a ping. It has no timeout.
+    pub(super) async fn ping(&self) -> bool {
+        self.pings.lock().await.ping(Ping::opaque()).await.is_ok()
     }
 
     pub(super) fn record_activity(&self, now: Moment) {

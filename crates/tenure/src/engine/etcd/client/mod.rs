@@ -16,8 +16,8 @@
 //! # Threads and lock order
 //!
 //! Unary calls run as tasks on the runtime that belongs to the connection's [`Role`]. A streaming call runs in its
-//! caller's task. `Connection::current` is held while the channel is pinged or replaced, so it is taken before the
-//! channel's ping lock. The other mutexes are held only to read or replace their values.
+//! caller's task. One further task pings an idle channel or opens a new one. All requests that need a channel wait for
+//! that task, and it outlives their timeouts. No mutex is held across an `await`, except the channel's ping lock.
 //!
 //! # Cancellation
 //!
@@ -25,55 +25,49 @@
 //! or it times out. Dropping a [`Stream`] cancels its call.
 
 mod channel;
+mod connector;
 mod failure;
 pub(super) mod framing;
 mod login;
 pub(super) mod proto;
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use rustls::pki_types::ServerName;
-use tokio::io::AsyncReadExt as _;
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, Shared};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 pub(super) use self::channel::Stream;
 use self::channel::{Channel, RequestStream};
+use self::connector::Connector;
 pub(super) use self::failure::Failure;
 use self::framing::{decode, encode};
 use self::login::{Login, Token};
 use self::proto::{RangeRequest, Rpc};
-use super::options::{Member, Options};
+use super::options::Options;
 use crate::base::background::Background;
-use crate::base::callback::catch_tls_panic;
 use crate::base::unpoisoned::Mutex;
 use crate::contract::interest::Interest;
-use crate::engine_common::dial::{dial, speaks_tls};
 use crate::engine_common::renewal_connections::{Reconnecting, RenewalConnections};
-use crate::engine_common::tls;
 
 const LOG_TARGET: &str = module_path!();
-/// The connect timeout is divided among the members, but each member gets at least this long.
-const MIN_CONNECT_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long the main connection for renewals waits for the reply to a login.
 const MAIN_LOGIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A connection to a cluster, which fails over between the members.
 pub(super) struct Connection {
-    options: Options,
+    connector: Connector,
     role: Role,
-    /// The timeout of a request. The timeout of connecting is in `options`.
+    /// The timeout of a request, and separately of its wait for a channel.
     pub(super) request_timeout: Duration,
     runtime: Handle,
     pub(super) background: Background,
-    current: tokio::sync::Mutex<CurrentChannel>,
-    /// Lets a channel be closed without waiting for `current`.
-    latest_channel: Mutex<Weak<Channel>>,
-    /// Counts the attempts to connect, which go to the members in turn.
-    next_member: Arc<AtomicUsize>,
+    current: Mutex<CurrentChannel>,
     login: Login,
 }
 
@@ -88,15 +82,22 @@ enum Role {
 /// How far a request had progressed when it timed out.
 #[derive(Default)]
 struct Progress {
-    /// The generation of the request's channel, or 0 if it had no channel yet.
+    /// The generation of the request's channel.
     generation: u64,
     token: Option<Token>,
     may_be_sent: AtomicBool,
 }
 
+/// A channel and its generation.
+type NumberedChannel = (Arc<Channel>, u64);
+
 #[derive(Default)]
 struct CurrentChannel {
     channel: Option<Arc<Channel>>,
+    /// The same channel, also after it has been discarded.
+    latest: Weak<Channel>,
+    /// The task that is checking or replacing the channel.
+    refreshing: Option<Shared<BoxFuture<'static, Result<NumberedChannel, Failure>>>>,
     /// Counts the channels, so that a late failure of an old channel does not discard its replacement.
     generation: u64,
 }
@@ -104,7 +105,7 @@ struct CurrentChannel {
 impl Connection {
     /// Creates the connection for requests. It connects on first use.
     pub(super) fn for_requests(options: &Options, background: &Background) -> Arc<Connection> {
-        Connection::new(options, Role::Requests, Arc::default(), background)
+        Connection::new(Connector::new(options, background), Role::Requests, background)
     }
 
     /// Creates the connections for renewals. They take turns with the members, so that the spare starts with another.
@@ -112,32 +113,27 @@ impl Connection {
         options: &Options,
         background: &Background,
     ) -> RenewalConnections<Arc<Connection>> {
-        let next_member = Arc::<AtomicUsize>::default();
-        let main = Connection::new(options, Role::MainRenewals, next_member.clone(), background);
-        let spare = Connection::new(options, Role::SpareRenewals, next_member, background);
+        let connector = Connector::new(options, background);
+        let main = Connection::new(connector.clone(), Role::MainRenewals, background);
+        let spare = Connection::new(connector, Role::SpareRenewals, background);
         RenewalConnections::new(main, spare, options.timeout / 2, background)
     }
 
-    fn new(
-        options: &Options,
-        role: Role,
-        next_member: Arc<AtomicUsize>,
-        background: &Background,
-    ) -> Arc<Connection> {
+    fn new(connector: Connector, role: Role, background: &Background) -> Arc<Connection> {
+        let timeout = connector.options.timeout;
         let (request_timeout, runtime) = match role {
-            Role::Requests => (options.timeout, background.requests()),
-            // A renewal can be repeated at any time, so it fails sooner.
-            Role::MainRenewals | Role::SpareRenewals => (options.timeout / 2, background.renewals()),
+            Role::Requests => (timeout, background.requests()),
+            Role::MainRenewals => (timeout, background.renewals()),
+            // The spare looks for a member that answers, so it moves on sooner.
+            Role::SpareRenewals => (timeout / 2, background.renewals()),
         };
         Arc::new(Connection {
-            options: options.clone(),
+            connector,
             role,
             request_timeout,
             runtime: runtime.clone(),
             background: background.clone(),
-            current: tokio::sync::Mutex::default(),
-            latest_channel: Mutex::default(),
-            next_member,
+            current: Mutex::default(),
             login: Login::default(),
         })
     }
@@ -152,38 +148,42 @@ impl Connection {
         decode(reply)
     }
 
-    async fn send_with_timeout(&self, method: &'static str, message: Bytes) -> Result<Bytes, Failure> {
+    async fn send_with_timeout(
+        self: &Arc<Self>,
+        method: &'static str,
+        message: Bytes,
+    ) -> Result<Bytes, Failure> {
+        let interest = Interest::current();
+        let no_answer = || format!("the server did not answer within {:?}", self.request_timeout);
+        let channel = interest.timeout(self.request_timeout, self.channel()).await;
+        let channel = channel.ok_or_else(|| Failure::unsent(no_answer()))??;
         let mut progress = Progress::default();
-        let sending = self.send_with_retry(method, message, &mut progress);
-        if let Some(reply) = Interest::current().timeout(self.request_timeout, sending).await {
+        let sending = self.send_with_retry(channel, method, message, &mut progress);
+        if let Some(reply) = interest.timeout(self.request_timeout, sending).await {
             return reply;
         }
         if self.role != Role::MainRenewals {
             // The connection or the member is unresponsive, so the next request goes to another member.
-            self.discard_channel(progress.generation).await;
+            self.discard_channel(progress.generation);
             // A recreated cluster also stays silent when it receives an auth token of the old cluster.
             if let Some(token) = &progress.token {
                 self.login.discard(token);
             }
         }
-        let what = format!("the server did not answer within {:?}", self.request_timeout);
+        let what = no_answer();
         Err(if progress.may_be_sent.into_inner() { Failure::unanswered(what) } else { Failure::unsent(what) })
     }
 
     /// Retries once if the first attempt certainly had no effect, and a new channel or a new login may help.
     async fn send_with_retry(
-        &self,
+        self: &Arc<Self>,
+        (mut channel, mut generation): NumberedChannel,
         method: &str,
         message: Bytes,
         progress: &mut Progress,
     ) -> Result<Bytes, Failure> {
         let mut is_retry = false;
         loop {
-            // Only a reply is worth a longer wait. Requests that all need a channel would try one after another.
-            let timeout_error =
-                |_| Failure::unsent(format!("the server did not answer within {:?}", self.options.timeout));
-            let (channel, generation) =
-                timeout(self.options.timeout, self.channel()).await.map_err(timeout_error)??;
             progress.generation = generation;
             let token = self.token(&channel, generation, self.request_timeout).await?;
             progress.token = Some(token.clone());
@@ -194,12 +194,13 @@ impl Connection {
                 }
                 Err(failure) => failure,
             };
-            let retry_may_help = self.discard_cause_of(&failure, generation, &token).await;
+            let retry_may_help = self.discard_cause_of(&failure, generation, &token);
             if failure.may_have_taken_effect || !retry_may_help || is_retry {
                 return Err(failure);
             }
             is_retry = true;
             progress.may_be_sent.store(false, Ordering::Release);
+            (channel, generation) = self.channel().await?;
         }
     }
 
@@ -213,29 +214,29 @@ impl Connection {
         // A lease may come to wait for a login that another request has started.
         let reply_timeout =
             if self.role == Role::MainRenewals { within.max(MAIN_LOGIN_TIMEOUT) } else { within };
-        let log_in = || login::start(self.options.clone(), channel.clone(), within, reply_timeout);
+        let log_in = || login::start(self.connector.options.clone(), channel.clone(), within, reply_timeout);
         let token = self.login.token(generation, log_in).await;
         if token.as_ref().is_err_and(Failure::is_member_failure) {
-            self.discard_channel(generation).await;
+            self.discard_channel(generation);
         }
         token
     }
 
     /// Discards the auth token or the channel if it caused `failure`. Returns whether one of them was the cause.
-    async fn discard_cause_of(&self, failure: &Failure, generation: u64, token: &Token) -> bool {
+    fn discard_cause_of(&self, failure: &Failure, generation: u64, token: &Token) -> bool {
         if failure.is_stale_login() {
             self.login.discard(token);
             return true;
         }
         if failure.is_member_failure() {
-            self.discard_channel(generation).await;
+            self.discard_channel(generation);
             return true;
         }
         false
     }
 
     /// Opens a streaming call and sends its first message.
-    pub(super) async fn open_stream<R: Rpc>(&self, first: &R) -> Result<Stream, Failure> {
+    pub(super) async fn open_stream<R: Rpc>(self: &Arc<Self>, first: &R) -> Result<Stream, Failure> {
         let (channel, generation) = self.channel().await?;
         let token = self.token(&channel, generation, self.request_timeout).await?;
         let may_be_sent = AtomicBool::new(false);
@@ -243,7 +244,7 @@ impl Connection {
         let opened = timeout(self.request_timeout, opening).await;
         let opened = opened.unwrap_or_else(|_| Err(Failure::unanswered("the server did not answer in time")));
         if let Err(failure) = &opened {
-            self.discard_cause_of(failure, generation, &token).await;
+            self.discard_cause_of(failure, generation, &token);
         }
         opened
     }
@@ -256,16 +257,12 @@ impl Connection {
     /// Connects and logs in, unless that has already happened.
     pub(super) async fn connect(self: &Arc<Self>) -> Result<(), Failure> {
         let this = self.clone();
-        // The timeout runs inside the task, because the caller's runtime may have no timer.
+        // The timeouts run inside the task, because the caller's runtime may have no timer.
         let connecting = self.runtime.spawn(async move {
-            let connect_timeout = this.options.timeout;
-            let connect_and_log_in = async {
-                let (channel, generation) = this.channel().await?;
-                this.token(&channel, generation, connect_timeout).await.map(drop)
-            };
-            timeout(connect_timeout, connect_and_log_in).await.unwrap_or_else(|_| {
-                Err(Failure::unsent(format!("connecting timed out after {connect_timeout:?}")))
-            })
+            let (channel, generation) = this.channel().await?;
+            let limit = this.connector.options.timeout;
+            let token = timeout(limit, this.token(&channel, generation, limit)).await;
+            token.map_err(|_| Failure::unsent(format!("connecting timed out after {limit:?}")))?.map(drop)
         });
         connecting.await.unwrap_or_else(|_| Err(Failure::unsent("the client was closed")))
     }
@@ -278,75 +275,63 @@ impl Connection {
         }
     }
 
-    /// Returns the current channel and its generation. If there is no live channel, tries each member once.
-    async fn channel(&self) -> Result<(Arc<Channel>, u64), Failure> {
-        let mut current = self.current.lock().await;
-        current.channel.take_if(|channel| !channel.is_open());
-        if let Some(channel) = current.channel.clone() {
+    /// Returns a channel that appears to be alive. It is cancel safe.
+    async fn channel(self: &Arc<Self>) -> Result<NumberedChannel, Failure> {
+        let refreshing = {
+            let mut current = self.current.lock();
+            current.channel.take_if(|channel| !channel.is_open());
             // An automatic renewal needs no ping, because a second attempt covers a dead connection.
             let is_automatic = self.role == Role::MainRenewals && Interest::current().kind().is_some();
-            if is_automatic || channel.is_alive(self.request_timeout / 4, self.background.now()).await {
-                return Ok((channel, current.generation));
-            }
-            current.channel.take_if(|_| self.role != Role::MainRenewals);
-        }
-        let members = &self.options.members;
-        let member_count = u32::try_from(members.len()).unwrap_or(1);
-        let member_timeout = (self.options.timeout / member_count).max(MIN_CONNECT_TIMEOUT);
-        let mut last_failure = Failure::unsent("the URL must list at least one member");
-        for _ in members {
-            let member = &members[self.next_member.fetch_add(1, Ordering::Relaxed) % members.len()];
-            last_failure = match timeout(member_timeout, self.connect_to(member, member_timeout)).await {
-                Ok(Ok(channel)) => {
-                    current.generation += 1;
-                    let channel = current.channel.insert(Arc::new(channel)).clone();
-                    *self.latest_channel.lock() = Arc::downgrade(&channel);
+            let idle = match current.channel.clone() {
+                Some(channel) if is_automatic || !channel.is_idle(self.background.now()) => {
                     return Ok((channel, current.generation));
                 }
-                Ok(Err(failure)) => failure.with_context(member),
-                Err(_) => Failure::unsent(format!("{member} did not answer within {member_timeout:?}")),
+                idle => idle,
             };
-        }
-        Err(last_failure)
+            let closed = |_| Err(Failure::unsent("the client was closed"));
+            let start = || {
+                self.runtime.spawn(self.clone().refresh(idle)).map(move |ended| ended.unwrap_or_else(closed))
+            };
+            current.refreshing.get_or_insert_with(|| start().boxed().shared()).clone()
+        };
+        refreshing.await
     }
 
-    async fn connect_to(&self, member: &Member, member_timeout: Duration) -> Result<Channel, Failure> {
-        let socket = dial(&member.host, member.port).await;
-        let socket = socket.map_err(|error| Failure::unsent(error.to_string()))?;
-        let now = self.background.now();
-        let Some(config) = &self.options.tls else {
-            let channel = Channel::handshake(socket, format!("http://{member}"), now).await;
-            return match channel {
-                Err(_) if speaks_tls(&member.host, member.port).await => {
-                    Err(Failure::tls(tls::Refusal::PlainToTls.error()))
-                }
-                channel => channel,
-            };
-        };
-        let name = ServerName::try_from(member.host.clone());
-        let name = name.map_err(|_| Failure::unsent("the host name is not a valid TLS server name"))?;
-        let mut config = Arc::unwrap_or_clone(config.current(member_timeout).await);
-        // A server that offers several protocols on one port selects HTTP/2 through ALPN.
-        config.alpn_protocols = vec![b"h2".to_vec()];
-        let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
-        let socket = catch_tls_panic(connector.connect(name.clone(), socket)).await;
-        let socket = socket.map_err(|error| Failure::from_tls_handshake(&error))?;
-        let failure = match Channel::handshake(socket, format!("https://{member}"), now).await {
-            Err(failure) if !failure.is_tls() => failure,
-            channel => return channel,
-        };
-        // With TLS 1.3 the server rejects a client certificate after the handshake, so a client that writes first may
-        // see only a broken pipe. A second connection that only reads receives the server's alert.
-        let read_alert =
-            async { connector.connect(name, dial(&member.host, member.port).await?).await?.read_u8().await };
-        let alert =
-            timeout(self.request_timeout / 4, catch_tls_panic(read_alert)).await.ok().and_then(Result::err);
-        Err(alert.and_then(|alert: std::io::Error| tls::refusal(&alert)).map_or(failure, Failure::tls))
+    /// Makes a live channel the current one.
+    async fn refresh(self: Arc<Self>, idle: Option<Arc<Channel>>) -> Result<NumberedChannel, Failure> {
+        let live = self.ping_or_connect(idle).await;
+        let mut current = self.current.lock();
+        current.refreshing = None;
+        let live =
+            live.inspect_err(|_| drop(current.channel.take_if(|_| self.role != Role::MainRenewals)))?;
+        live.record_activity(self.background.now());
+        if !current.channel.as_ref().is_some_and(|channel| Arc::ptr_eq(channel, &live)) {
+            current.generation += 1;
+            current.latest = Arc::downgrade(&live);
+            current.channel = Some(live.clone());
+        }
+        Ok((live, current.generation))
+    }
+
+    async fn ping_or_connect(&self, idle: Option<Arc<Channel>>) -> Result<Arc<Channel>, Failure> {
+        let connect = async { self.connector.connect().await.map(Arc::new) };
+        let Some(idle) = idle else { return connect.await };
+        let mut ping = pin!(idle.ping());
+        match timeout(self.request_timeout / 4, &mut ping).await {
+            Ok(true) => Ok(idle.clone()),
+            Ok(false) => connect.await,
+            // The ping is late, so the connection is dead or the member is slow. Race it against a new connection.
+            Err(_) => tokio::select! {
+                biased;
+                true = ping => Ok(idle.clone()),
+                connected = connect => connected,
+            },
+        }
     }
 
     /// Stops using the channel of this generation. It stays open for the requests that are in flight on it.
-    async fn discard_channel(&self, generation: u64) {
-        let mut current = self.current.lock().await;
+    fn discard_channel(&self, generation: u64) {
+        let mut current = self.current.lock();
         if generation == current.generation {
             current.channel = None;
         }
@@ -355,7 +340,8 @@ impl Connection {
 
 impl Reconnecting for Arc<Connection> {
     fn close_socket(&self) {
-        if let Some(channel) = self.latest_channel.lock().upgrade() {
+        let latest = self.current.lock().latest.upgrade();
+        if let Some(channel) = latest {
             channel.close();
         }
         // A recreated cluster stays silent when it receives an auth token of the old cluster.

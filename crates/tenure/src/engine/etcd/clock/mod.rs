@@ -22,7 +22,6 @@ use tokio::sync::Mutex;
 use self::estimate::Estimate;
 use self::version::VersionClient;
 use super::Options;
-use super::options::Member;
 use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::time::Moment;
@@ -37,6 +36,8 @@ const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A `Date` that stays the same for this long is not a clock. A leap second lasts for less.
 const MAX_STANDSTILL: Duration = Duration::from_secs(3);
+/// The request timeout is divided among the members, but each member gets at least this long.
+const MIN_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A time by the cluster's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,8 +105,12 @@ impl Clock {
     async fn check(&self, state: &mut State, accuracy: Accuracy) -> Result<()> {
         let members = &self.options.members;
         let mut errors = Vec::new();
-        for _ in members {
-            match self.ask(&members[state.member], state.estimate, accuracy).await {
+        let share = (self.options.timeout / u32::try_from(members.len()).unwrap_or(1)).max(MIN_TIMEOUT);
+        for remaining in (0..members.len()).rev() {
+            // If no other member has answered in its share of the timeout, the whole cluster may be slow.
+            let timeout = if remaining == 0 { share.max(self.options.timeout) } else { share };
+            let client = VersionClient::new(&self.options, &members[state.member], timeout, &self.background);
+            match ask(client, state.estimate, accuracy).await {
                 Ok(estimate) => {
                     state.estimate = Some(estimate);
                     state.last_check = Some((self.background.now(), Ok(())));
@@ -121,26 +126,25 @@ impl Clock {
         state.last_check = Some((self.background.now(), checked.clone()));
         checked
     }
+}
 
-    async fn ask(&self, member: &Member, known: Option<Estimate>, accuracy: Accuracy) -> Result<Estimate> {
-        let mut client = VersionClient::new(&self.options, member, &self.background);
-        let first = client.sample().await?;
-        let estimate = known.map_or_else(|| Estimate::from_sample(first), |known| known.corrected_by(first));
-        if accuracy == Accuracy::Approximate || estimate.reading(first.received).is_precise {
-            return Ok(estimate);
+async fn ask(mut client: VersionClient<'_>, known: Option<Estimate>, accuracy: Accuracy) -> Result<Estimate> {
+    let first = client.sample().await?;
+    let estimate = known.map_or_else(|| Estimate::from_sample(first), |known| known.corrected_by(first));
+    if accuracy == Accuracy::Approximate || estimate.reading(first.received).is_precise {
+        return Ok(estimate);
+    }
+    let mut previous = first;
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let next = client.sample().await?;
+        if next.date != previous.date {
+            return Ok(Estimate::from_change(previous, next));
         }
-        let mut previous = first;
-        loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            let next = client.sample().await?;
-            if next.date != previous.date {
-                return Ok(Estimate::from_change(previous, next));
-            }
-            if next.sent.since(first.received) > MAX_STANDSTILL {
-                return Err(version::no_clock(member, "returns a Date header that does not advance"));
-            }
-            previous = next;
+        if next.sent.since(first.received) > MAX_STANDSTILL {
+            return Err(version::no_clock(client.member, "returns a Date header that does not advance"));
         }
+        previous = next;
     }
 }
 

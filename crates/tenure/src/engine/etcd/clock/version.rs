@@ -18,12 +18,11 @@ use crate::engine::etcd::Options;
 use crate::engine::etcd::client::Connection;
 use crate::engine::etcd::options::Member;
 use crate::engine_common::dial::dial;
+use crate::engine_common::login::while_answered;
 
 /// The maximum size of a reply. etcd's own has about 300 bytes.
 const MAX_REPLY_BYTES: usize = 16 << 10;
 const MAX_HEADERS: usize = 64;
-/// The request timeout is divided among the members, but each member gets at least this long.
-const MIN_TIMEOUT: Duration = Duration::from_millis(100);
 /// How a TLS handshake fails if the server closes the connection.
 const HANG_UPS: [io::ErrorKind; 3] =
     [io::ErrorKind::UnexpectedEof, io::ErrorKind::ConnectionReset, io::ErrorKind::BrokenPipe];
@@ -54,14 +53,20 @@ struct Head {
 /// Asks one member for the time, over one connection if the member keeps it open.
 pub(super) struct VersionClient<'a> {
     options: &'a Options,
-    member: &'a Member,
+    pub(super) member: &'a Member,
+    timeout: Duration,
     background: &'a Background,
     socket: Option<Box<dyn Socket>>,
 }
 
 impl<'a> VersionClient<'a> {
-    pub(super) fn new(options: &'a Options, member: &'a Member, background: &'a Background) -> Self {
-        VersionClient { options, member, background, socket: None }
+    pub(super) fn new(
+        options: &'a Options,
+        member: &'a Member,
+        timeout: Duration,
+        background: &'a Background,
+    ) -> Self {
+        VersionClient { options, member, timeout, background, socket: None }
     }
 
     /// Returns `Unsupported` if the member has no clock to offer, and `Unavailable` if that is unknown.
@@ -85,16 +90,12 @@ impl<'a> VersionClient<'a> {
         })
     }
 
-    fn timeout(&self) -> Duration {
-        let member_count = u32::try_from(self.options.members.len()).unwrap_or(1);
-        (self.options.timeout / member_count).max(MIN_TIMEOUT)
-    }
-
     async fn request_in_time(&mut self) -> Result<Sample, Problem> {
-        let timeout = self.timeout();
-        let timed_out =
-            |_| Err(Problem::Unreachable(format!("the server did not answer within {timeout:?}")));
-        tokio::time::timeout(timeout, self.request()).await.unwrap_or_else(timed_out)
+        let timeout = self.timeout;
+        let no_reply =
+            || Error::new(ErrorKind::Unavailable, format!("the server did not answer within {timeout:?}"));
+        let sample = while_answered(timeout, async { Ok(self.request().await) }, no_reply).await;
+        sample.map_err(|error| Problem::Unreachable(error.what().to_owned()))?
     }
 
     async fn request(&mut self) -> Result<Sample, Problem> {
@@ -129,7 +130,7 @@ impl<'a> VersionClient<'a> {
         let unreachable = |error: io::Error| Problem::Unreachable(error.to_string());
         let socket = dial(&self.member.host, self.member.port).await.map_err(unreachable)?;
         let Some(config) = &self.options.tls else { return Ok(Box::new(socket)) };
-        let mut config = Arc::unwrap_or_clone(config.current(self.timeout()).await);
+        let mut config = Arc::unwrap_or_clone(config.current(self.timeout).await);
         // Without ALPN, a server that speaks HTTP/1 assumes it.
         config.alpn_protocols.clear();
         let name = ServerName::try_from(self.member.host.clone());
@@ -145,7 +146,7 @@ impl<'a> VersionClient<'a> {
     async fn serves_grpc(&self) -> bool {
         let mut options = self.options.clone();
         options.members = vec![self.member.clone()];
-        options.timeout = self.timeout();
+        options.timeout = self.timeout;
         Connection::for_requests(&options, self.background).connect().await.is_ok()
     }
 }

@@ -5,10 +5,11 @@
 //! short for a holder, or too long for a waiter.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::{join, join_all, poll_immediate, try_join_all};
 
 use super::wait::WaitFor;
 use super::{MAX_BATCH_REQUESTS, Store};
@@ -138,7 +139,9 @@ impl Store {
         });
         let Some(own) = own else { return Ok(None) };
         let target = match moves {
-            Moves::Allowed => self.choose_lease(entry, &own, connection).await?,
+            Moves::Allowed => {
+                keeping_alive(&own, connection, self.choose_lease(entry, &own, connection)).await?
+            }
             Moves::Forbidden => own.lease.clone(),
         };
         Ok(self.entries.update(entry.owner, |own| {
@@ -228,6 +231,24 @@ impl Store {
             }
         });
         reply.unwrap_or(RenewReply::Lost)
+    }
+}
+
+/// Keeps a holder's lease alive if the choice of its next lease needs a round trip. The short lease of a handoff could
+/// otherwise expire before the move arrives.
+async fn keeping_alive<T>(
+    own: &OwnEntry,
+    connection: &Arc<Connection>,
+    choice: impl Future<Output = T>,
+) -> T {
+    let mut choice = pin!(choice);
+    match poll_immediate(&mut choice).await {
+        Some(chosen) => chosen,
+        // If the lease is gone, the move finds that out.
+        None if own.holds && !own.lease.is_retired() => {
+            join(choice, own.lease.keep_alive(connection)).await.0
+        }
+        None => choice.await,
     }
 }
 

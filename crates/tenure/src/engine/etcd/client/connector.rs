@@ -1,0 +1,102 @@
+//! Opens a channel to whichever member answers first.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use rustls::pki_types::ServerName;
+use tokio::io::AsyncReadExt as _;
+use tokio::net::TcpStream;
+
+use super::Failure;
+use super::channel::Channel;
+use crate::base::background::Background;
+use crate::base::callback::catch_tls_panic;
+use crate::base::error::{Error, ErrorKind};
+use crate::engine::etcd::options::{Member, Options};
+use crate::engine_common::dial::{dial, race, speaks_tls};
+use crate::engine_common::login::Steps;
+use crate::engine_common::tls;
+
+/// The members' head starts add up to the timeout, but each is at least this long.
+const MIN_HEAD_START: Duration = Duration::from_millis(100);
+
+/// Connects to the members in turn. Clones share their turns.
+#[derive(Clone)]
+pub(super) struct Connector {
+    pub(super) options: Options,
+    background: Background,
+    /// The member that the next attempt tries first. It follows the one that was connected to last.
+    next_member: Arc<AtomicUsize>,
+}
+
+impl Connector {
+    pub(super) fn new(options: &Options, background: &Background) -> Connector {
+        Connector { options: options.clone(), background: background.clone(), next_member: Arc::default() }
+    }
+
+    /// Tries each member once. A slow member's attempt continues alongside that of the next.
+    pub(super) async fn connect(&self) -> Result<Channel, Failure> {
+        let Options { members, timeout, .. } = &self.options;
+        let steps = &Steps::new();
+        let first = self.next_member.fetch_add(1, Ordering::Relaxed);
+        let attempt = |index: usize| async move {
+            let member = &members[index % members.len()];
+            let connected = match dial(&member.host, member.port).await {
+                // The kernel of a frozen member accepts connections too, so only its replies count as progress.
+                Ok(socket) => steps.observe(self.handshake(member, socket)).await,
+                Err(error) => Err(Failure::unsent(error.to_string())),
+            };
+            let channel = connected.map_err(|failure| failure.with_context(member))?;
+            self.next_member.store(index + 1, Ordering::Relaxed);
+            Ok(channel)
+        };
+        let attempts = (first..first + members.len()).map(attempt).collect();
+        let attempts = async { Ok(race(attempts, self.head_start()).await) };
+        let no_reply = || {
+            let members: Vec<String> = members.iter().map(Member::to_string).collect();
+            Error::new(
+                ErrorKind::Unavailable,
+                format!("{} did not answer within {timeout:?}", members.join(", ")),
+            )
+        };
+        let connected = steps.limit(*timeout, attempts, no_reply).await;
+        let connected = connected.map_err(|error| Failure::unsent(error.what()))?;
+        connected.unwrap_or_else(|| Err(Failure::unsent("the URL must list at least one member")))
+    }
+
+    fn head_start(&self) -> Duration {
+        let member_count = u32::try_from(self.options.members.len()).unwrap_or(1);
+        (self.options.timeout / member_count).max(MIN_HEAD_START)
+    }
+
+    async fn handshake(&self, member: &Member, socket: TcpStream) -> Result<Channel, Failure> {
+        let Some(config) = &self.options.tls else {
+            return match Channel::handshake(socket, format!("http://{member}"), &self.background).await {
+                Err(_) if speaks_tls(&member.host, member.port).await => {
+                    Err(Failure::tls(tls::Refusal::PlainToTls.error()))
+                }
+                channel => channel,
+            };
+        };
+        let name = ServerName::try_from(member.host.clone());
+        let name = name.map_err(|_| Failure::unsent("the host name is not a valid TLS server name"))?;
+        let mut config = Arc::unwrap_or_clone(config.current(self.head_start()).await);
+        // A server that offers several protocols on one port selects HTTP/2 through ALPN.
+        config.alpn_protocols = vec![b"h2".to_vec()];
+        let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
+        let socket = catch_tls_panic(connector.connect(name.clone(), socket)).await;
+        let socket = socket.map_err(|error| Failure::from_tls_handshake(&error))?;
+        let failure = match Channel::handshake(socket, format!("https://{member}"), &self.background).await {
+            Err(failure) if !failure.is_tls() => failure,
+            channel => return channel,
+        };
+        // With TLS 1.3 the server rejects a client certificate after the handshake, so a client that writes first may
+        // see only a broken pipe. A second connection that only reads receives the server's alert.
+        let read_alert =
+            async { connector.connect(name, dial(&member.host, member.port).await?).await?.read_u8().await };
+        let alert = tokio::time::timeout(self.options.timeout / 4, catch_tls_panic(read_alert)).await;
+        let alert = alert.ok().and_then(Result::err);
+        Err(alert.and_then(|alert: std::io::Error| tls::refusal(&alert)).map_or(failure, Failure::tls))
+    }
+}

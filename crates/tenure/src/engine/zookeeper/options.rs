@@ -13,6 +13,7 @@ use crate::base::time::{DEFAULT_TTL, parse_duration_parameter};
 use crate::base::url::parse::{self, Url, invalid};
 use crate::base::url::redact::Redactor;
 use crate::engine_common::credentials::{Credentials, Source};
+use crate::engine_common::login::{MAX_TIMEOUTS, connect_within};
 use crate::engine_common::settings::Settings;
 use crate::engine_common::tls::TlsConfig;
 
@@ -230,9 +231,9 @@ impl Options {
     /// `Unavailable` if no server with a quorum is reachable.
     pub async fn connect(self, background: &Background) -> Result<Zookeeper> {
         let redactor = self.redactor.clone();
-        Zookeeper::connect(self, background)
-            .await
-            .map_err(|error| with_connect_context(redactor.error(error)))
+        let limit = self.timeout * MAX_TIMEOUTS;
+        let connected = connect_within(limit, background, Zookeeper::connect(self, background)).await;
+        connected.map_err(|error| with_connect_context(redactor.error(error)))
     }
 }
 

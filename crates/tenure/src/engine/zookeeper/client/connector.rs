@@ -16,6 +16,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine::zookeeper::Options;
 use crate::engine_common::credentials::Credentials;
 use crate::engine_common::dial::{dial, speaks_tls};
+use crate::engine_common::login::while_answered;
 use crate::engine_common::tls;
 
 /// A short session does not reduce the reply timeout below this value.
@@ -85,8 +86,8 @@ impl Connector {
         (params.timeout() / 3).clamp(MIN_REPLY_TIMEOUT.min(request_timeout), request_timeout)
     }
 
-    /// Connects to the host at `index`, which wraps around. The timeout covers the handshake, because a server that is
-    /// starting may accept the connection and never answer.
+    /// Connects to the host at `index`, which wraps around. The timeout applies to each step of the handshake too,
+    /// because a server that is starting may accept the connection and never answer.
     pub(crate) async fn connect_to(
         &self,
         index: usize,
@@ -95,22 +96,17 @@ impl Connector {
     ) -> Result<Handshake> {
         let index = index % self.options.hosts.len();
         let (host, port) = &self.options.hosts[index];
-        let deadline = self.background.now() + timeout;
         let login = self.options.credentials.get(timeout).await?;
-        let failure = tokio::select! {
-            biased;
-            outcome = self.dial_and_handshake(index, params, login.as_ref(), timeout) => match outcome {
-                Ok(handshake) => {
-                    self.preferred_host.store(index, Ordering::Relaxed);
-                    return Ok(handshake);
-                }
-                // No request has been sent yet, so a malformed reply only makes this host unusable.
-                Err(error) if error.kind() == ErrorKind::Internal => unavailable(error.what().to_owned()),
-                Err(error) => error,
-            },
-            () = self.background.sleep_until(deadline) => {
-                unavailable("the server did not answer in time".to_owned())
+        let connecting = self.dial_and_handshake(index, params, login.as_ref(), timeout);
+        let no_reply = || unavailable("the server did not answer in time".to_owned());
+        let failure = match while_answered(timeout, connecting, no_reply).await {
+            Ok(handshake) => {
+                self.preferred_host.store(index, Ordering::Relaxed);
+                return Ok(handshake);
             }
+            // No request has been sent yet, so a malformed reply only makes this host unusable.
+            Err(error) if error.kind() == ErrorKind::Internal => unavailable(error.what().to_owned()),
+            Err(error) => error,
         };
         Err(failure.prefixed(&format!("{host}:{port}: ")))
     }

@@ -16,11 +16,12 @@ use super::writable::check_writable;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::contract::PrunePage;
 use crate::engine_common::batch::optional;
+use crate::engine_common::login::while_answered;
 use crate::engine_common::sql::errors::{request_timed_out, unavailable};
 use crate::engine_common::sql::prune::{BATCH_ROWS, idle_micros, page};
 use crate::engine_common::sql::unique_keys::{KeyScope, MissingKeys};
 
-/// The minimum timeout of `init`. Creating tables takes longer than the default request timeout allows.
+/// The minimum timeout of each statement of `init`. Creating tables takes longer than the default timeout.
 const MIN_INIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How often a prune is repeated after a deadlock. A request can cause one by inserting a name that is being deleted.
@@ -37,7 +38,7 @@ pub(super) async fn init(options: Options) -> Result<MissingKeys> {
         let _ = connection.close().await;
         Ok(missing)
     };
-    tokio::time::timeout(timeout, installing).await.map_err(|_| request_timed_out(timeout))?
+    while_answered(timeout, installing, || request_timed_out(timeout)).await
 }
 
 async fn install(connection: &mut MySqlConnection, timeout: Duration) -> Result<MissingKeys> {

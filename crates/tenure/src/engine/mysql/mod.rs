@@ -43,6 +43,7 @@ use crate::contract::Engine;
 pub use crate::engine_common::batch::Batched;
 use crate::engine_common::batch::OptionalRoutine;
 pub use crate::engine_common::credentials::Credentials;
+use crate::engine_common::login::{MAX_TIMEOUTS, connect_within};
 use crate::engine_common::renewal_check::RenewalCheck;
 use crate::engine_common::settings::Settings;
 use crate::engine_common::sql::options as common;
@@ -156,17 +157,8 @@ impl Options {
             renewal_check: RenewalCheck::default(),
             poll_routine: OptionalRoutine::new(background),
         };
-        tables.pools.requests.open().await.map_err(with_context("connect"))?;
-        if !self.has_one_connection {
-            // Connect before the first renewal is due, because connecting to a distant server can outlast a short TTL.
-            match tables.pools.renewals.open().await {
-                // MySQL checks the permission when it prepares the call. The check below finds that too.
-                Err(error) if error.kind() == ErrorKind::Denied => {}
-                opened => opened.map_err(with_context("connect"))?,
-            }
-        }
-        // A failure is reported by the first acquire, because inspection needs no renewals.
-        let _ = tables.check_renewals().await;
+        let connected = connect_within(self.timeout * MAX_TIMEOUTS, background, tables.open()).await;
+        connected.map_err(with_context("connect"))?;
         Ok(Batched::new(Arc::new(tables), &self.prefix, background))
     }
 }

@@ -20,6 +20,7 @@ use crate::base::url::redact::Redactor;
 use crate::engine_common::certificate_files::Reloading;
 use crate::engine_common::credentials::{Credentials, Source};
 use crate::engine_common::dial::{any_address, connect};
+use crate::engine_common::login::while_answered;
 use crate::engine_common::settings::Settings;
 use crate::engine_common::sql::errors::connect_timed_out;
 pub use crate::engine_common::sql::options::DEFAULT_REQUEST_LIMIT;
@@ -63,7 +64,7 @@ pub struct Options {
     host_name: Option<String>,
     credentials: Source,
     pub(super) prefix: String,
-    /// The timeout of a request or a connection attempt.
+    /// The timeout of a request or a login step.
     pub(super) timeout: Duration,
     pub(super) max_ttl: Duration,
     /// Whether requests and renewals share one connection.
@@ -242,7 +243,7 @@ impl Options {
         Ok(self)
     }
 
-    /// Sets the timeout of each request and each connection attempt. The default is 2 seconds. The value is clamped to
+    /// Sets the timeout of each request and each login step. The default is 2 seconds. The value is clamped to
     /// between 10 ms and 1 hour.
     #[doc(alias = "timeout")]
     pub fn request_limit(mut self, timeout: Duration) -> Options {
@@ -293,11 +294,9 @@ impl Options {
                 result => result,
             }
         };
-        let result = match tokio::time::timeout(self.timeout, connecting).await {
-            // No request has been sent yet, so nothing can have taken effect.
-            Ok(result) => result.map_err(|error| failure(&error).surely()),
-            Err(_) => Err(connect_timed_out(self.timeout)),
-        };
+        // No request has been sent yet, so nothing can have taken effect.
+        let connecting = async { connecting.await.map_err(|error| failure(&error).surely()) };
+        let result = while_answered(self.timeout, connecting, || connect_timed_out(self.timeout)).await;
         result.map_err(|error| self.add_address(error))
     }
 

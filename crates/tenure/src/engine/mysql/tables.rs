@@ -9,7 +9,7 @@ use sqlx::mysql::MySqlRow;
 use super::connection::{Call, MysqlDriver, Value};
 use super::maintenance;
 use super::writable::guarded_call;
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::Guarantees;
 use crate::base::key::Key;
 use crate::contract::{
@@ -67,8 +67,27 @@ pub(super) struct Tables {
 }
 
 impl Tables {
+    /// Opens the first connections.
+    pub(super) async fn open(&self) -> Result<()> {
+        self.pools.requests.open().await?;
+        let open_renewals = async {
+            if self.pools.is_one_connection() {
+                return Ok(());
+            }
+            // Connect before the first renewal is due, because connecting to a distant server can outlast a short TTL.
+            match self.pools.renewals.open().await {
+                // MySQL checks the permission when it prepares the call. The check of renewals finds that too.
+                Err(error) if error.kind() == ErrorKind::Denied => Ok(()),
+                opened => opened,
+            }
+        };
+        // A failure of the check is reported by the first acquire, because inspection needs no renewals.
+        let (opened, _) = tokio::join!(open_renewals, self.check_renewals());
+        opened
+    }
+
     /// Fails unless the account may renew locks.
-    pub(super) async fn check_renewals(&self) -> Result<()> {
+    async fn check_renewals(&self) -> Result<()> {
         self.renewal_check.require(|| self.call(RENEW, self.renewal(&[]).values)).await
     }
 

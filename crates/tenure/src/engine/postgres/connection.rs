@@ -25,11 +25,12 @@ use crate::base::callback::catch_tls_panic;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::platform::{self, Host};
 use crate::engine_common::dial::{any_address, connect};
+use crate::engine_common::login::while_answered;
 use crate::engine_common::simulated_network;
 use crate::engine_common::sql::errors::{connect_timed_out, connection_failed, unavailable};
 
-/// How long a test notification may take to arrive.
-const ECHO_TIMEOUT: Duration = Duration::from_millis(1000);
+/// How long a test notification may take to arrive after it has been committed.
+pub(super) const ECHO_TIMEOUT: Duration = Duration::from_millis(1000);
 
 /// The server's asynchronous messages. The connection makes progress only while this stream is polled, and closes when
 /// the stream is dropped.
@@ -54,9 +55,17 @@ impl Connection {
         &mut self,
         other: &mut Connection,
         channel: &str,
+        timeout: Duration,
     ) -> Result<bool> {
+        let notify = format!("select pg_notify('{channel}', 'echo')");
+        // A pooler may have no session left for the second connection.
+        let Ok(notified) = tokio::time::timeout(timeout.max(ECHO_TIMEOUT), other.execute(&notify)).await
+        else {
+            return Ok(false);
+        };
+        notified?;
+        // The wait starts with that reply, because the notification of a slow server is just as late.
         let received = tokio::time::timeout(ECHO_TIMEOUT, async {
-            other.execute(&format!("select pg_notify('{channel}', 'echo')")).await?;
             while let Some(message) = self.messages.next().await {
                 if let AsyncMessage::Notification(_) = message.map_err(failure)? {
                     return Ok(true);
@@ -79,17 +88,17 @@ pub(super) async fn dial(options: &Options) -> Result<Connection> {
             Error::new(ErrorKind::Invalid, what).advice("specify one port, or one port for each host")
         );
     }
-    // Silent hosts can use up the caller's timeout, so an attempt begins where the last one has ended.
+    // Each silent host costs time, so an attempt begins where the last one has ended.
     let first_host = options.first_host.load(Ordering::Relaxed);
     servers.sort_by_key(|(index, _)| *index < first_host);
     shuffle_if_balanced(&config, &mut servers);
-    // Logging in to a distant server takes most of a second, so each host gets at least half of the timeout.
+    // A request must have time for another host after a silent one.
     let timeout = if servers.len() > 1 { options.timeout / 2 } else { options.timeout };
     let mut last_error = unavailable("the URL names no host");
     for (index, (host, port)) in &servers {
         let mut config = config.clone();
         let password_source = options.add_stored_password(&mut config, host, *port);
-        let connected = tokio::time::timeout(timeout, async {
+        let logging_in = async {
             let connected =
                 connect_to_host(options, &config, host, config.get_hostaddrs().get(*index), *port).await;
             // No request has been sent yet, so nothing can have taken effect.
@@ -99,22 +108,20 @@ pub(super) async fn dial(options: &Options) -> Result<Connection> {
             if !seeks_primary(&config) {
                 drive_while(&mut connection.messages, check_server(&connection.client, options.hold)).await?;
             }
-            Ok::<_, Error>(connection)
-        });
-        let connected = connected.await;
-        let has_failed = !matches!(connected, Ok(Ok(_)));
-        options.first_host.store(index + usize::from(has_failed), Ordering::Relaxed);
+            Ok(connection)
+        };
+        let connected = while_answered(timeout, logging_in, || connect_timed_out(timeout)).await;
+        options.first_host.store(index + usize::from(connected.is_err()), Ordering::Relaxed);
         match connected {
-            Ok(Ok(connection)) => return Ok(connection),
+            Ok(connection) => return Ok(connection),
             // Keep the connection limit error. The other hosts may be replicas, whose errors would hide the cause.
-            _ if last_error.is_at_connection_limit() => {}
-            Ok(Err(error)) => {
+            Err(_) if last_error.is_at_connection_limit() => {}
+            Err(error) => {
                 last_error = match password_source {
                     Some(source) if error.kind() == ErrorKind::Denied => error.more_advice(&source),
                     _ => error,
                 };
             }
-            Err(_) => last_error = connect_timed_out(timeout),
         }
     }
     Err(last_error.prefixed(&format!("{}: ", options.address())))
@@ -157,10 +164,8 @@ async fn connect_to_host(
     if let Some(stream) = simulated_network::dial(name) {
         return log_in(options, config, stream?, name).await.map_err(io::Error::other);
     }
-    // An unresponsive address must leave time for the next one.
-    let time_per_address = options.timeout / 3;
-    let timeout = config.get_connect_timeout().copied().unwrap_or(time_per_address);
     let attempt = |address| async move {
+        let timeout = options.connect_timeout().unwrap_or(Duration::MAX);
         let stream = tokio::time::timeout(timeout, connect(address, KEEPALIVE, KEEPALIVE / 3)).await;
         let stream = stream.map_err(|_| io::Error::other("connection timed out"))??;
         if let Some(retries) = config.get_keepalives_retries() {
@@ -174,8 +179,9 @@ async fn connect_to_host(
         log_in(options, config, stream, name).await.map_err(io::Error::other)
     };
     let target = hostaddr.map_or_else(|| name.to_owned(), IpAddr::to_string);
-    any_address(&target, port, time_per_address, |addresses| shuffle_if_balanced(config, addresses), attempt)
-        .await
+    // An unresponsive address must leave time for the next one.
+    let head_start = options.timeout / 3;
+    any_address(&target, port, head_start, |addresses| shuffle_if_balanced(config, addresses), attempt).await
 }
 
 /// Logs in over `stream`. With TLS, the server's certificate must be valid for `name`.

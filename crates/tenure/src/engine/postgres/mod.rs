@@ -29,7 +29,7 @@ mod tables;
 
 use std::sync::Arc;
 
-use self::connection::Connection;
+use self::connection::{Connection, ECHO_TIMEOUT};
 use self::driver::PostgresDriver;
 pub use self::options::{DEFAULT_REQUEST_LIMIT, Hold, Options};
 use self::statements::Statements;
@@ -42,8 +42,10 @@ use crate::base::unpoisoned::Mutex;
 use crate::contract::Engine;
 use crate::engine_common::batch::Batched;
 pub use crate::engine_common::credentials::Credentials;
+use crate::engine_common::login::{MAX_TIMEOUTS, connect_within, while_answered};
 use crate::engine_common::renewal_check::RenewalCheck;
 use crate::engine_common::settings::Settings;
+use crate::engine_common::sql::errors::connect_timed_out;
 use crate::engine_common::sql::options as common;
 use crate::engine_common::sql::pool::{self, Pools, Role, Sharing};
 use crate::engine_common::sql::rate_limits::RateLimits;
@@ -137,16 +139,21 @@ impl Options {
     /// - `Unavailable` if the server is unreachable or does not accept writes.
     pub async fn connect(self, background: &Background) -> Result<Arc<dyn Engine>> {
         let redactor = self.redactor.clone();
-        let opened = match self.hold {
-            Hold::Rows => {
-                let task_background = background.clone();
-                let connecting = async move {
-                    Ok(Arc::new(self.connect_rows(&task_background).await?) as Arc<dyn Engine>)
-                };
-                pool::run_on(background.requests(), connecting).await
+        // Behind a pooler, the wait for a notification has its own limit, however short the timeout is.
+        let limit = (self.timeout * MAX_TIMEOUTS).max(ECHO_TIMEOUT * 2);
+        let opening = async {
+            match self.hold {
+                Hold::Rows => {
+                    let task_background = background.clone();
+                    let connecting = async move {
+                        Ok(Arc::new(self.connect_rows(&task_background).await?) as Arc<dyn Engine>)
+                    };
+                    pool::run_on(background.requests(), connecting).await
+                }
+                Hold::Session => session::open(self, background).await,
             }
-            Hold::Session => session::open(self, background).await,
         };
+        let opened = connect_within(limit, background, opening).await;
         opened.map_err(|error| redactor.error(error)).map_err(with_context("connect"))
     }
 
@@ -192,6 +199,9 @@ impl Options {
             Arc::new(Tables { pools, statements, rate_limits, renewal_check: RenewalCheck::default() });
         // Connect before the first renewal is due, because connecting to a distant server can outlast a short TTL.
         tables.pools.renewals.open().await?;
+        if !tables.pools.is_one_connection() {
+            tables.pools.requests.open().await?;
+        }
         tables.check_schema().await?;
         // A failure is reported by the first acquire, because inspection needs no renewals.
         let _ = tables.check_renewals().await;
@@ -213,9 +223,12 @@ struct FirstConnection {
 impl FirstConnection {
     async fn open(options: Options, channel: String) -> Result<FirstConnection> {
         let mut connection = connection::dial(&options).await?;
-        connection.execute(&format!("listen \"{channel}\"")).await?;
-        let is_notified =
-            connection.receives_notification(&mut connection::dial(&options).await?, &channel).await?;
+        let listen = format!("listen \"{channel}\"");
+        let no_reply = || connect_timed_out(options.timeout).prefixed(&format!("{}: ", options.address()));
+        let listening = while_answered(options.timeout, connection.execute(&listen), no_reply);
+        let ((), mut other) = tokio::try_join!(biased; listening, connection::dial(&options))?;
+        let is_notified = connection.receives_notification(&mut other, &channel, options.timeout).await?;
+        drop(other);
         if !is_notified {
             // A failure is harmless: one of the pooler's connections then receives notifications that nobody reads.
             let _ = tokio::time::timeout(options.timeout, connection.execute("unlisten *")).await;

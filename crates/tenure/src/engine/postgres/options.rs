@@ -89,7 +89,7 @@ pub struct Options {
     /// The number of connections that hold session locks. For row locks, 1 means that requests and renewals share a
     /// connection, and other values have no effect.
     pub(super) connections: usize,
-    /// The timeout of a request or a connection attempt.
+    /// The timeout of a request or a login step.
     pub(super) timeout: Duration,
     pub(super) max_ttl: Duration,
     pub(super) redactor: Redactor,
@@ -209,7 +209,7 @@ impl Options {
         self
     }
 
-    /// Sets the timeout of each request and each connection attempt. The default is 2 seconds. The value is clamped to
+    /// Sets the timeout of each request and each login step. The default is 2 seconds. The value is clamped to
     /// between 10 ms and 1 hour.
     #[doc(alias = "timeout")]
     pub fn request_limit(mut self, timeout: Duration) -> Options {
@@ -280,6 +280,11 @@ impl Options {
             Some(_) => SslMode::Require,
         });
         config
+    }
+
+    /// Returns the limit for opening a socket, if the caller's own configuration sets one.
+    pub(super) fn connect_timeout(&self) -> Option<Duration> {
+        self.config.get_connect_timeout().copied()
     }
 
     /// Returns the hosts and their ports in the configured order.

@@ -7,7 +7,7 @@
 //!
 //! | State | Owner | Next state |
 //! | --- | --- | --- |
-//! | Connecting | The task of a request | In use, or closed if the login fails or times out |
+//! | Connecting | A separate task | In use by the call that has claimed the login, idle if no call has, or closed if the login fails |
 //! | In use | The task of a request | Idle after the reply, overdue after the timeout and the [`Interest`] have ended, or closed if the driver cannot reuse it |
 //! | Overdue | A separate task | Idle if the reply arrives within [`LATE_REPLY_FACTOR`] timeouts. It is closed otherwise, or if too many are overdue. |
 //! | Idle | [`Pool::idle`] | In use, or closed if it fails a ping, is surplus or is suspected to be dead |
@@ -15,12 +15,15 @@
 //! # Threads and locks
 //!
 //! Each call runs as a task on the client's request runtime or renewal runtime, depending on the pool's role. A task
-//! takes a permit, `connect_lock` and `idle` in that order. The first two are asynchronous. The mutex `idle` is never
-//! held across an `await`, and connections are closed only after it has been released.
+//! takes a permit, `connect_lock` and `idle` in that order. The first two are asynchronous. The other mutexes are never
+//! nested or held across an `await`, and connections are closed only after `idle` has been released.
 //!
 //! # Invariants
 //!
-//! - Only a call that has a permit and finds no idle connection opens one, so the number of connections is bounded.
+//! - Only a call that has a permit and finds neither an idle connection nor an unclaimed login opens one, so the number
+//!   of connections is bounded.
+//! - No call aborts a login that makes progress. Otherwise a slow server would never get a new connection, and MySQL
+//!   would block the host.
 //! - Closing a connection does not end its call at the server. After a timeout, a new connection is therefore used only
 //!   if the server is running fewer of the pool's calls than the pool has permits.
 //! - A call never keeps two permits, so a slow login on the spare permit does not block an open connection.
@@ -36,6 +39,8 @@
 //! Dropping the future withdraws a call that still waits for a permit. Any other continues until it completes or times
 //! out.
 
+mod logins;
+
 use std::fmt;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -48,6 +53,7 @@ use futures_util::future::FusedFuture as _;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
 
+use self::logins::{Logins, PendingLogin};
 use super::errors::{all_in_use, connect_timed_out, request_timed_out, still_running};
 use crate::base::background::Background;
 use crate::base::error::{Error, Result, closed};
@@ -56,6 +62,7 @@ use crate::base::unpoisoned::Mutex;
 use crate::contract::LockEntry;
 use crate::contract::interest::{AttemptKind, Interest};
 use crate::engine_common::batch::{ActiveOwners, are_queue_entries};
+use crate::engine_common::login::while_answered;
 
 /// How long a connection attempt excludes other attempts. A slower attempt has probably hit a dead route.
 const EXCLUSIVE_CONNECT_TIME: Duration = Duration::from_millis(400);
@@ -82,7 +89,7 @@ pub(crate) trait SqlDriver: Send + Sync + 'static {
     /// Returns the server's address for error messages.
     fn address(&self) -> String;
 
-    /// Connects to a server that accepts writes. The pool applies the timeout.
+    /// Connects to a server that accepts writes. The pool applies the timeout to each step.
     async fn connect(&self) -> Result<Self::Connection>;
 
     /// Returns whether a connection is alive. With `ping`, the server must reply. Otherwise only local state is
@@ -229,6 +236,15 @@ impl Role {
     }
 }
 
+/// Which connections a call accepts if none is idle.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    /// A new connection, or one that another call returns meanwhile.
+    Any,
+    /// Only a new connection, because the open one belongs to the calls that are queued for a permit.
+    Login,
+}
+
 /// How long the caller of a call waits.
 struct Caller {
     /// The time after which the call accepts the spare permit.
@@ -263,6 +279,7 @@ pub(crate) struct Pool<D: SqlDriver> {
     returned: Notify,
     /// Serializes connection attempts.
     connect_lock: tokio::sync::Mutex<()>,
+    logins: Logins<D::Connection>,
 }
 
 impl<D: SqlDriver> fmt::Debug for Pool<D> {
@@ -287,6 +304,7 @@ impl<D: SqlDriver> Pool<D> {
             idle: Mutex::default(),
             returned: Notify::new(),
             connect_lock: tokio::sync::Mutex::default(),
+            logins: Logins::default(),
         }
     }
 
@@ -298,7 +316,7 @@ impl<D: SqlDriver> Pool<D> {
     pub(crate) async fn open(self: &Arc<Self>) -> Result<()> {
         let pool = self.clone();
         let open = async move {
-            pool.with_timeout(pool.driver.connect()).await.map(|connected| pool.put_idle(connected))
+            pool.while_answered(pool.driver.connect()).await.map(|connected| pool.put_idle(connected))
         };
         run_on(self.runtime(), open).await
     }
@@ -376,9 +394,12 @@ impl<D: SqlDriver> Pool<D> {
     /// Waits for a permit, and then gets a connection.
     ///
     /// The calls that have the permits may be waiting for a row or for a dead server. After `max_wait`, this call
-    /// therefore also accepts the spare permit. If the server is at its connection limit, the call resumes waiting. It
-    /// has kept its position in the queue, unless its turn came while it was connecting.
-    async fn wait_for_connection(&self, caller: &mut Caller) -> Result<(SemaphorePermit<'_>, D::Connection)> {
+    /// therefore also accepts the spare permit. It keeps its position in the queue, in case its turn comes before the
+    /// spare connection is open, or the server is at its connection limit.
+    async fn wait_for_connection(
+        self: &Arc<Self>,
+        caller: &mut Caller,
+    ) -> Result<(SemaphorePermit<'_>, D::Connection)> {
         let Caller { max_wait, interest, presence } = caller;
         let earlier_replies = self.replies.load(Ordering::Relaxed);
         let mut queued = pin!(self.permits.acquire());
@@ -406,33 +427,49 @@ impl<D: SqlDriver> Pool<D> {
         };
         let (permit, is_spare) = interest.timeout(self.timeout, either).await.ok_or_else(timed_out)?;
         let permit = permit.ok_or_else(closed)?;
-        let mut connecting = pin!(self.connection(interest));
-        let connected = tokio::select! {
-            biased;
-            connected = &mut connecting => connected,
-            // A queued future is given its permit even if nobody polls it. It would then keep renewals from the open
-            // connection for as long as this login takes.
-            unused = &mut queued, if is_spare => {
-                drop(unused);
-                queued.set(self.permits.acquire());
-                connecting.await
-            }
+        if !is_spare {
+            return Ok((permit, self.in_time(interest, self.connection(interest, Source::Any)).await?));
+        }
+        let spare_or_turn = async {
+            let mut connecting = Box::pin(self.connection(interest, Source::Login));
+            let connected = tokio::select! {
+                biased;
+                connected = &mut connecting => connected,
+                Ok(turn) = &mut queued => {
+                    queued.set(self.permits.acquire());
+                    if interest.kind().is_none() {
+                        drop((connecting, permit));
+                        return Ok((turn, self.connection(interest, Source::Any).await?));
+                    }
+                    // The first attempt has ended, so the second must not keep the next renewal from the connection.
+                    drop(turn);
+                    connecting.await
+                }
+            };
+            Ok((permit, connected?))
         };
-        match connected {
-            Err(error) if is_spare && error.is_at_connection_limit() => {
-                drop(permit);
+        match self.in_time(interest, spare_or_turn).await {
+            Err(error) if error.is_at_connection_limit() => {
                 let permit =
                     interest.timeout(self.timeout, queued).await.and_then(Result::ok).ok_or(error)?;
-                Ok((permit, self.connection(interest).await?))
+                Ok((permit, self.in_time(interest, self.connection(interest, Source::Any)).await?))
             }
-            connected => Ok((permit, connected?)),
+            connected => connected,
         }
     }
 
-    /// Applies the timeout to `work`, which gets a connection.
-    async fn with_timeout<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
-        let timed_out = |_| connect_timed_out(self.timeout).prefixed(&format!("{}: ", self.driver.address()));
-        tokio::time::timeout(self.timeout, work).await.map_err(timed_out)?
+    /// Applies the timeout to a call's wait for a connection. A renewal waits for as long as its lease does.
+    async fn in_time<T>(&self, interest: &Interest, wait: impl Future<Output = Result<T>>) -> Result<T> {
+        interest.timeout(self.timeout, wait).await.ok_or_else(|| self.connect_timed_out())?
+    }
+
+    /// Applies the timeout to each step of a login.
+    async fn while_answered<T: Send>(&self, login: impl Future<Output = Result<T>> + Send) -> Result<T> {
+        while_answered(self.timeout, login, || self.connect_timed_out()).await
+    }
+
+    fn connect_timed_out(&self) -> Error {
+        connect_timed_out(self.timeout).prefixed(&format!("{}: ", self.driver.address()))
     }
 
     fn idle(&self) -> MutexGuard<'_, Vec<(D::Connection, Moment)>> {
@@ -459,36 +496,31 @@ impl<D: SqlDriver> Pool<D> {
         drop::<Vec<_>>(old);
     }
 
-    /// Returns a live idle connection, or opens a new one.
-    async fn connection(&self, interest: &Interest) -> Result<D::Connection> {
+    /// Returns a live idle connection, or a new one.
+    async fn connection(self: &Arc<Self>, interest: &Interest, source: Source) -> Result<D::Connection> {
         let started = self.background.now();
         let mut reused = pin!(self.take_idle().fuse());
-        let connected = self.with_timeout(async {
-            match tokio::time::timeout(self.timeout / 4, &mut reused).await {
-                Ok(Some(connection)) => return Ok(connection),
-                Ok(None) => return self.connect_or_reuse().await,
-                Err(_) => self.discard_unused_since(started),
-            }
-            // The ping is late, so the connection is dead or the server is loaded. Race it against a new connection.
-            tokio::select! {
-                biased;
-                Some(connection) = &mut reused => Ok(connection),
-                connected = self.connect_or_reuse() => connected,
-            }
-        });
-        if interest.kind() != Some(AttemptKind::First) {
-            return connected.await;
+        match tokio::time::timeout(self.timeout / 4, &mut reused).await {
+            Ok(Some(connection)) => return Ok(connection),
+            Ok(None) => {}
+            // The ping is late, so the connection is dead or the server is loaded. It races a new connection.
+            Err(_) => self.discard_unused_since(started),
+        }
+        let error = tokio::select! {
+            biased;
+            Some(connection) = &mut reused => return Ok(connection),
+            connection = self.next_returned(), if source == Source::Any => return Ok(connection),
+            connected = self.connect_or_reuse() => match connected {
+                Err(error) => error,
+                connected => return connected,
+            },
+        };
+        if interest.kind() != Some(AttemptKind::First) || self.background.now().since(started) < self.timeout
+        {
+            return Err(error);
         }
         // A slow server may answer on an open connection although it accepts no new one in time. A renewal therefore
         // also takes the connection of an overdue call, before a queue refresh can occupy it again.
-        let error = tokio::select! {
-            biased;
-            connected = connected => match connected {
-                Err(error) if self.background.now().since(started) >= self.timeout => error,
-                connected => return connected,
-            },
-            connection = self.next_returned() => return Ok(connection),
-        };
         let late = if reused.is_terminated() {
             tokio::time::timeout(self.timeout, self.next_returned()).await.ok()
         } else {
@@ -516,22 +548,41 @@ impl<D: SqlDriver> Pool<D> {
         self.driver.is_alive(&mut connection, ping).await.then_some(connection)
     }
 
-    /// Opens a new connection, unless another one becomes idle first.
+    /// Waits for a login, unless another connection becomes idle first. The login continues if this future is dropped.
     ///
     /// Connection attempts are staggered. If all retried requests connected concurrently on a loaded machine, none
     /// would finish in time.
-    async fn connect_or_reuse(&self) -> Result<D::Connection> {
+    async fn connect_or_reuse(self: &Arc<Self>) -> Result<D::Connection> {
+        if let Some(earlier) = self.logins.claim() {
+            match earlier.outcome().await {
+                // That login may have begun on a route that is dead by now.
+                Err(error) if error.is_outage() && !error.is_at_connection_limit() => {}
+                outcome => return outcome,
+            }
+        }
         let connect_guard = self.connect_lock.lock().await;
         if let Ok(Some(connection)) = tokio::time::timeout(self.timeout / 4, self.take_idle()).await {
             return Ok(connection);
         }
-        let mut connecting = pin!(self.connect_within_limit());
+        let mut connecting = pin!(self.logins.claim().unwrap_or_else(|| self.start_login()).outcome());
         tokio::select! {
             biased;
             connected = &mut connecting => return connected,
             () = tokio::time::sleep(EXCLUSIVE_CONNECT_TIME) => drop(connect_guard),
         }
         connecting.await
+    }
+
+    fn start_login(self: &Arc<Self>) -> PendingLogin<D::Connection> {
+        let (login, claim) = self.logins.begin();
+        let pool = self.clone();
+        tokio::spawn(async move {
+            let outcome = pool.while_answered(pool.connect_within_limit()).await;
+            if let Some(Ok(connection)) = pool.logins.end(login, outcome) {
+                pool.put_idle(connection);
+            }
+        });
+        claim
     }
 
     /// Opens a connection, and closes it again if its call would only join those that are blocked at the server.
@@ -568,144 +619,4 @@ pub(crate) async fn run_on<T: Send + 'static>(
 }
 
 #[cfg(test)]
-mod tests {
-    use std::sync::atomic::AtomicUsize;
-
-    use super::*;
-    use crate::contract::interest::InterestGuard;
-
-    /// A server behind a route that was silently cut, so that older connections never reply.
-    struct Cut(AtomicUsize);
-
-    /// The number of connections that were opened before the route was cut.
-    const BEFORE: usize = 6;
-
-    #[async_trait]
-    impl SqlDriver for Cut {
-        type Connection = usize;
-        type Call = ();
-        type Row = usize;
-
-        const PING_AFTER_IDLE: Duration = Duration::ZERO;
-
-        fn address(&self) -> String {
-            "here".to_owned()
-        }
-
-        async fn connect(&self) -> Result<usize> {
-            Ok(self.0.fetch_add(1, Ordering::Relaxed))
-        }
-
-        async fn is_alive(&self, number: &mut usize, ping: bool) -> bool {
-            if ping && *number < BEFORE {
-                std::future::pending::<()>().await;
-            }
-            true
-        }
-
-        async fn count_running_calls(&self, _: &mut usize) -> usize {
-            0
-        }
-
-        async fn execute(&self, number: usize, _: &()) -> (Option<usize>, Result<Vec<usize>, CallError>) {
-            if number < BEFORE {
-                std::future::pending::<()>().await;
-            }
-            (Some(number), Ok(vec![number]))
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn one_dead_connection_discards_the_other_idle_ones() {
-        let background = Background::on_this_runtime(1);
-        let timeout = Duration::from_secs(2);
-        let pools = Pools::new(Sharing::Separate(BEFORE), |_| Cut(AtomicUsize::new(0)), timeout, &background);
-        for (pool, pings_first) in [(pools.requests, true), (pools.renewals, false)] {
-            for _ in 0..BEFORE {
-                pool.open().await.unwrap();
-            }
-            let first = pool.call((), OnConflict::Fail).await;
-            assert_eq!(first.is_ok(), pings_first, "a renewal has no time for a ping");
-            assert!(pool.call((), OnConflict::Fail).await.is_ok_and(|rows| rows[0] >= BEFORE));
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn connections_that_were_dropped_while_idle_fail_no_request_and_no_renewal() {
-        let background = Background::on_this_runtime(1);
-        let timeout = Duration::from_secs(2);
-        let pools = |sharing| Pools::new(sharing, |_| Cut(AtomicUsize::new(0)), timeout, &background);
-        let separate = pools(Sharing::Separate(BEFORE));
-        let shared = pools(Sharing::OneConnection);
-        for pool in [separate.requests, separate.renewals, shared.requests] {
-            for _ in 0..BEFORE {
-                pool.open().await.unwrap();
-            }
-            tokio::time::sleep(Duration::from_secs(60)).await;
-            let started = background.now();
-            assert!(pool.call((), OnConflict::Fail).await.is_ok());
-            assert!(background.now().since(started) < timeout / 3, "only one of them is waited for");
-        }
-    }
-
-    /// A server whose login takes several slow replies.
-    struct Slow;
-
-    const REPLY_TIME: Duration = Duration::from_millis(700);
-
-    #[async_trait]
-    impl SqlDriver for Slow {
-        type Connection = ();
-        type Call = ();
-        type Row = ();
-
-        const PING_AFTER_IDLE: Duration = Duration::MAX;
-
-        fn address(&self) -> String {
-            "here".to_owned()
-        }
-
-        async fn connect(&self) -> Result<()> {
-            tokio::time::sleep(REPLY_TIME * 4).await;
-            Ok(())
-        }
-
-        async fn is_alive(&self, (): &mut (), _: bool) -> bool {
-            true
-        }
-
-        async fn count_running_calls(&self, (): &mut ()) -> usize {
-            0
-        }
-
-        async fn execute(&self, (): (), (): &()) -> (Option<()>, Rows<Self>) {
-            tokio::time::sleep(REPLY_TIME).await;
-            (Some(()), Ok(Vec::new()))
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_call_that_opens_the_spare_connection_delays_no_renewal() {
-        let background = Background::on_this_runtime(1);
-        for sharing in [Sharing::Separate(1), Sharing::OneConnection] {
-            let second_attempt = InterestGuard::new(AttemptKind::Second);
-            for interest in [second_attempt.interest(), Interest::default()] {
-                let pool = Pools::new(sharing, |_| Slow, Duration::from_secs(2), &background).renewals;
-                pool.put_idle(());
-                let renewals = async {
-                    for _ in 0..2 {
-                        let attempt = InterestGuard::new(AttemptKind::First);
-                        let started = background.now();
-                        assert!(attempt.interest().scope(pool.renew((), &[])).await.is_ok());
-                        assert_eq!(background.now().since(started), REPLY_TIME);
-                    }
-                };
-                let overtaking = async {
-                    tokio::time::sleep(REPLY_TIME / 2).await;
-                    let _ = interest.scope(pool.renew((), &[])).await;
-                };
-                tokio::join!(renewals, overtaking);
-            }
-        }
-    }
-}
+mod tests;

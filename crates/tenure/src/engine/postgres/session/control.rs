@@ -25,7 +25,7 @@ use crate::base::error::Result;
 use crate::engine::postgres::connection::{Connection, check_server, dial, drive, drive_while};
 use crate::engine_common::sql::timeouts::lock_timeout;
 
-/// How long the control session has to reply before it is considered dead.
+/// How long the control session has to reply after a query has failed, before it is considered dead.
 const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 /// The delay before a failed connection attempt is retried.
 const RECONNECT_DELAY: std::ops::Range<Duration> = Duration::from_millis(250)..Duration::from_millis(750);
@@ -49,7 +49,7 @@ impl Control {
         }
         connection.execute(&format!("listen \"{}\"", shared.channel)).await?;
         if let Some(probe) = probe
-            && !connection.receives_notification(probe, &shared.channel).await?
+            && !connection.receives_notification(probe, &shared.channel, shared.options.timeout).await?
         {
             return Err(pooler_detected());
         }
@@ -141,12 +141,13 @@ async fn serve(
     abandoned: &mut mpsc::UnboundedReceiver<Backend>,
     terminating: &mut Option<Backend>,
 ) {
-    let deadline = || shared.background.now() + HEALTH_CHECK_TIMEOUT;
+    let after = |timeout| shared.background.now() + timeout;
     let terminate = shared.options.sql("select @.session_end($1, $2)");
     loop {
         if let Some(Backend { pid, started }) = *terminating {
             let values: [Value<'_>; 2] = [(&pid, Type::INT4), (&started, Type::INT8)];
-            let reply = shared.with_deadline(deadline(), client.query_typed(&terminate, &values)).await;
+            let terminating_backend = client.query_typed(&terminate, &values);
+            let reply = shared.with_deadline(after(shared.options.timeout), terminating_backend).await;
             // An error from the server also shows that the control session is alive.
             if reply.is_none_or(|reply| reply.is_err_and(|error| error.as_db_error().is_none())) {
                 return;
@@ -157,7 +158,8 @@ async fn serve(
             biased;
             Some(backend) = abandoned.recv() => *terminating = Some(backend),
             () = shared.health_check.notified() => {
-                let Some(Ok(())) = shared.with_deadline(deadline(), check_server(client, shared.options.hold)).await else { return };
+                let check = check_server(client, shared.options.hold);
+                let Some(Ok(())) = shared.with_deadline(after(HEALTH_CHECK_TIMEOUT), check).await else { return };
             }
         }
     }

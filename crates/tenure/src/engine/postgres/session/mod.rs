@@ -29,6 +29,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use tokio::sync::oneshot::{self, Receiver, Sender};
 use tokio::sync::{mpsc, watch};
 use tokio_postgres::types::{ToSql, Type};
@@ -163,12 +164,14 @@ pub(super) async fn open(options: super::Options, background: &Background) -> Re
 }
 
 async fn open_all(shared: Arc<Shared>) -> Result<(Vec<SessionConnection>, Control)> {
-    let mut first = shared.with_open_timeout(dial(&shared.options)).await?;
-    let control = shared.with_open_timeout(Control::open(&shared, Some(&mut first))).await?;
-    let mut connections =
-        vec![shared.with_open_timeout(SessionConnection::over(&shared, first, MIN_IDLE_TIMEOUT)).await?];
-    let others = (1..shared.options.connections).map(|_| SessionConnection::open(&shared, MIN_IDLE_TIMEOUT));
-    connections.extend(futures_util::future::try_join_all(others).await?);
+    let dial = || shared.with_open_timeout(dial(&shared.options));
+    let mut first = dial().await?;
+    let control = shared.with_open_timeout(Control::open(&shared, Some(&mut first)));
+    let others = try_join_all((1..shared.options.connections).map(|_| dial()));
+    let (control, others) = tokio::try_join!(biased; control, others)?;
+    // The sessions are set up together, because the server ends one that stays idle while others log in.
+    let set_up = |made| shared.with_open_timeout(SessionConnection::over(&shared, made, MIN_IDLE_TIMEOUT));
+    let connections = try_join_all(std::iter::once(first).chain(others).map(set_up)).await?;
     Ok((connections, control))
 }
 
@@ -348,7 +351,7 @@ impl driver::Driver for Sessions {
     }
 
     async fn renew(&self, entries: &[LockEntry]) -> Result<Vec<Renewed>> {
-        let until = self.shared.background.now() + self.shared.options.timeout / 2;
+        let until = self.shared.background.now() + self.shared.options.timeout;
         let send =
             |entry: &LockEntry| self.send(&entry.key, entry.owner, |done| Request::Renew(entry.term, done));
         let interest = Interest::current();

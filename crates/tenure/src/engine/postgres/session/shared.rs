@@ -16,6 +16,7 @@ use crate::base::unpoisoned::Mutex;
 use crate::contract::events::EventSender;
 use crate::engine::postgres::Options;
 use crate::engine::postgres::failure::{failure, is_read_only};
+use crate::engine_common::login::while_answered;
 use crate::engine_common::sql::errors::unavailable;
 
 /// How many queries the control session pipelines. The server executes them in turn, within one timeout.
@@ -77,10 +78,12 @@ impl Shared {
         }
     }
 
-    /// Applies the request timeout to `work`, which opens a session.
-    pub(super) async fn with_open_timeout<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
-        let done = self.with_deadline(self.background.now() + self.options.timeout, work).await;
-        done.ok_or_else(|| unavailable("no session could be opened in time"))?
+    /// Applies the request timeout to each step of `work`, which opens a session.
+    pub(super) async fn with_open_timeout<T: Send>(
+        &self,
+        work: impl Future<Output = Result<T>> + Send,
+    ) -> Result<T> {
+        while_answered(self.options.timeout, work, not_opened).await
     }
 
     pub(super) fn liveness_lock(&self) -> i64 {
@@ -125,4 +128,8 @@ impl Shared {
     pub(super) fn terminate(&self, backend: Backend) {
         let _ = self.abandoned.send(backend);
     }
+}
+
+pub(super) fn not_opened() -> Error {
+    unavailable("no session could be opened in time")
 }

@@ -63,6 +63,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use self::lock_state::{Held, LockState, Waiter};
 use self::renewals::answer_all;
 use super::backend::{Session, SessionConnection};
+use super::shared::not_opened;
 use super::{Shared, reply_overdue};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::{Key, Owner};
@@ -241,7 +242,7 @@ impl Worker {
             let Some(command) = command else { return };
             let Some(command) = self.complete_without_session(command) else { continue };
             self.deferred.push_front(command);
-            match SessionConnection::open(&self.shared, self.idle_timeout).await {
+            match self.open_session().await {
                 Ok(connection) => {
                     self.last_sent = self.now();
                     self.is_asleep = false;
@@ -251,6 +252,18 @@ impl Worker {
                     }
                 }
                 Err(error) => self.fail_deferred(&error),
+            }
+        }
+    }
+
+    /// Opens a session. The commands that wait for it fail after the request timeout, but the login continues.
+    async fn open_session(&mut self) -> Result<SessionConnection> {
+        let shared = self.shared.clone();
+        let mut login = pin!(SessionConnection::open(&shared, self.idle_timeout));
+        loop {
+            match shared.with_deadline(self.now() + shared.options.timeout, &mut login).await {
+                Some(opened) => return opened,
+                None => self.fail_deferred(&not_opened()),
             }
         }
     }

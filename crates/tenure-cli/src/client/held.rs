@@ -6,12 +6,8 @@ use std::time::Duration;
 use tenure::{Ends, Key, Leadership, Lease, LeaseSet, LossCause, Moment, Released, Run};
 use tokio::time;
 
-/// How often to check whether a lease has been extended to its full TTL.
+/// How often to check whether a lease has been renewed.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-
-/// How many renewals may grant less than the TTL before a lease is used as it is. That happens once while a ZooKeeper
-/// entry moves between sessions, and every time if a quota forbids the move.
-pub(crate) const MAX_SHORT_RENEWALS: usize = 3;
 
 /// The result that is recorded for a run-once job. Other kinds of leases ignore it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,26 +87,14 @@ impl Held {
         }
     }
 
-    /// Waits until each lease is valid for its full TTL, less a fifth for latency and clock drift. A lease that was
-    /// acquired by a handoff starts with a short TTL, which the renewer extends immediately.
-    ///
-    /// Fails with the key and the cause if a lease is lost first.
+    /// Waits until the leases have their [full TTL](fill_ttl). Fails with the key and the cause if one is lost first.
     pub(crate) async fn wait_for_full_ttl(&self, ttl: Duration) -> Result<(), (&Key, LossCause)> {
-        // The target is fixed, so that any full renewal reaches it, however slow its reply is.
-        let target = Moment::now() + (ttl - ttl / 5);
         for lease in self.leases() {
-            // A lease that was acquired before the wait for another key has used up part of its TTL.
-            if self.leases().len() > 1 && lease.valid_until() < target {
-                // The checks below detect a failure.
-                let _ = lease.extend(ttl).await;
-            }
-            for _ in 0..MAX_SHORT_RENEWALS {
-                let valid_until = lease.valid_until();
-                while valid_until < target && lease.valid_until() == valid_until {
-                    tokio::select! {
-                        lost = self.lost() => return Err(lost),
-                        () = time::sleep(POLL_INTERVAL) => {}
-                    }
+            let before = lease.valid_until();
+            if !fill_ttl(lease, ttl).await {
+                // The reply to an automatic renewal counts after the timeout too.
+                while lease.valid_until() == before && self.leases().iter().all(Lease::is_held) {
+                    time::sleep(POLL_INTERVAL).await;
                 }
             }
         }
@@ -175,4 +159,10 @@ impl Held {
             }
         }
     }
+}
+
+/// Extends a lease that has aged by more than a fifth of its TTL, as the first lock of a set does during the wait for
+/// the others. Returns false if that fails.
+pub(crate) async fn fill_ttl(lease: &Lease, ttl: Duration) -> bool {
+    lease.is_degraded() || lease.remaining() >= ttl - ttl / 5 || lease.extend(ttl).await.is_ok()
 }

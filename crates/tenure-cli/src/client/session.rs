@@ -83,6 +83,7 @@ impl Session {
             let failure = url.failure(error);
             Failure { reason: failure.reason.map(|reason| format!("{origin}{reason}")), ..failure }
         })?;
+        let tenure = tenure.with_full_handoffs();
         let location = cloud::location(&tenure).unwrap_or_else(|| url.to_string());
         let engine = format!("{} ({location})", tenure.guarantees().engine);
         Ok(Session { tenure, signals, url, engine, retries })

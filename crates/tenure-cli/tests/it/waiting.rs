@@ -6,6 +6,7 @@ use rustix::process::Signal;
 use tenure_testkit::patience::check_bound;
 use tenure_testkit::proxy::{Direction, Opaque, Proxy};
 
+use crate::piped::Piped;
 use crate::support::{Setup, retry_until_answered, until, with_long_timeout};
 
 #[test]
@@ -151,9 +152,9 @@ fn a_queue_with_short_ttls_is_served_in_full() {
     assert_eq!(setup.until_written("log"), ["in\nout"; 5].join("\n"));
 }
 
-/// The grant cannot be renewed, so the command never starts.
+/// The command has never had the lock, so this is an outage and not a loss.
 #[test]
-fn a_lease_lost_before_its_full_ttl_starts_no_command() {
+fn a_handoff_that_cannot_be_extended_starts_no_command() {
     let setup = Setup::new();
     let holder = setup.holder(&["k"]);
     let (proxy, url) = proxy(&setup);
@@ -162,8 +163,30 @@ fn a_lease_lost_before_its_full_ttl_starts_no_command() {
 
     proxy.hold(Direction::Request, true);
     holder.end_by(Signal::TERM).exits(143);
-    waiter.exits(76).says("the command was not run");
+    waiter.exits(69).says("the command was not run");
     assert!(!setup.file("started").exists());
+}
+
+/// The extension arrives when the handoff has expired and another client holds the lock.
+#[test]
+fn hold_waits_again_for_a_handoff_that_it_has_missed() {
+    let setup = Setup::new();
+    let holder = setup.holder(&["k"]);
+    let (proxy, url) = proxy(&setup);
+    let mut hold = Piped::hold(&with_long_timeout(&url), &["--ttl", "10m", "k"]);
+    until("it waits", || setup.stored_keys().len() > 1);
+
+    proxy.hold(Direction::Request, true);
+    holder.end_by(Signal::TERM).exits(143);
+    until("the handoff has expired", || setup.stored_keys().is_empty());
+    let next = setup.holder(&["k"]);
+    proxy.hold(Direction::Request, false);
+    until("it waits again", || setup.stored_keys().len() > 1);
+    next.end_by(Signal::TERM).exits(143);
+    let granted = hold.until_event("granted");
+    assert!(granted["valid_ms"].as_u64().unwrap() >= 480_000, "{granted}");
+    hold.close_input();
+    hold.exits(0);
 }
 
 /// The store stalls for longer than the first TTL of a handoff.

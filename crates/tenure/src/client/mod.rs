@@ -17,6 +17,7 @@ mod retry_once;
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::base::background::Background;
@@ -150,6 +151,15 @@ impl Tenure {
     #[must_use]
     pub fn has_unconfirmed_withdrawal(&self) -> bool {
         self.withdrawn_runs().has_unconfirmed()
+    }
+
+    /// Makes this client extend every handoff to its full TTL before it delivers the lease. The command does that,
+    /// because the programs that it serves plan with their first deadline.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_full_handoffs(self) -> Tenure {
+        self.core().extends_every_handoff.store(true, Ordering::Relaxed);
+        self
     }
 
     /// Closes the client and all its clones. Waiting tasks fail with `Closed`. Holders are notified of the loss, and

@@ -9,6 +9,7 @@
 //! | --- | --- |
 //! | Granted | Return the hold. If it is already about to expire, release it and make one more attempt. |
 //! | Busy, queued at the store | Wait for a handoff while the renewer refreshes the queue entry. |
+//! | Handed off | Return the hold, after [extending](super::handoff) it if necessary. If that fails, make another attempt. |
 //! | Busy, not queued, and the caller waits | Wait for a wakeup or the recheck time, then make another attempt. |
 //! | Busy, and the caller tries once | Return the blocker. If that may be this client's own leftover, try again after its undo. |
 //! | The queue entry is lost | Make another attempt. |
@@ -23,10 +24,12 @@
 //! - Validity counts from a request that was sent before the grant was made (lease validity, R1).
 //! - A hold is returned only if the renewer would not report it lost immediately.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::Core;
+use super::handoff::Handoff;
 use super::hold::{Hold, Settings};
 use super::pause::watch_for_pause;
 use super::queue_entry::{Blocker, EntryEvent, QueueEntry};
@@ -37,7 +40,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::Wakes;
 use crate::base::key::Key;
 use crate::base::time::{DEFAULT_TIMEOUT, Moment, pushed_term};
-use crate::contract::{AcquireRequest, Answer, Busy, Grant, LockEntry, Mode, Renewed, Wake, Woken};
+use crate::contract::{AcquireRequest, Answer, Busy, Grant, LockEntry, Mode, Wake, Woken};
 use crate::policy::{Probe, QUEUE_OUTAGE_TIMEOUT};
 
 /// The delay before a waiter retries a failed acquire request.
@@ -218,7 +221,7 @@ impl<W: Waiters> Acquisition<'_, W> {
             }
             Ok(Answer::Busy(busy)) if busy.ahead.is_some() => {
                 let ask_within = busy.ask_within;
-                let (entry, wake) = QueueEntry::new(acquire.lock_entry(), sent, busy);
+                let (entry, wake) = QueueEntry::new(acquire.lock_entry(), sent, self.now(), busy);
                 // The wait is boxed, so that the future of an uncontended acquire stays small.
                 Box::pin(self.wait_in_queue(entry, wake, ask_within)).await
             }
@@ -291,31 +294,40 @@ impl<W: Waiters> Acquisition<'_, W> {
     }
 
     /// Waits in the store's queue until the key is handed off, the entry is lost, or the last local waiter leaves.
-    async fn wait_in_queue(&self, entry: QueueEntry, mut wake: Wake, ask_within: Duration) -> Result<Step> {
+    async fn wait_in_queue(&self, entry: QueueEntry, wake: Wake, ask_within: Duration) -> Result<Step> {
         let entry = Arc::new(entry);
-        let lock_entry = entry.lock_entry.clone();
         let wait = Some(StoreWait::Queued(entry.clone()));
         self.waiters.report(Report::Blocked { blocker: entry.blocker(), wait });
+        let step = match self.wait_for_handoff(&entry, wake, ask_within).await {
+            Ok(Step::Done(Outcome::Held(hold))) => self.prepare_handoff(&entry, hold).await,
+            step => step,
+        };
+        self.waiters.report(Report::WaitEnded);
+        step
+    }
+
+    /// Has the entry refreshed while it waits. The hold that this returns may no longer be valid.
+    async fn wait_for_handoff(
+        &self,
+        entry: &Arc<QueueEntry>,
+        mut wake: Wake,
+        ask_within: Duration,
+    ) -> Result<Step> {
         let ticket = self.core.renewer.add_queue_entry(entry.clone(), ask_within, Renewal::of(self.settings));
-        // The guard also stops the refreshes if this future is dropped with its runtime.
+        // The guard also stops the refreshes if this future is dropped with its runtime. It must be gone before a
+        // handoff is extended, or the entry would take the loss hints that the hold needs.
         let refresh_guard = RefreshGuard { core: self.core, ticket };
         let mut wakeup_pending = true;
-        let uses_fallback = self.core.background.uses_fallback();
-        let step = loop {
+        let mut abandoned = pin!(self.abandoned());
+        loop {
             tokio::select! {
                 biased;
-                () = self.waiters.all_left() => {
-                    leave_queue(self.core, lock_entry).await;
-                    break Ok(Step::Done(Outcome::Abandoned));
-                }
-                // An operation that the request runtime had not started outlives it, and the renewer would keep its
-                // entry.
-                () = self.core.background.request_runtime_shut_down(), if !uses_fallback => {
-                    leave_queue(self.core, lock_entry).await;
-                    break Err(self.core.closed_error());
+                step = &mut abandoned => {
+                    leave_queue(self.core, entry.lock_entry.clone()).await;
+                    return step;
                 }
                 woken = &mut wake, if wakeup_pending => match woken {
-                    Woken::Granted(grant) => break self.accept_handoff(&entry, &grant).await,
+                    Woken::Granted(grant) => return Ok(self.accept_handoff(entry, &grant)),
                     Woken::Ask => {
                         wakeup_pending = false;
                         entry.request_wakeup();
@@ -327,76 +339,61 @@ impl<W: Waiters> Acquisition<'_, W> {
                         wake = next_wakeup;
                         wakeup_pending = true;
                     }
-                    EntryEvent::Gone => break Ok(Step::Restart),
+                    EntryEvent::Gone => return Ok(Step::Restart),
                     EntryEvent::Failed(error) => {
-                        undo(self.core, lock_entry, self.now());
-                        break Err(error);
+                        undo(self.core, entry.lock_entry.clone(), self.now());
+                        return Err(error);
                     }
                     EntryEvent::Granted { sent, granted } => {
-                        break self.recover_token(&lock_entry, sent, granted).await;
+                        return self.recover_token(&entry.lock_entry, sent, granted).await;
                     }
                 },
             }
-        };
-        // The entry must not take the loss hints that arrive during the extension, because the hold needs them.
-        drop(refresh_guard);
-        let step = match step {
-            Ok(Step::Done(Outcome::Held(hold))) if !self.settings.renewal => {
-                Ok(self.extend_handoff(hold).await)
-            }
-            step => step,
-        };
-        self.waiters.report(Report::WaitEnded);
-        step
+        }
     }
 
-    /// A holder without renewal plans with its first deadline, so its handoff is extended before it is delivered.
-    async fn extend_handoff(&self, hold: Arc<Hold>) -> Step {
-        let mut is_extended = false;
-        while hold.is_usable() {
-            if is_extended || self.waiters.is_empty() {
-                return Step::Done(Outcome::Held(hold));
-            }
-            let sent = self.now();
-            match self.core.engine.renew_once(&[hold.lock_entry()]).await.pop() {
-                Some(Renewed::Kept(ttl)) => {
-                    hold.extend_validity(sent, ttl);
-                    is_extended = true;
-                }
-                Some(Renewed::Unknown(_)) => self.core.background.sleep_until(sent + RETRY_DELAY).await,
-                Some(Renewed::Lost | Renewed::Waiting(_)) | None => break,
+    /// Resolves with the end of a wait for which no task can take the lock any more.
+    async fn abandoned(&self) -> Result<Step> {
+        let background = &self.core.background;
+        tokio::select! {
+            biased;
+            () = self.waiters.all_left() => Ok(Step::Done(Outcome::Abandoned)),
+            // An operation that the request runtime had not started outlives it, and the renewer would keep its entry.
+            () = background.request_runtime_shut_down(), if !background.uses_fallback() => {
+                Err(self.core.closed_error())
             }
         }
-        undo(self.core, hold.lock_entry(), self.now());
-        Step::Restart
+    }
+
+    /// Extends a handoff unless it is ready for delivery. If the lock is gone, the acquisition waits again.
+    async fn prepare_handoff(&self, entry: &QueueEntry, hold: Arc<Hold>) -> Result<Step> {
+        let handoff = Handoff { core: self.core, entry, hold: &hold };
+        if handoff.is_ready() {
+            return Ok(Step::Done(Outcome::Held(hold)));
+        }
+        let extended = tokio::select! {
+            biased;
+            step = self.abandoned() => {
+                leave_queue(self.core, hold.lock_entry()).await;
+                return step;
+            }
+            extended = handoff.extend() => extended,
+        };
+        let Some(hold) = extended else {
+            undo(self.core, hold.lock_entry(), self.now());
+            return Ok(Step::Restart);
+        };
+        Ok(Step::Done(Outcome::Held(Arc::new(hold))))
     }
 
     /// Accepts a handoff. It happened after the last request that found this entry waiting, so validity counts from
     /// that request.
-    async fn accept_handoff(&self, entry: &QueueEntry, grant: &Grant) -> Result<Step> {
-        let since = entry.last_waiting_at();
-        let mut hold = self.hold(&entry.lock_entry, grant, since);
+    fn accept_handoff(&self, entry: &QueueEntry, grant: &Grant) -> Step {
+        let hold = self.hold(&entry.lock_entry, grant, entry.last_waiting_at());
         // An engine that confirms a handoff with a renewal has extended it already.
         let ttl = self.settings.ttl;
         let is_extended = grant.term > pushed_term(ttl) && hold.valid_until() >= self.now() + ttl * 9 / 10;
-        if !is_extended || !self.settings.renewal {
-            hold = hold.handed_off();
-        }
-        if !hold.is_usable() {
-            // Counted from that earlier request, the TTL is already used up. Renew the hold before using it.
-            let sent = self.now();
-            let lock_entries = std::slice::from_ref(&entry.lock_entry);
-            let answer = Renewal::of(self.settings).send(&*self.core.engine, lock_entries).await.pop();
-            if let Some(Renewed::Kept(ttl)) = answer {
-                hold = self.hold(&entry.lock_entry, &Grant { term: ttl, ..*grant }, sent).handed_off();
-            }
-            // This reply may also have taken longer than the TTL, and a lease must be valid when its task receives it.
-            if !hold.is_usable() {
-                undo(self.core, entry.lock_entry.clone(), sent);
-                return Ok(Step::Restart);
-            }
-        }
-        Ok(Step::Done(Outcome::Held(Arc::new(hold))))
+        Step::Done(Outcome::Held(Arc::new(if is_extended { hold } else { hold.handed_off() })))
     }
 
     /// Fetches the token of a handoff whose notification was missed. The refresh that found the lock gives the
@@ -408,19 +405,16 @@ impl<W: Waiters> Acquisition<'_, W> {
         granted: Duration,
     ) -> Result<Step> {
         let sent = self.now();
-        let answer = self.core.engine.update_lock(lock_entry, &self.settings.value).await;
-        if let Ok(grant) = &answer {
-            let hold = self.hold(lock_entry, &Grant { term: granted, ..*grant }, held_since).handed_off();
-            if hold.is_usable() {
+        let error = match self.core.engine.update_lock(lock_entry, &self.settings.value).await {
+            Ok(grant) => {
+                let hold = self.hold(lock_entry, &Grant { term: granted, ..grant }, held_since).handed_off();
                 return Ok(Step::Done(Outcome::Held(Arc::new(hold))));
             }
-        }
+            Err(error) => error,
+        };
         undo(self.core, lock_entry.clone(), sent);
-        match answer {
-            // The next attempt finds out whether the store is reachable.
-            Err(error) if !error.is_unavailable() && !error.is_lost() => Err(error),
-            _ => Ok(Step::Restart),
-        }
+        // The next attempt finds out whether the store is reachable.
+        if error.is_unavailable() || error.is_lost() { Ok(Step::Restart) } else { Err(error) }
     }
 }
 

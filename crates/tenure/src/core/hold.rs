@@ -90,7 +90,7 @@ pub(crate) struct Hold {
     pub(crate) since: Moment,
     /// The TTL of that grant.
     granted: Duration,
-    /// Whether the hold must be renewed soon, even if automatic renewal is off. A handoff grants only a short TTL.
+    /// Whether the hold must be renewed soon. A handoff grants only a short TTL.
     needs_early_renewal: AtomicBool,
     /// Whether a task has asked for another TTL than that of the settings. The store may have granted it.
     has_other_ttl: AtomicBool,
@@ -141,6 +141,11 @@ impl Hold {
         Hold { needs_early_renewal: AtomicBool::new(true), ..self }
     }
 
+    /// Returns the hold that results from a renewal before the first turn, whether or not this one is still valid.
+    pub(crate) fn renewed(&self, sent: Moment, granted: Duration) -> Hold {
+        Hold::new(self.lock_entry(), self.raw, self.settings.clone(), self.background.clone(), sent, granted)
+    }
+
     /// Creates the hold of a task that continues without the lock for at most `limit`.
     pub(crate) fn degraded(
         lock_entry: LockEntry,
@@ -158,7 +163,7 @@ impl Hold {
         let background = self.background.clone();
         let lock_entry = LockEntry { mode, ..self.lock_entry() };
         // The renewal that the old hold has scheduled ends with that hold.
-        let needs_early_renewal = settings.renewal || self.needs_early_renewal.load(Ordering::Acquire);
+        let needs_early_renewal = settings.renewal;
         let now = self.background.now();
         Hold {
             needs_early_renewal: AtomicBool::new(needs_early_renewal),

@@ -2,7 +2,7 @@
 //!
 //! 1. [`local_queue`]: the task joins the client's other tasks that want the same key in the same mode.
 //! 2. [`acquire`]: one operation requests the key from the engine for all of them, and waits in the store's queue if
-//!    necessary. It knows the tasks only as [`waiters`].
+//!    necessary. It knows the tasks only as [`waiters`]. [`handoff`] decides when a lock from that queue is delivered.
 //! 3. [`hold`]: the grant becomes a hold, which leases refer to. One task's use of a hold is a turn, and passing the
 //!    hold to the next task is a local handoff.
 //! 4. [`renewer`]: the hold is renewed until it is released, and its loss is reported.
@@ -16,6 +16,7 @@
 //! Labels such as R3 refer to the rules in `DESIGN.md`.
 
 pub(crate) mod acquire;
+mod handoff;
 pub(crate) mod hold;
 pub(crate) mod local_queue;
 pub(crate) mod operations;
@@ -83,6 +84,8 @@ pub(crate) struct Core {
     /// A client prunes one batch at a time, because concurrent batches would compete for the same rows.
     pub(crate) pruning: RequestSlots,
     pub(crate) default_ttl: Duration,
+    /// Whether even a fresh handoff gets its full TTL before it is delivered.
+    pub(crate) extends_every_handoff: AtomicBool,
     queues: LocalQueues,
     rate_limits: RateLimits,
     pub(crate) policy_states: PolicyStates,
@@ -115,6 +118,7 @@ impl Core {
             background,
             guarantees,
             default_ttl,
+            extends_every_handoff: AtomicBool::new(false),
             queues: LocalQueues::default(),
             policy_states: PolicyStates::default(),
             running_work: RunningWork::default(),

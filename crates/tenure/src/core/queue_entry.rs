@@ -46,6 +46,8 @@ struct EntryState {
     /// When the last request that found the entry waiting was sent. A handoff must have happened after that, so the
     /// lease's validity counts from there.
     last_waiting_at: Moment,
+    /// How long the latest reply took.
+    latency: Duration,
     blocker: Blocker,
     /// Whether the current wakeup has fired and needs a replacement.
     wants_wakeup: bool,
@@ -56,10 +58,16 @@ struct EntryState {
 
 impl QueueEntry {
     /// Returns the entry that a busy reply describes, and the wakeup to wait for.
-    pub(super) fn new(lock_entry: LockEntry, sent: Moment, busy: Busy) -> (QueueEntry, Wake) {
+    pub(super) fn new(lock_entry: LockEntry, sent: Moment, now: Moment, busy: Busy) -> (QueueEntry, Wake) {
         let blocker = Blocker { holder: busy.holder, ahead: busy.ahead };
-        let state =
-            EntryState { last_waiting_at: sent, blocker, wants_wakeup: false, event: None, outage: None };
+        let state = EntryState {
+            last_waiting_at: sent,
+            latency: now.since(sent),
+            blocker,
+            wants_wakeup: false,
+            event: None,
+            outage: None,
+        };
         (QueueEntry { lock_entry, state: Mutex::new(state), changed: Notify::new() }, busy.wake)
     }
 
@@ -68,10 +76,11 @@ impl QueueEntry {
     }
 
     /// Called by the renewer when a refresh finds the entry still waiting.
-    pub(crate) fn still_waiting(&self, sent: Moment, busy: Busy) {
+    pub(crate) fn still_waiting(&self, sent: Moment, now: Moment, busy: Busy) {
         let wants_wakeup = {
             let mut state = self.lock();
             state.last_waiting_at = state.last_waiting_at.max(sent);
+            state.latency = now.since(sent);
             state.blocker = Blocker { holder: busy.holder, ahead: busy.ahead };
             state.outage = None;
             std::mem::take(&mut state.wants_wakeup)
@@ -81,7 +90,7 @@ impl QueueEntry {
         }
     }
 
-    /// Called by the renewer when refreshes keep failing.
+    /// Called when the requests for this entry keep failing.
     pub(super) fn record_outage(&self, error: &Error) {
         self.lock().outage = Some(error.clone());
     }
@@ -101,6 +110,10 @@ impl QueueEntry {
 
     pub(super) fn last_waiting_at(&self) -> Moment {
         self.lock().last_waiting_at
+    }
+
+    pub(super) fn latency(&self) -> Duration {
+        self.lock().latency
     }
 
     pub(crate) fn notify(&self, event: EntryEvent) {

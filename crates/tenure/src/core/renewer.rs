@@ -47,7 +47,9 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 
 use self::attempts::Attempts;
+pub(super) use self::attempts::MAX_SECOND_ATTEMPT_TIME;
 use self::replies::{HoldStatus, apply_to_hold, apply_to_queue_entry, extension_result};
+pub(super) use self::schedule::no_reply;
 use self::schedule::{Due, Entry, Extension, Request, Schedule, Subject};
 use super::hold::{Hold, LossCause, Settings};
 use super::pause::watch_for_pause;

@@ -9,6 +9,7 @@ mod election;
 mod events;
 mod from_env;
 mod future_sizes;
+mod handoffs;
 mod late_replies;
 mod lease;
 mod lock_set;

@@ -12,7 +12,7 @@ use crate::core::hold::Hold;
 
 /// The longest delay before a second attempt, and the longest time for which it is awaited. Leases share connections,
 /// so one with a long TTL must not occupy a hung connection for long.
-const MAX_SECOND_ATTEMPT_TIME: Duration = Duration::from_secs(10);
+pub(crate) const MAX_SECOND_ATTEMPT_TIME: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct Attempts {

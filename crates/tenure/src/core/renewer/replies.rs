@@ -83,7 +83,7 @@ pub(super) fn apply_to_queue_entry(
         Renewed::Waiting(busy) => {
             *last_reply_at = now;
             let send_at = now + busy.ask_within.min(interval);
-            queued.still_waiting(sent, busy);
+            queued.still_waiting(sent, now, busy);
             Some(send_at)
         }
         Renewed::Kept(granted) => {

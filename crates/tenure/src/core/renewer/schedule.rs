@@ -100,7 +100,7 @@ impl Entry {
     }
 }
 
-fn no_reply(waited: Duration) -> Error {
+pub(crate) fn no_reply(waited: Duration) -> Error {
     Error::new(ErrorKind::Unavailable, format!("the store has not replied for more than {waited:.1?}"))
         .request_timeout()
 }

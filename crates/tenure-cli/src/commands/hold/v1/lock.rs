@@ -80,8 +80,7 @@ impl LockRequest<'_> {
         }
     }
 
-    /// Writes the `granted` event once the lease has its full TTL. A lease that was acquired by a handoff starts with a
-    /// short TTL, and the program should get a whole one.
+    /// Writes the `granted` event once the leases have their full TTL.
     async fn announce(&self, held: &Held, ttl: Duration) -> Announcement {
         if let Err((_, cause)) = held.wait_for_full_ttl(ttl).await {
             return Announcement::Lost(cause);

@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tenure::engine::Mode;
 use tenure::{Begun, Key, LastRun, Lock, LockSet, Moment, Tenure};
 
@@ -17,6 +18,7 @@ use crate::args::grace::grace_period;
 use crate::args::lock::check_ancestors;
 use crate::args::wait::check_takeover;
 use crate::client::ancestors;
+use crate::client::held::fill_ttl;
 use crate::client::retry::{FOREVER, RetryBudget};
 use crate::commands::hold::lookups::Blocker;
 use crate::commands::hold::program::Program;
@@ -80,10 +82,12 @@ async fn prepare_for_delivery(
     commands: &mut Commands,
 ) -> Result<(), Event<'static>> {
     if grant.remaining() < ttl - ttl / 5 {
+        // After a failure, a lease is either lost or valid for a shorter time.
+        let filling = join_all(grant.leases().iter().map(|lease| fill_ttl(lease, ttl)));
         tokio::select! {
             biased;
             event = interruption(commands) => return Err(event),
-            () = Box::pin(grant.fill_ttl(ttl)) => {}
+            _ = filling => {}
         }
     }
     if grant.remaining().is_zero() && !grant.is_degraded() {

@@ -8,7 +8,6 @@ use tenure::{Leadership, Lease, LeaseSet, LossCause, Moment, Released, Run};
 use super::event::{Granted, Validity};
 use super::request::JobResult;
 use super::store::Store;
-use crate::client::held::MAX_SHORT_RENEWALS;
 use crate::commands::hold::boot_millis;
 use crate::output::{holder, json};
 
@@ -62,22 +61,6 @@ impl Grant {
         match self {
             Grant::Set(leases) => leases.lost().await.1,
             _ => self.leases()[0].lost().await,
-        }
-    }
-
-    /// Renews the leases that have lost more than a fifth of their TTL. A handoff starts with a short TTL, and the
-    /// first lock of a set has aged during the wait for the others.
-    pub(super) async fn fill_ttl(&self, ttl: Duration) {
-        // The target is fixed, so that any full renewal reaches it, however slow its reply is.
-        let now = self.valid_until() - self.remaining();
-        let target = now + (ttl - ttl / 5);
-        for lease in self.leases().iter().filter(|lease| !lease.is_degraded()) {
-            for _ in 0..MAX_SHORT_RENEWALS {
-                // After a failure the lease is either lost, which the caller checks, or valid for a shorter time.
-                if lease.valid_until() >= target || lease.extend(ttl).await.is_err() {
-                    break;
-                }
-            }
         }
     }
 

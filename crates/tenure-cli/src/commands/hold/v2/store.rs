@@ -74,7 +74,7 @@ impl Store {
             },
             Store::Test { store, clients } => {
                 let mut clients = clients.lock();
-                Ok(clients.entry(number).or_insert_with(|| store.client()).clone())
+                Ok(clients.entry(number).or_insert_with(|| store.client().with_full_handoffs()).clone())
             }
         }
     }
@@ -100,10 +100,8 @@ impl Configured {
     async fn open(&self, if_unavailable: IfUnavailable) -> tenure::Result<Tenure> {
         // Requests run on this thread, which never blocks. That saves two thread switches per request.
         let builder = self.url.builder(self.url.secret()).current_runtime();
-        match if_unavailable {
-            IfUnavailable::Fail => builder.connect().await,
-            IfUnavailable::Continue => builder.lazy().connect().await,
-        }
+        let builder = if if_unavailable == IfUnavailable::Continue { builder.lazy() } else { builder };
+        builder.connect().await.map(Tenure::with_full_handoffs)
     }
 
     async fn client(&self, if_unavailable: IfUnavailable) -> Result<Tenure, Problem> {

@@ -1,5 +1,7 @@
 //! A crowd on one key costs nobody a lease or a queue position: a renewal gets its turn (R27), and waiters cost linear
 //! work (R28).
+//!
+//! On MySQL, a renewal gets its turn only if the row's queue takes less than 1 s, which other tests could prevent.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -29,17 +31,17 @@ const SHORT_WAIT: Duration = Duration::from_millis(20);
 cases! { crowds:
 
 /// Every request of the other clients finds the key busy.
-async fn r27_a_mutex_is_renewed_on_a_saturated_key(h) needs [Processors] {
+async fn r27_a_mutex_is_renewed_on_a_saturated_key(h) needs [Processors] alone on ["mysql"] {
     assert_renewed_among_rivals(h, |tenure, key| tenure.mutex(key)).await;
 }
 
 /// Every request of the other clients is granted.
-async fn r27_a_read_lock_is_renewed_on_a_saturated_key(h) needs [Processors, Shared] {
+async fn r27_a_read_lock_is_renewed_on_a_saturated_key(h) needs [Processors, Shared] alone on ["mysql"] {
     assert_renewed_among_rivals(h, |tenure, key| tenure.rw_lock(key).read_lock()).await;
 }
 
 /// Some requests of the other clients are granted, and others wait.
-async fn r27_a_permit_is_renewed_on_a_saturated_key(h) needs [Processors, Permits] {
+async fn r27_a_permit_is_renewed_on_a_saturated_key(h) needs [Processors, Permits] alone on ["mysql"] {
     assert_renewed_among_rivals(h, |tenure, key| tenure.semaphore(key, 8).permits(1)).await;
 }
 

@@ -31,6 +31,9 @@ pub(super) enum Fault {
     Reset,
     /// The connection is reset, and a request that it carries arrives afterwards.
     LateRequest,
+    /// Every reply to the client is late by a good part of the request timeout, also on new connections. The message's
+    /// connection may be reset as well.
+    SlowReplies,
     /// The client's process is paused.
     Pause,
     /// The server forgets its scripts or prepared statements.
@@ -129,7 +132,10 @@ impl Plan {
             retry_failed: random.random_bool(0.5),
             ttls: if mixes_ttls(seed) { mixed_ttls(setup.term) } else { Vec::new() },
         };
-        let faults = draw_faults(deployment, random);
+        let mut faults = draw_faults(deployment, random);
+        if has_slow_replies(seed) {
+            faults.push(Fault::SlowReplies);
+        }
         let fault_rate = random.random_range(0.005_f64.ln()..0.15_f64.ln()).exp();
         Plan {
             deployment,
@@ -197,13 +203,17 @@ impl Plan {
     }
 }
 
-/// This and [`mixes_ttls`] draw no random number, so every hundred consecutive seeds have each combination.
+/// This and the next two functions draw no random number, so every 300 consecutive seeds have each combination.
 fn has_long_queues(seed: u64) -> bool {
     seed.is_multiple_of(25)
 }
 
 fn mixes_ttls(seed: u64) -> bool {
     seed % 4 == 2
+}
+
+fn has_slow_replies(seed: u64) -> bool {
+    seed % 3 == 1
 }
 
 /// The run's own TTL is the longest, because the checks derive their bounds from it.

@@ -57,6 +57,7 @@ impl Network {
             Fault::Partition => self.clients[route.client as usize].partitioned_until = ends,
             Fault::Reset => self.reset(route, length),
             Fault::LateRequest => self.strand_requests(route, ends),
+            Fault::SlowReplies => self.slow_down_replies(route, length),
             Fault::Pause => self.pause(route.client, length),
             Fault::FlushScripts => self.change_server(server, None, Change::FlushScripts, Duration::ZERO),
             Fault::Restart => self.restart(server, Data::Kept, length),
@@ -75,6 +76,17 @@ impl Network {
             Fault::Migration => {
                 self.change_server(server, Some(Change::BeginMigration), Change::EndMigration, length);
             }
+        }
+    }
+
+    /// Slows the replies down for longer than a timeout, so that a login spans several requests.
+    fn slow_down_replies(&mut self, route: Route, length: Duration) {
+        let timeout = self.plan.timeout();
+        let client = &mut self.clients[route.client as usize];
+        client.slow_until = Instant::now() + timeout * 3;
+        client.reply_delay = timeout.mul_f64(pick(&mut self.random, &[0.2, 0.35, 0.75]));
+        if self.random.random_bool(0.5) {
+            self.reset(route, length);
         }
     }
 

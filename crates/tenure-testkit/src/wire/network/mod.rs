@@ -84,6 +84,9 @@ impl Connection {
 struct Client {
     clock: Arc<ClientClock>,
     partitioned_until: Instant,
+    /// Until then, each reply is late by `reply_delay`.
+    slow_until: Instant,
+    reply_delay: Duration,
     /// Until then, faults are more frequent.
     burst_until: Instant,
     /// Until then, the client is not clogged again.
@@ -136,6 +139,8 @@ impl Network {
         let client = |clock: &Arc<ClientClock>| Client {
             clock: clock.clone(),
             partitioned_until: now,
+            slow_until: now,
+            reply_delay: Duration::ZERO,
             burst_until: now,
             clogged_until: now,
             recovering_until: now,
@@ -233,6 +238,9 @@ impl Network {
             self.perhaps_inject_fault(route, direction);
         }
         let client = &self.clients[route.client as usize];
+        if direction == Direction::ToClient && now < client.slow_until {
+            arrives += client.reply_delay;
+        }
         arrives = arrives.max(client.partitioned_until).max(client.clock.paused_until().unwrap_or(now));
         let link = self.connections[route.connection].link(direction);
         if link.clogged.contains(&now) {

@@ -11,6 +11,7 @@ mod recipes;
 #[path = "../../../tenure-testkit/tests/support/releases.rs"]
 mod releases;
 mod restore;
+mod slow_replies;
 #[path = "../support/mod.rs"]
 mod support;
 mod suspend;

@@ -99,6 +99,8 @@ pub mod renewals;
 pub mod security;
 pub mod sets;
 #[doc(hidden)]
+pub mod slow_replies;
+#[doc(hidden)]
 pub mod slow_stores;
 #[doc(hidden)]
 pub mod startup;
@@ -122,6 +124,7 @@ const GROUPS: &[&[Case]] = &[
     cancel::CASES,
     faults::CASES,
     slow_stores::CASES,
+    slow_replies::CASES,
     bursts::CASES,
     crowds::CASES,
     outages::CASES,

@@ -97,13 +97,18 @@ async fn r25_a_loss_names_the_last_renewal_error(h) needs [Faults] is [LongTimeo
 
 /// Returns a client, or omits the case if the engine is another crate's.
 async fn client(h: &dyn Harness) -> Option<Tenure> {
+    if is_built_in(h) { Some(h.tenure().await) } else { None }
+}
+
+/// Omits the case unless the engine is a built-in one.
+pub(super) fn is_built_in(h: &dyn Harness) -> bool {
     let engines =
         ["redis", "cluster", "redlock", "postgres", "postgres-session", "mysql", "etcd", "zookeeper"];
-    if h.is_cas() || engines.contains(&h.promises().engine) {
-        return Some(h.tenure().await);
+    let is_built_in = h.is_cas() || engines.contains(&h.promises().engine);
+    if !is_built_in {
+        omit("only the built-in engines wait for a renewal beyond the request timeout");
     }
-    omit("only the built-in engines wait for a renewal beyond the request timeout");
-    None
+    is_built_in
 }
 
 /// Acquires leases at even intervals, so that their renewals are due at different times.

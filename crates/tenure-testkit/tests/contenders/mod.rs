@@ -68,7 +68,7 @@ const FULL_SUITE: Contender = Contender {
 const OTHER_TRANSPORT: Contender = Contender { guises: &[], skips: &OF_THE_STORE, ..FULL_SUITE };
 
 /// The defaults for a store to which the command connects with other settings than the library. Only the groups
-/// `queues` and `crowds` run.
+/// `queues`, `crowds` and `slow_replies` run.
 const COMMAND_SETTINGS: Contender = Contender {
     lacks: &[],
     guises: &[],

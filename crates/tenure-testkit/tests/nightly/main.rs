@@ -16,6 +16,7 @@ mod redlock;
 #[path = "../support/releases.rs"]
 mod releases;
 mod sentinel;
+mod slow_replies;
 mod sqlite;
 #[path = "../support/mod.rs"]
 mod support;

@@ -93,8 +93,10 @@ pub fn promises() -> Guarantees {
 /// ```
 pub async fn connect(config: kube::Config, options: Options) -> Result<Tenure> {
     let background = Background::threads()?;
-    let store = LeaseStore::connect(config, options.timeout);
-    let engine = CasEngine::connect(store, options, &background).await;
+    let attempt = || {
+        CasEngine::connect(LeaseStore::connect(config.clone(), options.timeout), options.clone(), &background)
+    };
+    let engine = tenure::engine::after_lookups(&background, attempt).await;
     let engine = engine.map_err(|error| error.operation("connect").engine(NAME))?;
     Ok(Tenure::with_background(Arc::new(engine), background))
 }

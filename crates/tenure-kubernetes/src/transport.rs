@@ -10,6 +10,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::{HeaderValue, Uri};
 use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::dns::Name;
 use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::legacy::connect::{Connect, HttpConnector};
 use hyper_util::rt::TokioExecutor;
@@ -26,7 +27,11 @@ use crate::tls::Tls;
 
 /// Creates an empty pool, whose tasks run on the current runtime.
 pub(crate) fn create_pool(config: &Config, tls: &Tls) -> Result<Arc<Pool>> {
-    let mut tcp = HttpConnector::new();
+    // These lookups outlive a request. The connector adds the port.
+    let resolver = tower::service_fn(|name: Name| async move {
+        tenure::engine::resolve(name.as_str(), 0).await.map(Vec::into_iter)
+    });
+    let mut tcp = HttpConnector::new_with_resolver(resolver);
     tcp.enforce_http(false);
     tcp.set_connect_timeout(config.connect_timeout);
     let direct = tls.wrap(tcp);

@@ -62,4 +62,8 @@ pub use crate::engine_common::sql::unique_keys::{KeyScope, MissingKeys};
 pub use crate::engine_common::tls::{refused as tls_refused, tls_settings};
 #[cfg(feature = "_servers")]
 #[doc(hidden)]
-pub use crate::{base::url::parse::Url, engine_common::dial::dial};
+pub use crate::{
+    base::lookup::{after_lookups, resolve},
+    base::url::parse::Url,
+    engine_common::dial::dial,
+};

@@ -115,7 +115,9 @@ async fn initialize(args: &Init, url: &EngineUrl) -> tenure::Result<Outcome> {
     }
     if url.secret().starts_with("redlock") {
         let background = Background::threads()?;
-        Redlock::options(url.secret())?.connect(&background).await?.declare_new().await?;
+        let options = Redlock::options(url.secret())?;
+        let connect = || options.clone().connect(&background);
+        tenure::engine::after_lookups(&background, connect).await?.declare_new().await?;
         return Ok(Outcome::Ready("locks"));
     }
     if tenure::init_script(url.secret())?.is_some() {

@@ -265,6 +265,13 @@ impl Background {
         &self.0.renewals
     }
 
+    /// Returns whether `thread` may run this client's tasks. The threads of the caller's runtime are unknown.
+    pub(crate) fn may_run_on(&self, thread: std::thread::ThreadId) -> bool {
+        // A task must not wait for this lock, because `drain_blocking` holds it while it waits for the tasks.
+        let Some(own) = self.0.threads.try_lock() else { return false };
+        own.len() < OWN_THREADS || own.iter().any(|own| own.id == thread)
+    }
+
     /// Returns the watch of the request runtime, if that runtime can shut down while the client is in use.
     pub(crate) fn callers_runtime(&self) -> Option<&Arc<ShutdownWatch>> {
         self.0.callers_runtime.as_ref()

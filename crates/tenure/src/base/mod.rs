@@ -8,6 +8,7 @@ pub mod duration;
 pub(crate) mod error;
 pub(crate) mod guarantees;
 pub(crate) mod key;
+pub(crate) mod lookup;
 pub(crate) mod observe;
 pub(crate) mod platform;
 pub(crate) mod process;

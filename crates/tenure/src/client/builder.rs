@@ -12,6 +12,7 @@ use super::lazy::Lazy;
 use super::retry_once::retry_once;
 use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::lookup::after_lookups;
 use crate::base::time::{DEFAULT_TIMEOUT, check_ttl};
 use crate::base::url::environment::url_from_env;
 use crate::base::url::password::check_login;
@@ -317,14 +318,18 @@ impl Builder {
         let url_ttl = duration_in(&url, "ttl")?;
         let background = (self.background)()?;
         prepare_runtime(&url, &background)?;
-        let engine =
-            match self.retrying(&url, &background, || registry::open(&url, &settings, &background)).await {
-                Err(error) if self.is_lazy && (error.is_unavailable() || error.is_schema_missing()) => {
-                    tracing::warn!(%error, "the client has started without its store, and keeps connecting");
-                    Lazy::open(&url, settings.clone(), &background, error)?
-                }
-                opened => opened?,
-            };
+        let open = || registry::open(&url, &settings, &background);
+        let attempt = || async {
+            // A lazy client must start without delay, and its later attempts use the lookups.
+            if self.is_lazy { open().await } else { after_lookups(&background, open).await }
+        };
+        let engine = match self.retrying(&url, &background, attempt).await {
+            Err(error) if self.is_lazy && (error.is_unavailable() || error.is_schema_missing()) => {
+                tracing::warn!(%error, "the client has started without its store, and keeps connecting");
+                Lazy::open(&url, settings.clone(), &background, error)?
+            }
+            opened => opened?,
+        };
         let guarantees = engine.promises();
         let advice = if settings.default_ttl.is_some() {
             "change Builder::default_ttl"
@@ -339,7 +344,8 @@ impl Builder {
     async fn create_schema(&self) -> Result<Ready> {
         let (url, settings) = self.resolve()?;
         let background = Background::threads()?;
-        self.retrying(&url, &background, || init_with(&url, &settings)).await
+        let init = || init_with(&url, &settings, &background);
+        self.retrying(&url, &background, || after_lookups(&background, init)).await
     }
 
     /// Repeats `attempt` according to the retry policy while the store is unavailable.

@@ -41,7 +41,7 @@ use crate::base::error::Result;
 /// - `Denied` if the store rejects the login, or a required permission is missing.
 /// - `Unsupported` if the store's version is too old.
 /// - `Unavailable` if the store cannot be reached, or is so slow that connecting takes ten request timeouts. An attempt
-///   that fails within the request timeout is repeated once.
+///   that fails within the request timeout is repeated once. A slow lookup of a host name gets up to 15 s.
 ///
 /// # Cancel safety
 /// Connecting acquires nothing. Dropping the future closes any connections that it opened.

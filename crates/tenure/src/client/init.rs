@@ -1,5 +1,6 @@
 //! Creating the SQL schema for locks. This is done once, by a user that may create tables.
 
+use crate::base::background::Background;
 use crate::base::error::Result;
 use crate::base::url::password::check_login;
 use crate::base::url::schemes::scheme;
@@ -42,12 +43,14 @@ pub async fn init(url: impl AsRef<str>) -> Result<Ready> {
 }
 
 #[cfg_attr(not(any(feature = "mysql", feature = "postgres")), allow(unused_variables))]
-pub(super) async fn init_with(url: &str, settings: &Settings) -> Result<Ready> {
+pub(super) async fn init_with(url: &str, settings: &Settings, background: &Background) -> Result<Ready> {
     let created = match scheme(url) {
         #[cfg(feature = "postgres")]
-        "postgres" => crate::engine::postgres::init_with(url, settings).await.map(|()| Ready::Schema),
+        "postgres" => {
+            crate::engine::postgres::init_with(url, settings, background).await.map(|()| Ready::Schema)
+        }
         #[cfg(feature = "mysql")]
-        "mysql" => crate::engine::mysql::init_with(url, settings).await.map(|()| Ready::Schema),
+        "mysql" => crate::engine::mysql::init_with(url, settings, background).await.map(|()| Ready::Schema),
         _ => find(url).map(|_| Ready::NothingNeeded),
     };
     created.map_err(|error| crate::base::url::redact::Redactor::new(url).error(error).operation("init"))

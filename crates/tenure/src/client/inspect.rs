@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
+use crate::base::lookup;
 use crate::client::Tenure;
 use crate::contract::{Holder, LockEntry, Released, View};
 
@@ -191,7 +192,7 @@ impl Tenure {
     }
 
     pub(crate) fn with_context(&self, operation: &'static str, error: Error) -> Error {
-        error.called(operation).engine(self.guarantees().engine)
+        lookup::explained(error, &self.core().background).called(operation).engine(self.guarantees().engine)
     }
 }
 

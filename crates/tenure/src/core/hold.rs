@@ -31,6 +31,7 @@ use tokio::sync::Notify;
 use crate::base::background::Background;
 use crate::base::error::Error;
 use crate::base::key::Owner;
+use crate::base::lookup;
 use crate::base::observe::ClassMeters;
 use crate::base::time::{Moment, drift};
 use crate::base::unpoisoned::Mutex;
@@ -244,6 +245,7 @@ impl Hold {
     /// Describes why the renewals since the last confirmation have failed, with the remedy if there is one.
     pub(crate) fn renewal_error(&self) -> Option<String> {
         let error = self.lock_renewal_error().clone()?;
+        let error = lookup::explained(error, &self.background);
         Some(match error.get_advice() {
             Some(advice) => format!("{}; {advice}", error.what()),
             None => error.what().to_owned(),

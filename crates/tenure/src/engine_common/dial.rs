@@ -8,6 +8,8 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use rustix::net::sockopt;
 use tokio::net::TcpStream;
 
+use crate::base::lookup::resolve;
+
 /// How long an attempt may be unanswered before the next address is tried concurrently (RFC 8305).
 const HEAD_START: Duration = Duration::from_millis(250);
 
@@ -31,7 +33,7 @@ pub(crate) async fn any_address<T, E: From<io::Error>, A: Future<Output = Result
     arrange: impl FnOnce(&mut [SocketAddr]),
     attempt: impl FnMut(SocketAddr) -> A,
 ) -> Result<T, E> {
-    let mut addresses: Vec<_> = tokio::net::lookup_host((host, port)).await?.collect();
+    let mut addresses = resolve(host, port).await?;
     arrange(&mut addresses);
     let connected = race(addresses.into_iter().map(attempt).collect(), head_start).await;
     connected.unwrap_or_else(|| Err(io::Error::other("the host name resolves to no address").into()))

@@ -545,7 +545,7 @@ impl Lease {
                 error = error.suffixed(&format!(" (last renewal error: {cause})"));
             }
         }
-        error.called(operation).key(self.key()).engine(self.tenure.core().guarantees.engine)
+        self.tenure.with_context(operation, error).key(self.key())
     }
 }
 

@@ -438,7 +438,7 @@ impl Lock {
 
     /// Adds the operation, the engine and the key to an error.
     pub(crate) fn with_context(&self, operation: &'static str, error: Error) -> Error {
-        let error = error.called(operation).engine(self.tenure.core().guarantees.engine);
+        let error = self.tenure.with_context(operation, error);
         match &self.key {
             Ok(key) => error.key(key),
             Err(_) => error,

@@ -76,7 +76,7 @@ impl Database {
     }
 
     pub(crate) async fn open(&self) -> Result<DatabaseConnection> {
-        let opening = async {
+        let open = || async {
             Ok::<_, Error>(match self {
                 Database::Postgres { servers, schema } => {
                     let schema = schema.clone().unwrap_or_else(|| "tenure".to_owned());
@@ -92,7 +92,7 @@ impl Database {
                 ),
             })
         };
-        with_timeout(opening).await
+        tenure::engine::after_lookups(&tenure::Background::on_this_runtime(0), || with_timeout(open())).await
     }
 }
 

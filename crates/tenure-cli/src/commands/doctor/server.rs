@@ -1,12 +1,14 @@
 //! The servers of a URL, and blocking connections to them.
 
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::fmt;
 use std::io::{Read, Write};
-use std::net::{TcpStream, ToSocketAddrs};
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::os::unix::net::UnixStream;
 
 use tenure::engine::Url;
 use tenure::engine::tls_settings;
+use tenure::unpoisoned::Mutex;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{ClientConnection, StreamOwned};
 
@@ -54,12 +56,22 @@ impl fmt::Display for Server<'_> {
     }
 }
 
+/// Looks up each name once, because the checks open many connections, and a name server may be slow.
+fn addresses_of(host: &str) -> Result<Vec<SocketAddr>> {
+    static KNOWN: Mutex<BTreeMap<String, Vec<SocketAddr>>> = Mutex::new(BTreeMap::new());
+    Ok(match KNOWN.lock().entry(host.to_owned()) {
+        Entry::Occupied(known) => known.get().clone(),
+        Entry::Vacant(unknown) => unknown.insert((host, 0).to_socket_addrs()?.collect()).clone(),
+    })
+}
+
 /// Connects to the first address of a host that responds.
 fn dial(host: &str, port: u16) -> Result<TcpStream> {
-    let addresses: Vec<_> = (host, port).to_socket_addrs()?.collect();
+    let addresses = addresses_of(host)?;
     let timeout_per_address = REQUEST_TIMEOUT / u32::try_from(addresses.len().max(1))?;
     let mut failure = "the host name resolves to no address".into();
-    for address in addresses {
+    for mut address in addresses {
+        address.set_port(port);
         match TcpStream::connect_timeout(&address, timeout_per_address) {
             Ok(stream) => return Ok(stream),
             Err(error) => failure = error.into(),

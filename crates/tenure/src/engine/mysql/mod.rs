@@ -72,19 +72,18 @@ pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>>
 /// As for [`Options::connect`], and `Denied` if the user may not create tables and routines.
 #[doc(hidden)]
 pub async fn init(url: &str) -> Result<()> {
-    init_with(url, &Settings::default()).await
+    init_with(url, &Settings::default(), &Background::threads()?).await
 }
 
 /// Like [`init`], with the choices of a builder.
-pub(crate) async fn init_with(url: &str, settings: &Settings) -> Result<()> {
+pub(crate) async fn init_with(url: &str, settings: &Settings, background: &Background) -> Result<()> {
     let options = Options::with_settings(url, settings).map_err(with_context("init"))?;
-    let background = Background::threads()?;
     let run = maintenance::init(options.clone());
     match pool::run_on(background.requests(), run).await.map_err(with_context("init")) {
         // A user who may neither create nor inspect the tables still succeeds if the existing ones are usable.
         Err(error)
             if matches!(error.kind(), ErrorKind::Denied | ErrorKind::Unsupported)
-                && options.connect(&background).await.is_ok() =>
+                && options.connect(background).await.is_ok() =>
         {
             Ok(())
         }

@@ -71,17 +71,16 @@ pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>>
 /// As for [`Options::connect`], and `Denied` if the user may not create a schema.
 #[doc(hidden)]
 pub async fn init(url: &str) -> Result<()> {
-    init_with(url, &Settings::default()).await
+    init_with(url, &Settings::default(), &Background::threads()?).await
 }
 
 /// Like [`init`], with the choices of a builder.
-pub(crate) async fn init_with(url: &str, settings: &Settings) -> Result<()> {
+pub(crate) async fn init_with(url: &str, settings: &Settings, background: &Background) -> Result<()> {
     let options = Options::with_settings(url, settings).map_err(with_context("init"))?;
-    let background = Background::threads()?;
     let run = revision::init(options.clone());
     match pool::run_on(background.requests(), run).await.map_err(with_context("init")) {
         // A user who may not create the schema still succeeds if the existing schema is usable.
-        Err(error) if error.kind() == ErrorKind::Denied && options.connect(&background).await.is_ok() => {
+        Err(error) if error.kind() == ErrorKind::Denied && options.connect(background).await.is_ok() => {
             Ok(())
         }
         done => done,

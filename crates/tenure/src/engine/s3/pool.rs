@@ -12,8 +12,10 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use tower_service::Service;
 
+use crate::base::lookup;
 use crate::base::unpoisoned::Mutex;
 use crate::engine_common::tls::TlsConfig;
 
@@ -68,6 +70,7 @@ impl Pool {
         let client = reqwest::Client::builder()
             .tls_backend_preconfigured(config)
             .connector_layer(tower_layer::layer_fn(move |inner| Checked { inner, check: check.clone() }))
+            .dns_resolver(Resolver)
             .http1_only()
             .redirect(reqwest::redirect::Policy::none())
             .retry(reqwest::retry::never())
@@ -107,6 +110,15 @@ impl Drop for Connection<'_> {
         if !self.was_answered {
             self.pool.idle().clear();
         }
+    }
+}
+
+/// Uses the lookups that outlive a request.
+struct Resolver;
+
+impl Resolve for Resolver {
+    fn resolve(&self, name: Name) -> Resolving {
+        Box::pin(async move { Ok(Box::new(lookup::resolve(name.as_str(), 0).await?.into_iter()) as Addrs) })
     }
 }
 

@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use crate::base::lookup::resolve;
 
 /// How long an attempt may be unanswered before the next address is tried concurrently (RFC 8305).
-const HEAD_START: Duration = Duration::from_millis(250);
+pub(crate) const HEAD_START: Duration = Duration::from_millis(250);
 
 /// The idle time before the first keepalive probe. Some networks silently drop a connection after four idle minutes.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
@@ -21,8 +21,12 @@ const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 /// # Errors
 /// The error of the name lookup, or of the last attempt to fail.
 pub async fn dial(host: &str, port: u16) -> io::Result<TcpStream> {
-    let attempt = |address| connect(address, KEEPALIVE_IDLE, KEEPALIVE_IDLE / 4);
-    any_address(host, port, HEAD_START, |_| {}, attempt).await
+    any_address(host, port, HEAD_START, |_| {}, dial_address).await
+}
+
+/// Connects to one address, with the usual keepalive times.
+pub(crate) async fn dial_address(address: SocketAddr) -> io::Result<TcpStream> {
+    connect(address, KEEPALIVE_IDLE, KEEPALIVE_IDLE / 4).await
 }
 
 /// Resolves a host name, and races attempts to connect to its addresses. `arrange` may reorder the addresses first.

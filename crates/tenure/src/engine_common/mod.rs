@@ -23,6 +23,8 @@ pub(crate) mod login;
 #[cfg(any(feature = "etcd", feature = "mysql", feature = "postgres", feature = "redis-plain"))]
 pub(crate) mod mailboxes;
 #[cfg(any(feature = "etcd", feature = "zookeeper"))]
+pub(crate) mod members;
+#[cfg(any(feature = "etcd", feature = "zookeeper"))]
 pub(crate) mod ordered;
 #[cfg(any(
     feature = "etcd",

@@ -13,9 +13,11 @@ use super::channel::Channel;
 use crate::base::background::Background;
 use crate::base::callback::catch_tls_panic;
 use crate::base::error::{Error, ErrorKind};
+use crate::base::unpoisoned::Mutex;
 use crate::engine::etcd::options::{Member, Options};
-use crate::engine_common::dial::{dial, race, speaks_tls};
+use crate::engine_common::dial::{HEAD_START, dial, dial_address, race, speaks_tls};
 use crate::engine_common::login::Steps;
+use crate::engine_common::members::Turn;
 use crate::engine_common::tls;
 
 /// The members' head starts add up to the timeout, but each is at least this long.
@@ -26,30 +28,24 @@ const MIN_HEAD_START: Duration = Duration::from_millis(100);
 pub(super) struct Connector {
     pub(super) options: Options,
     background: Background,
-    /// The member that the next attempt tries first. It follows the one that was connected to last.
-    next_member: Arc<AtomicUsize>,
+    /// The [`Turn`] with which the next attempt begins. It follows the one that was connected to last.
+    next_turn: Arc<AtomicUsize>,
 }
 
 impl Connector {
     pub(super) fn new(options: &Options, background: &Background) -> Connector {
-        Connector { options: options.clone(), background: background.clone(), next_member: Arc::default() }
+        Connector { options: options.clone(), background: background.clone(), next_turn: Arc::default() }
     }
 
     /// Tries each member once. A slow member's attempt continues alongside that of the next.
     pub(super) async fn connect(&self) -> Result<Channel, Failure> {
         let Options { members, timeout, .. } = &self.options;
         let steps = &Steps::new();
-        let first = self.next_member.fetch_add(1, Ordering::Relaxed);
-        let attempt = |index: usize| async move {
-            let member = &members[index % members.len()];
-            let connected = match dial(&member.host, member.port).await {
-                // The kernel of a frozen member accepts connections too, so only its replies count as progress.
-                Ok(socket) => steps.observe(self.handshake(member, socket)).await,
-                Err(error) => Err(Failure::unsent(error.to_string())),
-            };
-            let channel = connected.map_err(|failure| failure.with_context(member))?;
-            self.next_member.store(index + 1, Ordering::Relaxed);
-            Ok(channel)
+        let first = self.next_turn.fetch_add(1, Ordering::Relaxed);
+        let attempt = |number| async move {
+            let turn = Turn::new(number, members.len());
+            let member = &members[turn.host()];
+            self.connect_to(member, turn, steps).await.map_err(|failure| failure.with_context(member))
         };
         let attempts = (first..first + members.len()).map(attempt).collect();
         let attempts = async { Ok(race(attempts, self.head_start()).await) };
@@ -63,6 +59,25 @@ impl Connector {
         let connected = steps.limit(*timeout, attempts, no_reply).await;
         let connected = connected.map_err(|error| Failure::unsent(error.what()))?;
         connected.unwrap_or_else(|| Err(Failure::unsent("the URL must list at least one member")))
+    }
+
+    /// Connects to whichever address of a host answers first.
+    async fn connect_to(&self, member: &Member, turn: Turn, steps: &Steps) -> Result<Channel, Failure> {
+        let unreachable = |error: std::io::Error| Failure::unsent(error.to_string());
+        // A failed handshake says more than an address at which nothing listens.
+        let failed_handshake = &Mutex::new(None);
+        let attempt = |(turn, address): (Turn, _)| async move {
+            let socket = dial_address(address).await.map_err(unreachable)?;
+            // The kernel of a frozen member accepts connections too, so only its replies count as progress.
+            let channel = steps.observe(self.handshake(member, socket)).await;
+            let channel = channel.inspect_err(|failure| *failed_handshake.lock() = Some(failure.clone()))?;
+            self.next_turn.store(turn.number() + 1, Ordering::Relaxed);
+            Ok(channel)
+        };
+        let addresses = turn.addresses(&member.host, member.port).await.map_err(unreachable)?;
+        let connected = race(addresses.into_iter().map(attempt).collect(), HEAD_START).await;
+        let connected = connected.unwrap_or_else(|| Err(Failure::unsent("the host name has no address")));
+        connected.map_err(|failure| failed_handshake.lock().take().unwrap_or(failure))
     }
 
     fn head_start(&self) -> Duration {

@@ -163,7 +163,8 @@ impl Failure {
         let may_have_taken_effect = match cause {
             // A store that becomes full during a transaction may have executed it.
             Cause::StoreFull => true,
-            Cause::NotProposed => false,
+            // etcd 3.4 gives the rejection of a learner the code `UNAVAILABLE`.
+            Cause::NotProposed | Cause::Learner => false,
             _ => !DEFINITE_CODES.contains(&code),
         };
         Failure { cause, code, message, may_have_taken_effect }
@@ -181,6 +182,10 @@ impl Failure {
 
     pub(crate) fn is_tls(&self) -> bool {
         matches!(self.cause, Cause::Tls(_))
+    }
+
+    pub(crate) fn is_from_learner(&self) -> bool {
+        matches!(self.cause, Cause::Learner)
     }
 
     /// Whether a new login may help.
@@ -290,6 +295,7 @@ mod tests {
             (2, "raft proposal dropped", ErrorKind::Unavailable, false),
             (2, "raft: stopped", ErrorKind::Unavailable, true),
             (9, "etcdserver: rpc not supported for learner", ErrorKind::Unavailable, false),
+            (14, "etcdserver: rpc not supported for learner", ErrorKind::Unavailable, false),
             (8, "etcdserver: too many requests", ErrorKind::Unavailable, false),
             (5, "etcdserver: requested lease not found", ErrorKind::Unavailable, false),
             (11, "etcdserver: mvcc: required revision has been compacted", ErrorKind::Unavailable, false),

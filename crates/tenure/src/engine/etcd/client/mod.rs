@@ -58,6 +58,8 @@ use crate::engine_common::renewal_connections::{Reconnecting, RenewalConnections
 const LOG_TARGET: &str = module_path!();
 /// How long the main connection for renewals waits for the reply to a login.
 const MAIN_LOGIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// How many learners a request passes over. A cluster has one by default, which may have several addresses.
+const MAX_LEARNERS: usize = 4;
 
 /// A connection to a cluster, which fails over between the members.
 pub(super) struct Connection {
@@ -174,7 +176,8 @@ impl Connection {
         Err(if progress.may_be_sent.into_inner() { Failure::unanswered(what) } else { Failure::unsent(what) })
     }
 
-    /// Retries once if the first attempt certainly had no effect, and a new channel or a new login may help.
+    /// Retries once if the first attempt certainly had no effect, and a new channel or a new login may help. An attempt
+    /// at a learner does not count.
     async fn send_with_retry(
         self: &Arc<Self>,
         (mut channel, mut generation): NumberedChannel,
@@ -183,9 +186,17 @@ impl Connection {
         progress: &mut Progress,
     ) -> Result<Bytes, Failure> {
         let mut is_retry = false;
+        let mut learners = 0;
         loop {
             progress.generation = generation;
-            let token = self.token(&channel, generation, self.request_timeout).await?;
+            let token = match self.token(&channel, generation, self.request_timeout).await {
+                Err(failure) if failure.is_from_learner() && learners < MAX_LEARNERS => {
+                    learners += 1;
+                    (channel, generation) = self.channel().await?;
+                    continue;
+                }
+                token => token?,
+            };
             progress.token = Some(token.clone());
             let failure = match channel.send(method, message.clone(), &token, &progress.may_be_sent).await {
                 Ok(reply) => {
@@ -195,10 +206,13 @@ impl Connection {
                 Err(failure) => failure,
             };
             let retry_may_help = self.discard_cause_of(&failure, generation, &token);
-            if failure.may_have_taken_effect || !retry_may_help || is_retry {
+            if failure.is_from_learner() && learners < MAX_LEARNERS {
+                learners += 1;
+            } else if failure.may_have_taken_effect || !retry_may_help || is_retry {
                 return Err(failure);
+            } else {
+                is_retry = true;
             }
-            is_retry = true;
             progress.may_be_sent.store(false, Ordering::Release);
             (channel, generation) = self.channel().await?;
         }
@@ -259,10 +273,16 @@ impl Connection {
         let this = self.clone();
         // The timeouts run inside the task, because the caller's runtime may have no timer.
         let connecting = self.runtime.spawn(async move {
-            let (channel, generation) = this.channel().await?;
             let limit = this.connector.options.timeout;
-            let token = timeout(limit, this.token(&channel, generation, limit)).await;
-            token.map_err(|_| Failure::unsent(format!("connecting timed out after {limit:?}")))?.map(drop)
+            let mut learners = 0;
+            loop {
+                let (channel, generation) = this.channel().await?;
+                match timeout(limit, this.token(&channel, generation, limit)).await {
+                    Ok(Err(failure)) if failure.is_from_learner() && learners < MAX_LEARNERS => learners += 1,
+                    Ok(token) => return token.map(drop),
+                    Err(_) => return Err(Failure::unsent(format!("connecting timed out after {limit:?}"))),
+                }
+            }
         });
         connecting.await.unwrap_or_else(|_| Err(Failure::unsent("the client was closed")))
     }

@@ -25,6 +25,7 @@ use super::Options;
 use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::time::Moment;
+use crate::engine_common::members::Turn;
 
 /// The resolution of the `Date` header.
 pub(super) const RESOLUTION: Duration = Duration::from_secs(1);
@@ -65,8 +66,8 @@ struct State {
     estimate: Option<Estimate>,
     /// When the members were last asked, and the error if none of them reported the time.
     last_check: Option<(Moment, Result<()>)>,
-    /// The index of the member that is asked first. Clients with the same URL normally read the same clock.
-    member: usize,
+    /// The [`Turn`] of the member that is asked first. Clients with the same URL normally read the same clock.
+    turn: usize,
 }
 
 impl Clock {
@@ -109,16 +110,17 @@ impl Clock {
         for remaining in (0..members.len()).rev() {
             // If no other member has answered in its share of the timeout, the whole cluster may be slow.
             let timeout = if remaining == 0 { share.max(self.options.timeout) } else { share };
-            let client = VersionClient::new(&self.options, &members[state.member], timeout, &self.background);
-            match ask(client, state.estimate, accuracy).await {
-                Ok(estimate) => {
+            match self.ask_host(Turn::new(state.turn, members.len()), timeout, state.estimate, accuracy).await
+            {
+                Ok((turn, estimate)) => {
+                    state.turn = turn.number();
                     state.estimate = Some(estimate);
                     state.last_check = Some((self.background.now(), Ok(())));
                     return Ok(());
                 }
                 Err(error) => errors.push(error),
             }
-            state.member = (state.member + 1) % members.len();
+            state.turn += 1;
         }
         // A member that could not be reached may have a clock, so the rejection is final only if no member has one.
         errors.sort_by_key(|error| error.kind() != ErrorKind::Unsupported);
@@ -126,9 +128,36 @@ impl Clock {
         state.last_check = Some((self.background.now(), checked.clone()));
         checked
     }
+
+    /// Asks the addresses of one host in turn. If none reports the time, this returns the first error.
+    async fn ask_host(
+        &self,
+        mut turn: Turn,
+        timeout: Duration,
+        known: Option<Estimate>,
+        accuracy: Accuracy,
+    ) -> Result<(Turn, Estimate)> {
+        let mut first_error = None;
+        loop {
+            let mut client = VersionClient::new(&self.options, turn, timeout, &self.background);
+            let error = match ask(&mut client, known, accuracy).await {
+                Ok(estimate) => return Ok((client.turn, estimate)),
+                Err(error) => first_error.take().unwrap_or(error),
+            };
+            turn = client.turn;
+            if !turn.try_next_address() {
+                return Err(error);
+            }
+            first_error = Some(error);
+        }
+    }
 }
 
-async fn ask(mut client: VersionClient<'_>, known: Option<Estimate>, accuracy: Accuracy) -> Result<Estimate> {
+async fn ask(
+    client: &mut VersionClient<'_>,
+    known: Option<Estimate>,
+    accuracy: Accuracy,
+) -> Result<Estimate> {
     let first = client.sample().await?;
     let estimate = known.map_or_else(|| Estimate::from_sample(first), |known| known.corrected_by(first));
     if accuracy == Accuracy::Approximate || estimate.reading(first.received).is_precise {

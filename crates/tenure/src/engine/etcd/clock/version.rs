@@ -17,8 +17,8 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine::etcd::Options;
 use crate::engine::etcd::client::Connection;
 use crate::engine::etcd::options::Member;
-use crate::engine_common::dial::dial;
 use crate::engine_common::login::while_answered;
+use crate::engine_common::members::Turn;
 
 /// The maximum size of a reply. etcd's own has about 300 bytes.
 const MAX_REPLY_BYTES: usize = 16 << 10;
@@ -54,6 +54,7 @@ struct Head {
 pub(super) struct VersionClient<'a> {
     options: &'a Options,
     pub(super) member: &'a Member,
+    pub(super) turn: Turn,
     timeout: Duration,
     background: &'a Background,
     socket: Option<Box<dyn Socket>>,
@@ -62,11 +63,18 @@ pub(super) struct VersionClient<'a> {
 impl<'a> VersionClient<'a> {
     pub(super) fn new(
         options: &'a Options,
-        member: &'a Member,
+        turn: Turn,
         timeout: Duration,
         background: &'a Background,
     ) -> Self {
-        VersionClient { options, member, timeout, background, socket: None }
+        VersionClient {
+            options,
+            member: &options.members[turn.host()],
+            turn,
+            timeout,
+            background,
+            socket: None,
+        }
     }
 
     /// Returns `Unsupported` if the member has no clock to offer, and `Unavailable` if that is unknown.
@@ -126,9 +134,9 @@ impl<'a> VersionClient<'a> {
         Ok(Sample { date: head.date, sent, received })
     }
 
-    async fn connect(&self) -> Result<Box<dyn Socket>, Problem> {
+    async fn connect(&mut self) -> Result<Box<dyn Socket>, Problem> {
         let unreachable = |error: io::Error| Problem::Unreachable(error.to_string());
-        let socket = dial(&self.member.host, self.member.port).await.map_err(unreachable)?;
+        let socket = self.turn.dial(&self.member.host, self.member.port).await.map_err(unreachable)?;
         let Some(config) = &self.options.tls else { return Ok(Box::new(socket)) };
         let mut config = Arc::unwrap_or_clone(config.current(self.timeout).await);
         // Without ALPN, a server that speaks HTTP/1 assumes it.

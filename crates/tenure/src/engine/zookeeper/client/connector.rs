@@ -15,8 +15,9 @@ use crate::base::callback::catch_tls_panic;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine::zookeeper::Options;
 use crate::engine_common::credentials::Credentials;
-use crate::engine_common::dial::{dial, speaks_tls};
+use crate::engine_common::dial::speaks_tls;
 use crate::engine_common::login::while_answered;
+use crate::engine_common::members::Turn;
 use crate::engine_common::tls;
 
 /// A short session does not reduce the reply timeout below this value.
@@ -27,14 +28,14 @@ const MIN_REPLY_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) struct Connector {
     pub(crate) options: Options,
     pub(crate) background: Background,
-    /// The index of the host that has accepted a connection most recently. New sessions try it first.
-    preferred_host: AtomicUsize,
+    /// The [`Turn`] of the server that has accepted a connection most recently. New sessions try it first.
+    preferred_turn: AtomicUsize,
 }
 
 /// A connection to a server.
 pub(crate) struct Connection {
-    /// The index of the server among the hosts of the URL.
-    pub(crate) host: usize,
+    /// The number of the server's [`Turn`].
+    pub(crate) turn: usize,
     pub(crate) reader: Box<dyn AsyncRead + Send + Sync + Unpin>,
     pub(crate) writer: Box<dyn AsyncWrite + Send + Sync + Unpin>,
 }
@@ -50,7 +51,7 @@ impl Connector {
     pub(crate) fn new(options: Options, background: Background) -> Connector {
         // Starting at a random host spreads the clients over the ensemble.
         let random = usize::try_from(background.owner().id() & 0xffff).unwrap_or_default();
-        Connector { options, background, preferred_host: AtomicUsize::new(random) }
+        Connector { options, background, preferred_turn: AtomicUsize::new(random) }
     }
 
     /// Opens a session, or resumes one that owns no nodes yet.
@@ -66,17 +67,33 @@ impl Connector {
             .advice(TRY_AGAIN))
     }
 
-    /// Tries each host once. The session owns no nodes yet, so each attempt can use the full request timeout.
+    /// Tries each server once. The session owns no nodes yet, so each attempt can use the full request timeout.
     async fn connect_to_any(&self, params: &SessionParams) -> Result<Handshake> {
-        let first = self.preferred_host.load(Ordering::Relaxed);
+        let first = self.preferred_turn.load(Ordering::Relaxed);
         let last = first + self.options.hosts.len() - 1;
-        for host in first..last {
-            match self.connect_to(host, params, self.options.timeout).await {
-                Err(error) if error.kind() == ErrorKind::Unavailable => {}
+        for turn in first..last {
+            match self.connect_to_host(turn, params).await {
+                Err(error) if error.is_unavailable() => {}
                 outcome => return outcome,
             }
         }
-        self.connect_to(last, params, self.options.timeout).await
+        self.connect_to_host(last, params).await
+    }
+
+    /// Tries the addresses of one host in turn. If none is available, this returns the first error.
+    async fn connect_to_host(&self, turn: usize, params: &SessionParams) -> Result<Handshake> {
+        let mut turn = Turn::new(turn, self.options.hosts.len());
+        let mut first_error = None;
+        loop {
+            let error = match self.attempt(&mut turn, params, self.options.timeout).await {
+                Err(error) if error.is_unavailable() => first_error.take().unwrap_or(error),
+                outcome => return outcome,
+            };
+            if !turn.try_next_address() {
+                return Err(error);
+            }
+            first_error = Some(error);
+        }
     }
 
     /// How long a session waits for a reply before it looks for another server. This is shorter than the request
@@ -86,22 +103,26 @@ impl Connector {
         (params.timeout() / 3).clamp(MIN_REPLY_TIMEOUT.min(request_timeout), request_timeout)
     }
 
-    /// Connects to the host at `index`, which wraps around. The timeout applies to each step of the handshake too,
-    /// because a server that is starting may accept the connection and never answer.
+    /// Connects to the server whose [`Turn`] has this number.
     pub(crate) async fn connect_to(
         &self,
-        index: usize,
+        turn: usize,
         params: &SessionParams,
         timeout: Duration,
     ) -> Result<Handshake> {
-        let index = index % self.options.hosts.len();
-        let (host, port) = &self.options.hosts[index];
+        self.attempt(&mut Turn::new(turn, self.options.hosts.len()), params, timeout).await
+    }
+
+    /// The timeout applies to each step of the handshake too, because a server that is starting may accept the
+    /// connection and never answer.
+    async fn attempt(&self, turn: &mut Turn, params: &SessionParams, timeout: Duration) -> Result<Handshake> {
+        let (host, port) = &self.options.hosts[turn.host()];
         let login = self.options.credentials.get(timeout).await?;
-        let connecting = self.dial_and_handshake(index, params, login.as_ref(), timeout);
+        let connecting = self.dial_and_handshake(turn, params, login.as_ref(), timeout);
         let no_reply = || unavailable("the server did not answer in time".to_owned());
         let failure = match while_answered(timeout, connecting, no_reply).await {
             Ok(handshake) => {
-                self.preferred_host.store(index, Ordering::Relaxed);
+                self.preferred_turn.store(turn.number(), Ordering::Relaxed);
                 return Ok(handshake);
             }
             // No request has been sent yet, so a malformed reply only makes this host unusable.
@@ -113,16 +134,17 @@ impl Connector {
 
     async fn dial_and_handshake(
         &self,
-        index: usize,
+        turn: &mut Turn,
         params: &SessionParams,
         login: Option<&Credentials>,
         timeout: Duration,
     ) -> Result<Handshake> {
-        let (ref host, port) = self.options.hosts[index];
-        let socket = dial(host, port).await.map_err(connect_error)?;
+        let (ref host, port) = self.options.hosts[turn.host()];
+        let socket = turn.dial(host, port).await.map_err(connect_error)?;
+        let turn = turn.number();
         let Some(config) = &self.options.tls else {
             let (reader, writer) = socket.into_split();
-            let connection = Connection { host: index, reader: Box::new(reader), writer: Box::new(writer) };
+            let connection = Connection { turn, reader: Box::new(reader), writer: Box::new(writer) };
             return match self.handshake(connection, params, login).await {
                 Err(_) if params.id == 0 && speaks_tls(host, port).await => {
                     Err(tls::Refusal::PlainToTls.error())
@@ -142,7 +164,7 @@ impl Connector {
             Error::new(ErrorKind::Unavailable, format!("TLS failed: {error}"))
                 .advice("use the server's secureClientPort; if it has none, write zk://")
         })?);
-        let connection = Connection { host: index, reader: Box::new(reader), writer: Box::new(writer) };
+        let connection = Connection { turn, reader: Box::new(reader), writer: Box::new(writer) };
         self.handshake(connection, params, login).await
     }
 

@@ -18,23 +18,23 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The timeout of the probe's session. It matters only if the probe is dropped before it has closed that session.
 const SESSION_TIMEOUT_MS: i32 = 4000;
 
-/// Tries the hosts after `host` in turn, and returns the first that opens a session and commits a transaction, each
-/// within `timeout`.
+/// Tries the servers after `turn`, and returns the turn of the first that opens a session and commits a transaction,
+/// each within `timeout`.
 pub(super) async fn find_responsive_host(
     connector: Arc<Connector>,
-    mut host: usize,
+    mut turn: usize,
     timeout: Duration,
 ) -> usize {
     let params = SessionParams { timeout_ms: SESSION_TIMEOUT_MS, ..SessionParams::default() };
     loop {
-        host += 1;
+        turn += 1;
         if let Ok(Handshake::Established(mut connection, _)) =
-            connector.connect_to(host, &params, timeout).await
+            connector.connect_to(turn, &params, timeout).await
             && let Ok(Some(())) = tokio::time::timeout(timeout, commit(&connector, &mut connection)).await
         {
             // After a stall, the server answers its connections in any order.
             tokio::time::sleep(RETRY_DELAY).await;
-            return connection.host;
+            return connection.turn;
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }

@@ -321,6 +321,24 @@ async fn r3_an_acquire_whose_reply_is_lost_is_undone(h) needs [Faults, Words] {
     }
 }
 
+/// After a partition, TCP can deliver an acquire request long after its undo has been answered.
+async fn r3_an_acquire_that_arrives_after_its_undo_is_undone_again(h) needs [Faults] is [Nightly] {
+    let tenure = h.tenure().await;
+    let key = key("retransmitted");
+    let lock = tenure.mutex(&key).ttl(LONG_TTL);
+    let _ = lock.acquire().await.expect("acquired").release().await.expect("released");
+    let stall = proxy(h).stall(Direction::Request, |_| true);
+    let error = lock.try_acquire().await.expect_err("the request is held");
+    stall.stop_choosing();
+    assert!(error.is_unavailable(), "{error}");
+    tokio::time::sleep(Duration::from_secs(13)).await;
+    stall.deliver().await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let began = Instant::now();
+    eventually(HANG, "the late acquire request", Vec::<String>::new(), || h.truth(&key)).await;
+    check_bound(began.elapsed(), Duration::from_secs(30));
+}
+
 /// A release whose reply never comes is still carried out, and returns success or an unknown outcome.
 #[formerly(a_swallowed_reply_to_a_release)]
 async fn a_release_whose_reply_is_lost_takes_effect(h) needs [Faults, Words] {

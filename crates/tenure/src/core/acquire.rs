@@ -34,7 +34,7 @@ use super::hold::{Hold, Settings};
 use super::pause::watch_for_pause;
 use super::queue_entry::{Blocker, EntryEvent, QueueEntry};
 use super::renewer::{Renewal, Ticket};
-use super::undo::undo;
+use super::undo::{undo, undo_unanswered};
 use super::waiters::{Report, StoreWait, Waiters};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::Wakes;
@@ -238,7 +238,7 @@ impl<W: Waiters> Acquisition<'_, W> {
             }
             Err(error) => {
                 if error.may_have_taken_effect() {
-                    undo(self.core, acquire.lock_entry(), sent);
+                    undo_unanswered(self.core, acquire.lock_entry(), sent);
                 }
                 if was_paused && error.is_outage() { Ok(Step::FailedDuringPause(error)) } else { Err(error) }
             }

@@ -12,6 +12,10 @@ use crate::contract::LockEntry;
 
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(20);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long a request can arrive after it has failed. Linux retransmits for 102 s on a connection that has been closed,
+/// and the engines close a silent one within 15 s.
+const MAX_DELIVERY_DELAY: Duration = Duration::from_secs(120);
+const LATE_UNDO_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a renewed lock that ends with its process can remain, whatever `max_ttl` is.
 const PROCESS_LOCK_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
 
@@ -28,6 +32,27 @@ pub(crate) enum ReleaseTime {
 pub(crate) fn undo(core: &Arc<Core>, lock_entry: LockEntry, sent: Moment) {
     let lifetime = lock_entry.term;
     core.background.spawn(release_until_expiry(core, lock_entry, sent, lifetime, None));
+}
+
+/// Undoes an acquire request that got no reply, and removes its lock if it still arrives.
+///
+/// After a partition, TCP can deliver the request long after its undo has passed on a new connection. Resetting the
+/// old connection would not suffice: some drivers hide their sockets, and a proxy may hold the request.
+pub(crate) fn undo_unanswered(core: &Arc<Core>, lock_entry: LockEntry, sent: Moment) {
+    undo(core, lock_entry.clone(), sent);
+    let client = Arc::downgrade(core);
+    let background = core.background.clone();
+    let watch_until = background.now() + MAX_DELIVERY_DELAY;
+    // This task is not counted as pending, so closing the client does not wait for it.
+    core.background.requests().spawn(async move {
+        while background.now() < watch_until {
+            tokio::time::sleep(LATE_UNDO_INTERVAL).await;
+            let Some(core) = client.upgrade().filter(|core| !core.is_closed()) else { return };
+            let (engine, limit) = (core.engine.clone(), core.release_limit.clone());
+            drop(core);
+            let _ = limit.run(watch_until, || engine.release(&lock_entry)).await;
+        }
+    });
 }
 
 /// Removes a lock that could not be released.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use tenure::engine::{AcquireRequest, Engine as _, Mode};
-use tenure::{ErrorKind, LossCause, Outage, Policy, Released};
+use tenure::{ErrorKind, Key, LossCause, Outage, Policy, Released};
 use tokio::time::{advance, sleep};
 
 use crate::scripted::{Call, Fault, Scripted};
@@ -163,6 +163,28 @@ async fn a_proclamation_that_arrives_after_the_resignation_leaves_no_lock() {
     memory.claim(&late).await.unwrap();
     sleep(4 * SECOND).await;
     assert_eq!(holders(&memory, "k").await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_acquire_that_arrives_long_after_its_undo_leaves_no_lock() {
+    for delay in [5, 50, 110] {
+        let (other, memory) = client();
+        let (tenure, engine) = Scripted::client(&memory);
+        engine.next(Call::Acquire, Fault::LostReply);
+        engine.next(Call::Release, Fault::Distance(SECOND));
+        let (failed, owner) = tokio::join!(tenure.mutex("k").try_acquire(), async {
+            sleep(ms(10)).await;
+            other.inspect("k").await.unwrap().holders[0].owner.unwrap()
+        });
+        assert!(failed.unwrap_err().is_unavailable());
+        sleep(delay * SECOND).await;
+        let key = Key::new("k").unwrap();
+        let term = 600 * SECOND;
+        let late = AcquireRequest { key, owner, mode: Mode::Exclusive, term, value: Vec::new(), join: false };
+        memory.claim(&late).await.unwrap();
+        sleep(11 * SECOND).await;
+        assert_eq!(holders(&memory, "k").await, 0, "after {delay} s");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -19,6 +19,9 @@ pub(crate) fn invalid(what: impl Into<String>) -> Error {
 
 /// Removes the note that a request may have taken effect, for a request that changes nothing.
 pub(crate) fn without_effect(error: Error) -> Error {
+    if !error.may_have_taken_effect() {
+        return error;
+    }
     let cleared = Error::new(error.kind(), error.what());
     match error.get_advice() {
         Some(advice) => cleared.advice(advice),
@@ -100,7 +103,8 @@ pub(crate) fn of_request(error: &(dyn StdError + 'static), server: &str) -> Erro
     let cause = causes(error).last().unwrap_or(error);
     if let Some(rustls::Error::InvalidCertificate(_)) = cause.downcast_ref() {
         return Error::new(ErrorKind::Denied, format!("the certificate of {server} is not trusted: {cause}"))
-            .advice("correct certificate-authority or tls-server-name in the kubeconfig");
+            .advice("correct certificate-authority or tls-server-name in the kubeconfig")
+            .server_untrusted();
     }
     if is_unsent {
         return Error::new(ErrorKind::Unavailable, format!("cannot connect to {server}: {cause}"));

@@ -8,7 +8,9 @@ use tenure::{Error, ErrorKind, Guarantees};
 /// such as a server without its database.
 pub(crate) fn is_final(error: &Error, guarantees: &Guarantees) -> bool {
     match error.kind() {
-        ErrorKind::Denied | ErrorKind::NotALock | ErrorKind::Closed => true,
+        // An operator renews the server's certificate without restarting its clients.
+        ErrorKind::Denied => !error.is_server_untrusted(),
+        ErrorKind::NotALock | ErrorKind::Closed => true,
         // The help promises an exit if the queue is full. Without a queue, it is the store that is out of space.
         ErrorKind::Full => guarantees.fifo && !error.is_quota_exceeded(),
         _ => error.is_mode_conflict(),

@@ -8,6 +8,7 @@ mod examined;
 mod examples;
 mod how_locks_work;
 mod recipes;
+mod rejected_certificates;
 #[path = "../../../tenure-testkit/tests/support/releases.rs"]
 mod releases;
 mod restore;

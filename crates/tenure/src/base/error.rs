@@ -98,6 +98,7 @@ struct Inner {
     mode_conflict: bool,
     quota_exceeded: bool,
     request_timeout: bool,
+    server_untrusted: bool,
     what: String,
     advice: Option<String>,
     context: Context,
@@ -128,6 +129,7 @@ impl Error {
             mode_conflict: false,
             quota_exceeded: false,
             request_timeout: false,
+            server_untrusted: false,
             what: what.into(),
             advice: None,
             context: Context::default(),
@@ -214,6 +216,20 @@ impl Error {
     #[must_use]
     pub fn is_mode_conflict(&self) -> bool {
         self.0.mode_conflict
+    }
+
+    /// Marks that the client has rejected the server's certificate.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn server_untrusted(self) -> Error {
+        self.with(|inner| inner.server_untrusted = true)
+    }
+
+    /// Returns whether an error of the kind `Denied` means that the client has rejected the server's certificate.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_server_untrusted(&self) -> bool {
+        self.0.server_untrusted
     }
 
     /// Marks that a store with queues is full itself.

@@ -176,6 +176,13 @@ impl Sentinels {
         // The order of the replies must not turn one fault into different errors.
         messages.sort_unstable();
         let what = format!("no Sentinel reports the primary \"{}\": {}", self.master, messages.join(", "));
+        if let Some(untrusted) =
+            errors.first().filter(|first| first.is_server_untrusted() && first.kind() == kind)
+        {
+            return untrusted
+                .clone()
+                .prefixed(&format!("no Sentinel reports the primary \"{}\": ", self.master));
+        }
         Error::new(kind, what).advice(match kind {
             ErrorKind::Invalid if errors.iter().any(is_caused_by::<NotResp>) => {
                 "check the hosts and ports, and whether the Sentinels use TLS"

@@ -115,7 +115,17 @@ impl Refusal {
                 ("the server's certificate has expired", "the server needs a new certificate")
             }
         };
-        Error::new(ErrorKind::Denied, format!("TLS failed: {what}")).advice(advice)
+        let error = Error::new(ErrorKind::Denied, format!("TLS failed: {what}")).advice(advice);
+        match self {
+            Refusal::ClientCertificateRequired | Refusal::ClientCertificateRejected | Refusal::PlainToTls => {
+                error
+            }
+            Refusal::UntrustedIssuer
+            | Refusal::SelfSigned
+            | Refusal::CertificateVersion
+            | Refusal::WrongName
+            | Refusal::Expired => error.server_untrusted(),
+        }
     }
 }
 

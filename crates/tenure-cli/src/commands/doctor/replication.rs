@@ -1,6 +1,7 @@
 //! Checks whether the commits of PostgreSQL, MySQL and MariaDB wait for a replica.
 
 use sqlx::MySqlConnection;
+use tenure::Ends;
 
 use super::check::Check;
 use super::finding::{Finding, Level};
@@ -9,8 +10,22 @@ use super::settings::Settings;
 /// With a shorter timeout of semi-synchronous replication, the server stops waiting before an operator can react.
 const MIN_SEMI_SYNC_TIMEOUT_MS: f64 = 86_400_000.0;
 
-/// Returns `None` if the server neither has nor expects a standby.
-pub(super) fn of_postgres(settings: &Settings, are_functions_current: bool) -> Option<Finding> {
+/// Returns nothing if the server neither has nor expects a standby.
+pub(super) fn of_postgres(settings: &Settings, are_functions_current: bool, ends: Ends) -> Vec<Finding> {
+    let Some(commits) = postgres_commits(settings, are_functions_current) else { return Vec::new() };
+    if ends != Ends::Connection {
+        return vec![commits];
+    }
+    let session_locks = Level::Warning.finding(
+        Check::Replicas,
+        "the server has a standby, and the locks of hold=session are not replicated",
+        "Any failover frees all locks, while their holders can keep working for one TTL.",
+        "Move all clients to hold=rows, or check the fencing token at the resource.",
+    );
+    [session_locks].into_iter().chain((commits.level != Level::Ok).then_some(commits)).collect()
+}
+
+fn postgres_commits(settings: &Settings, are_functions_current: bool) -> Option<Finding> {
     let names = settings.text("synchronous_standby_names");
     if names.is_empty() {
         return (settings.number("replicas") > 0.0).then(asynchronous);
@@ -126,6 +141,10 @@ fn unsafe_failover(found: impl ToString, advice: &'static str) -> Finding {
 mod tests {
     use super::*;
 
+    fn levels(settings: &str, ends: Ends) -> Vec<Level> {
+        of_postgres(&Settings::parse(settings, '='), true, ends).iter().map(|finding| finding.level).collect()
+    }
+
     #[test]
     fn postgres_needs_as_many_synchronous_standbys_as_it_waits_for() {
         for (names, synchronous, hidden, level) in [
@@ -141,8 +160,16 @@ mod tests {
                 "synchronous_commit=on\nsynchronous_standby_names={names}\nreplicas=2\n\
                  synchronous_replicas={synchronous}\nhidden_replicas={hidden}"
             );
-            assert_eq!(of_postgres(&Settings::parse(&text, '='), true).unwrap().level, level, "{text}");
+            assert_eq!(levels(&text, Ends::Term), [level], "{text}");
         }
+    }
+
+    #[test]
+    fn session_locks_are_unsafe_with_any_standby() {
+        let synchronous = "synchronous_commit=on\nsynchronous_standby_names=a\nreplicas=1\n\
+                           synchronous_replicas=1\nhidden_replicas=0";
+        assert_eq!(levels(synchronous, Ends::Connection), [Level::Warning]);
+        assert_eq!(levels("replicas=0", Ends::Connection), []);
     }
 
     #[test]

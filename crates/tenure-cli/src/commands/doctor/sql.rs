@@ -132,7 +132,7 @@ async fn postgres(connection: &mut PgConnection, url: &str, guarantees: &Guarant
     if settings.text("in_recovery") == "true" {
         findings.push(Finding::replica("Connect to the primary."));
     }
-    findings.extend(replication::of_postgres(&settings, is_current));
+    findings.extend(replication::of_postgres(&settings, is_current, guarantees.ends));
     findings.push(match guarantees.wakes {
         Wakes::Poll => Level::Note.finding(
             Check::Pooler,

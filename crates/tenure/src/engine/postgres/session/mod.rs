@@ -84,7 +84,8 @@ pub(crate) fn guarantees() -> Guarantees {
                 it)",
         exclusion: "the server ending a session (an operator, a restart), which frees its locks a few \
                     milliseconds before the holder is notified, or before its next renewal if the connection \
-                    is also broken; another client locking the same key with hold=rows",
+                    is also broken; any failover, even to a synchronous standby, which frees all locks while their \
+                    holders can keep working for one TTL; another client locking the same key with hold=rows",
         shortest_term: MIN_TTL,
         longest_term: MAX_TTL,
         longest_queue: usize::from(MAX_QUEUE_LENGTH),

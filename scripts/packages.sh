@@ -65,6 +65,8 @@ missing_for_nightly() {
     command -v valgrind >/dev/null 2>&1 || echo valgrind
     command -v mvn >/dev/null 2>&1 || echo maven
     [ -e /usr/lib/uwsgi/plugins/python3_plugin.so ] || echo uwsgi-plugin-python3
+    command -v ip >/dev/null 2>&1 || echo iproute2
+    command -v nft >/dev/null 2>&1 || echo nftables
     command -v tini >/dev/null 2>&1 || echo tini
     command -v curl >/dev/null 2>&1 || echo curl
     command -v go >/dev/null 2>&1 || echo golang-go

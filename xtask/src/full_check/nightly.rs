@@ -36,6 +36,12 @@ pub(crate) const CHECK: Check = Check {
             plan: faults,
         },
         Stage {
+            name: "network",
+            summary: "Packet loss and silent name servers, between network namespaces",
+            concurrency: 5,
+            plan: |workspace| shuffled(workspace.tests(Kind::Network)),
+        },
+        Stage {
             name: "load",
             summary: "Large stores, many clients and the benchmark commands",
             concurrency: 2,

@@ -40,6 +40,15 @@ mod load {
     }
 }
 
+#[cfg(target_os = "linux")]
+mod network {
+    mod faults;
+    mod hosts;
+    mod members;
+    mod names;
+    mod workload;
+}
+
 mod other_servers {
     mod etcd_separate_http;
 }

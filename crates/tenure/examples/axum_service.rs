@@ -76,7 +76,9 @@ pub(crate) async fn serve(
     app.tenure.mutex("shop/migrate").run(async |_| create_tables(&app.database).await).await??;
 
     let (stop_sender, stopping) = watch::channel(());
-    let nightly = tokio::spawn(run_nightly_job(app.clone(), stopping.clone()));
+    let report = app.tenure.once("shop/report").daily_at("02:00 UTC").catch_up(CATCH_UP).retry_failed(true);
+    report.validate_schedule()?;
+    let nightly = tokio::spawn(run_nightly_job(report, app.clone(), stopping.clone()));
     let candidate = tokio::spawn(stand_for_election(app.tenure.clone(), name, stopping));
     let router = Router::new()
         .route("/products/{id}/refresh", post(refresh_price))
@@ -167,8 +169,8 @@ async fn lead(token: tenure::Token) {
 }
 
 /// Writes one report per night, on one of the replicas. A shutdown interrupts only the wait, so a running job finishes.
-async fn run_nightly_job(app: App, mut stopping: watch::Receiver<()>) {
-    let job = app.tenure.once("shop/report").daily_at("02:00 UTC").catch_up(CATCH_UP).retry_failed(true);
+/// The job has its own task, because further branches of the `select!` would keep cancelling its checks.
+async fn run_nightly_job(job: tenure::Once, app: App, mut stopping: watch::Receiver<()>) {
     loop {
         let run = tokio::select! {
             _ = stopping.changed() => return,

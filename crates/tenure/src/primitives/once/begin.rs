@@ -71,27 +71,28 @@ pub(super) async fn begin(once: &Once, timeout: Option<Duration>) -> Result<Resu
     let Once { lock, request } = once;
     let deadline = timeout.map(|timeout| lock.tenure().core().background.now() + timeout);
     let caller = Caller { request, lock, deadline, has_been_due: false, has_lost_place: false };
-    caller.check()?;
+    check(once)?;
     if deadline.is_none() && (request.retry_failed || request.force) {
         lock.warn_of_deadlock();
     }
     caller.begin().await
 }
 
-impl Caller<'_> {
-    fn check(&self) -> Result<()> {
-        let invalid = |what: &str| Err(Error::new(ErrorKind::Invalid, what));
-        self.lock.tenure().check_run_records()?;
-        if self.lock.allows_degraded_lease() {
-            return invalid("a run-once job must not have the policy RunWithoutLock");
-        }
-        if matches!(self.request.schedule.rule, Rule::Unset) && !self.request.force {
-            return invalid("the job has no schedule: set a period or a tick");
-        }
-        self.request.schedule.check()?;
-        self.lock.validate()
+/// Rejects a job that no state of the store could make valid.
+pub(super) fn check(Once { lock, request }: &Once) -> Result<()> {
+    let invalid = |what: &str| Err(Error::new(ErrorKind::Invalid, what));
+    lock.tenure().check_run_records()?;
+    if lock.allows_degraded_lease() {
+        return invalid("a run-once job must not have the policy RunWithoutLock");
     }
+    if matches!(request.schedule.rule, Rule::Unset) && !request.force {
+        return invalid("the job has no schedule: set a period or a tick");
+    }
+    request.schedule.check()?;
+    lock.validate()
+}
 
+impl Caller<'_> {
     fn core(&self) -> &Arc<Core> {
         self.lock.tenure().core()
     }

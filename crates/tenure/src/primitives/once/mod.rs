@@ -298,6 +298,15 @@ impl Once {
         Once { lock: self.lock.class(class), ..self }
     }
 
+    /// Checks the job's key, schedule and settings as [`next_run`](Once::next_run) does, but without the store. A
+    /// service calls this before its loop, so that a misspelled schedule stops the deployment.
+    ///
+    /// # Errors
+    /// `Invalid` if `next_run` could never succeed, and `Unsupported` if the engine keeps no run records.
+    pub fn validate_schedule(&self) -> Result<()> {
+        next_run::validate(self).map_err(|error| self.lock.with_context("validate_schedule", error))
+    }
+
     /// Waits until the job is due, and begins its run. Every replica of a service calls this in a loop, and one of them
     /// gets each run.
     ///
@@ -309,41 +318,48 @@ impl Once {
     ///   record.
     /// - With [`retry_failed`](Once::retry_failed), a failed run is repeated after 1 s, 2 s, 4 s and so on. The delay
     ///   grows to a tenth of the time to catch up or of the period, or to 10 s if that is longer. It grows faster
-    ///   while a failure for an earlier scheduled time stands.
+    ///   while a failure for an earlier scheduled time stands. No retry starts after the time to catch up, so that
+    ///   must be longer than the job.
     ///
     /// The caller checks the store at least once a minute, and holds no lock in between. It logs an outage as a
     /// warning, and waits through it.
+    ///
+    /// **Give each job its own task, and select only against the shutdown.** A check takes several round trips, so a
+    /// `select!` with a busy branch would cancel every one of them, and the job would never run.
     ///
     /// # Examples
     /// ```
     /// # async fn clean_up() {}
     /// # async fn example(tenure: tenure::Tenure, stop: impl Future<Output = ()>) -> tenure::Result<()> {
     /// let job = tenure.once("cleanup").every(std::time::Duration::from_secs(3600));
+    /// job.validate_schedule()?;
     /// let mut stop = std::pin::pin!(stop);
     /// loop {
     ///     let run = tokio::select! {
     ///         biased;
     ///         () = &mut stop => return Ok(()),
-    ///         run = job.next_run() => run?,
+    ///         run = job.next_run() => run,
     ///     };
-    ///     let recorded = match run.run(clean_up()).await {
-    ///         Ok(()) => run.succeed().await,
-    ///         Err(lost) => Err(lost),
+    ///     let completed = async {
+    ///         let run = run?;
+    ///         run.run(clean_up()).await?;
+    ///         run.succeed().await
     ///     };
-    ///     if let Err(error) = recorded {
-    ///         eprintln!("the cleanup may count as failed: {error}");
+    ///     if let Err(error) = completed.await {
+    ///         eprintln!("the cleanup was not completed: {error}");
+    ///         tokio::time::sleep(std::time::Duration::from_secs(1)).await;
     ///     }
     /// }
     /// # }
     /// ```
     ///
     /// # Cancel safety
-    /// As for [`begin`](Once::begin).
+    /// As for [`begin`](Once::begin). The next call starts its check from the beginning.
     ///
     /// # Errors
     /// `Invalid` for a [tick](Once::tick) and with [`force`](Once::force). Otherwise as for [`begin`](Once::begin), but
-    /// never `Unavailable`, `TimedOut` or `Lost`. Some others can pass too, such as
-    /// [missing tables](crate::Error::is_schema_missing) during a restore, so a service should pause and call it again.
+    /// never `Unavailable`, `TimedOut` or `Lost`. Others can pass too, even `Invalid`: a database may be missing during
+    /// a restore, or another replica may have changed the time zone. A service should pause and call it again.
     #[doc(alias("scheduler", "wait_until_due", "interval"))]
     pub fn next_run(&self) -> impl Future<Output = Result<Run>> + Send + use<> {
         let once = self.clone();

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use super::backoff::{DEFAULT_CATCH_UP, FIRST_DELAY, SHORT_DELAY};
-use super::begin::begin;
+use super::begin::{begin, check};
 use super::decision::Pace;
 use super::run::Run;
 use super::schedule::Rule;
@@ -45,6 +45,10 @@ pub(super) async fn next_run(once: &Once) -> Result<Run> {
         let _ = tokio::time::timeout(delay, core.closed()).await;
         core.check_open()?;
     }
+}
+
+pub(super) fn validate(once: &Once) -> Result<()> {
+    check(&without_early_starts(once.clone())?)
 }
 
 fn without_early_starts(mut once: Once) -> Result<Once> {

@@ -267,3 +267,22 @@ async fn errors_other_than_outages_are_returned() {
     let closed = timeout(ms(1), waiting).await.unwrap().unwrap().unwrap_err();
     assert_error(&closed, ErrorKind::Closed, "next_run \"job\"");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_schedule_is_validated_without_the_store() {
+    let (tenure, connection) = Store::new().client(1);
+    connection.set_down(true);
+    let job = tenure.once("job");
+    job.clone().schedule("0 2 * * * Europe/Berlin").validate_schedule().unwrap();
+    for invalid in [
+        job.clone().schedule("0 2 * * * Europe/Berln"),
+        job.clone().schedule("0 0 2 * * *"),
+        job.clone().every(Duration::ZERO),
+        job.clone().every(HOUR).catch_up(HOUR),
+        job.clone().tick("1"),
+        tenure.once("").every(HOUR),
+        job,
+    ] {
+        assert_eq!(invalid.validate_schedule().unwrap_err().kind(), ErrorKind::Invalid, "{invalid:?}");
+    }
+}

@@ -101,6 +101,8 @@ impl FenceError {
     }
 
     /// Returns whether the whole transaction can be retried with the same lease.
+    ///
+    /// [`Check`](crate::fence::sql::Check) never reports contention, because it cannot read another driver's errors.
     #[doc(alias = "is_retryable")]
     #[must_use]
     pub fn is_contended(&self) -> bool {

@@ -230,5 +230,6 @@ fn driver_failure(error: Box<dyn StdError + Send + Sync>) -> Error {
             what = format!("{what}: {cause}");
         }
     }
-    Error::new(ErrorKind::Unavailable, what).operation(ENTER).advice("roll back").boxed_source(error)
+    let advice = "roll back; if the table of marks is missing, create it with fence::sql::script";
+    Error::new(ErrorKind::Unavailable, what).operation(ENTER).advice(advice).boxed_source(error)
 }

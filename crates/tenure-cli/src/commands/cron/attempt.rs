@@ -51,6 +51,8 @@ pub(super) struct Request {
     pub(super) labels_output: bool,
     /// Whether the runner has registered this schedule before. An edit would keep an overdue time of another schedule.
     pub(super) was_registered: bool,
+    /// The first scheduled time for which the runner knows of no run.
+    pub(super) unserved: Option<Duration>,
 }
 
 impl Request {
@@ -65,6 +67,7 @@ impl Request {
                 .collect(),
             labels_output: args.label_output,
             was_registered: false,
+            unserved: None,
         }
     }
 }
@@ -183,6 +186,7 @@ pub(super) async fn execute(request: Request, orders: Orders) -> Result<(Exit, R
         filters: None,
         labels_output: request.labels_output,
         was_registered: request.was_registered,
+        unserved: request.unserved,
     };
     let exit =
         attempt.connect_and_run(request.variables).await.unwrap_or_else(|failure| attempt.fail(failure));
@@ -219,6 +223,7 @@ struct Attempt<'a> {
     filters: Option<Filters>,
     labels_output: bool,
     was_registered: bool,
+    unserved: Option<Duration>,
 }
 
 impl Attempt<'_> {
@@ -252,7 +257,8 @@ impl Attempt<'_> {
         let ttl = run.lock.ttl(&session.tenure);
         let mut job = run.job(ttl)?;
         job.variables = variables;
-        let beginning = begin(run, &session.tenure, ttl, self.was_registered, &mut self.report);
+        let beginning =
+            begin(run, &session.tenure, ttl, self.was_registered, self.unserved, &mut self.report);
         match session.signals.interrupt(unless_cancelled(&mut self.orders, beginning)).await?? {
             Some(begun) => self.supervise(job, begun, session).await,
             None => Ok(Exit::OK),
@@ -342,10 +348,11 @@ async fn begin(
     tenure: &tenure::Tenure,
     ttl: Duration,
     was_registered: bool,
+    unserved: Option<Duration>,
     report: &mut Report,
 ) -> Result<Option<tenure::Run>, Failure> {
     let key = Key::new(&run.lock.key)?;
-    let once = once_of(run, tenure)?;
+    let once = once_of(run, tenure)?.unserved(unserved);
     run.once.prepare_messages();
     // A waiting process would keep a connection, so by default the runner tries again instead. An engine that takes
     // over a lock only after watching it for a TTL needs that long.

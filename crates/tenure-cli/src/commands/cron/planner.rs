@@ -73,7 +73,11 @@ pub(super) struct Planner {
     retries: u32,
     /// What the log has last said about the delay of that time.
     explanation: Option<String>,
+    /// The latest time that is known to have had its run.
+    served: Option<Duration>,
     unserved: Option<Unserved>,
+    /// The first time that has closed without a known run, until the store shows that the job is not overdue.
+    missed: Option<Duration>,
     /// With the time until which it is attempted.
     other_schedule: Option<(CronSchedule, Duration)>,
 }
@@ -87,7 +91,9 @@ impl Planner {
             time: Duration::ZERO,
             retries: 0,
             explanation: None,
+            served: None,
             unserved: None,
+            missed: None,
             other_schedule: None,
         }
     }
@@ -108,9 +114,20 @@ impl Planner {
         self.clock.at(now).checked_sub(self.next_attempt)
     }
 
+    /// Returns the first time for which no run is known. The job must be overdue for it, even if its record is lost.
+    pub(super) fn first_unserved(&self) -> Option<Duration> {
+        self.missed.or(self.unserved.as_ref().map(|unserved| unserved.time))
+    }
+
+    /// Called when the store shows that the job is not overdue.
+    pub(super) fn forget_missed_time(&mut self) {
+        self.missed = None;
+    }
+
     /// Returns the line for a time that is still unserved when the runner stops trying.
     pub(super) fn give_up(&mut self, job: &Job) -> Option<String> {
         let Unserved { time, reason } = self.unserved.take()?;
+        self.missed.get_or_insert(time);
         Some(format!("{} has no known run for {}: {reason}", quoted(&job.key), job.schedule.display(time)))
     }
 
@@ -166,8 +183,14 @@ impl Planner {
         self.unserved.take_if(|unserved| unserved.time == time && is_served);
         let has_closed = self.unserved.as_ref().is_some_and(|unserved| unserved.time != time || !is_open);
         let mut lines = Vec::from_iter(has_closed.then(|| self.give_up(job)).flatten());
+        if has_run || report.record.as_ref().is_some_and(|record| !record.is_overdue) {
+            self.forget_missed_time();
+        }
         // A time that an earlier attempt saw served stays served during an outage.
-        let was_served = self.retries > 0 && self.unserved.is_none() && report.record.is_none();
+        let was_served = self.served == Some(time) && report.record.is_none();
+        if is_served {
+            self.served = Some(time);
+        }
         match (&report.outcome, &report.record) {
             (Outcome::Busy(reason) | Outcome::Unavailable(reason), _)
                 if is_open && !is_served && !was_served =>

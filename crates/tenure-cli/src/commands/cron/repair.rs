@@ -19,27 +19,41 @@ use crate::output::names::quoted;
 pub(super) const INTERVAL: Duration = Duration::from_secs(4 * 60);
 const CONCURRENT_REPAIRS: usize = 16;
 
-/// Returns the causes of the failures.
-pub(super) async fn repair_all(engine: &EngineArgs, jobs: Vec<Job>) -> Vec<String> {
+/// The result of one round.
+#[derive(Default)]
+pub(super) struct Repairs {
+    pub(super) failures: Vec<String>,
+    /// The jobs with an unserved time that have had a run since, such as one by hand.
+    pub(super) served: Vec<String>,
+}
+
+/// Each job comes with its first unserved time.
+pub(super) async fn repair_all(engine: &EngineArgs, jobs: Vec<(Job, Option<Duration>)>) -> Repairs {
     let repairs = store::with_client(engine, async |tenure| {
-        let repair_one = |job: &Job| {
+        let repair_one = |(job, unserved): &(Job, Option<Duration>)| {
             let once = tenure.once(&job.key).schedule(job.schedule.to_string()).catch_up(job.catch_up);
-            let key = job.key.clone();
-            async move { repair(&once, &key).await }
+            let (tenure, key, unserved) = (tenure.clone(), job.key.clone(), *unserved);
+            async move {
+                repair(&once.unserved(unserved), &key).await?;
+                let status = if unserved.is_some() { tenure.job_status(&key).await? } else { None };
+                Ok::<_, tenure::Error>(
+                    status.filter(|status| status.has_run && !status.is_overdue).map(|_| key),
+                )
+            }
         };
         let mut repairs = stream::iter(&jobs).map(repair_one).buffer_unordered(CONCURRENT_REPAIRS);
-        let mut failures = Vec::new();
+        let mut round = Repairs::default();
         while let Some(repaired) = repairs.next().await {
             match repaired {
-                Ok(()) => {}
+                Ok(served) => round.served.extend(served),
                 Err(error) if error.is_unavailable() => return Err(error.into()),
-                Err(error) => failures.push(Failure::from(error)),
+                Err(error) => round.failures.extend(Failure::from(error).reason),
             }
         }
-        Ok(failures)
+        Ok(round)
     });
-    let failures = repairs.await.unwrap_or_else(|failure| vec![failure]);
-    failures.into_iter().filter_map(|failure| failure.reason).collect()
+    let failed = |failure: Failure| Repairs { failures: Vec::from_iter(failure.reason), served: Vec::new() };
+    repairs.await.unwrap_or_else(failed)
 }
 
 pub(super) async fn repair(once: &Once, key: &str) -> tenure::Result<()> {

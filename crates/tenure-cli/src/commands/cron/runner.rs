@@ -25,6 +25,7 @@ use super::attempt::{Order, Report, Request};
 use super::causes::Causes;
 use super::crontab::{Crontab, Job};
 use super::planner::{Now, Planner};
+use super::repair::Repairs;
 use super::status::{Board, server};
 use super::{Cron, repair, store, worker};
 use crate::exit::{Exit, Failure};
@@ -63,7 +64,7 @@ struct Runner<'a> {
     /// The orders for the attempts in progress, by key. A reload may have removed their jobs.
     orders: HashMap<String, mpsc::UnboundedSender<Order>>,
     attempts: FuturesUnordered<LocalBoxFuture<'static, (String, Report)>>,
-    repair: Option<LocalBoxFuture<'a, Vec<String>>>,
+    repair: Option<LocalBoxFuture<'a, Repairs>>,
     /// When the last repair has ended.
     repaired_at: Now,
     repair_failures: Causes,
@@ -102,7 +103,7 @@ pub(super) async fn run(args: &Cron) -> Result<Exit, Failure> {
                 runner.phase = Phase::Running;
             }
             Some((key, report)) = runner.attempts.next() => runner.finish(&key, &report),
-            Some(causes) = OptionFuture::from(runner.repair.as_mut()) => runner.finish_repair(causes),
+            Some(round) = OptionFuture::from(runner.repair.as_mut()) => runner.finish_repair(round),
             () = time::sleep(delay) => {}
         }
         // As process 1, the runner also inherits orphans. A client needs the status of its credential plugin.
@@ -206,13 +207,17 @@ impl Runner<'_> {
             }
         }
         due.sort_by_key(|(lateness, scheduled)| (std::cmp::Reverse(*lateness), scheduled.job.line));
-        for (lateness, Scheduled { job, is_waiting, was_registered, .. }) in due {
+        for (lateness, Scheduled { job, planner, is_waiting, was_registered, .. }) in due {
             let max_jobs = self.args.max_jobs;
             if self.orders.len() < max_jobs.into() {
                 *is_waiting = false;
                 self.board.record_start(&job.key);
                 let (orders, receiver) = mpsc::unbounded_channel();
-                let request = Request { was_registered: *was_registered, ..Request::new(job, self.args) };
+                let request = Request {
+                    was_registered: *was_registered,
+                    unserved: planner.first_unserved(),
+                    ..Request::new(job, self.args)
+                };
                 let attempt = worker::run(request, receiver);
                 let key = job.key.clone();
                 self.orders.insert(key.clone(), orders);
@@ -233,15 +238,22 @@ impl Runner<'_> {
         } else if self.repair.is_none() && Now::read().since(self.repaired_at) >= repair::INTERVAL {
             // Any other job may have a wrong zone, or be an edit whose first attempt must keep an overdue time.
             let registered = self.jobs.values().filter(|scheduled| scheduled.was_registered);
-            let jobs = registered.map(|scheduled| scheduled.job.clone()).collect();
+            let jobs = registered
+                .map(|scheduled| (scheduled.job.clone(), scheduled.planner.first_unserved()))
+                .collect();
             self.repair = Some(Box::pin(repair::repair_all(&self.args.engine, jobs)));
         }
     }
 
-    fn finish_repair(&mut self, causes: Vec<String>) {
+    fn finish_repair(&mut self, Repairs { failures, served }: Repairs) {
+        for key in served {
+            if let Some(scheduled) = self.jobs.get_mut(&key) {
+                scheduled.planner.forget_missed_time();
+            }
+        }
         self.repair = None;
         self.repaired_at = Now::read();
-        self.repair_failures.log_new("the run records cannot all be checked", causes);
+        self.repair_failures.log_new("the run records cannot all be checked", failures);
     }
 
     fn finish(&mut self, key: &str, report: &Report) {

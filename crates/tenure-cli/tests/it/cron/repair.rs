@@ -94,3 +94,28 @@ fn a_repair_names_a_foreign_record_and_registers_no_rejected_zone() {
     let [registered] = jobs(&setup.url()).try_into().unwrap();
     assert_eq!(registered["key"], "k");
 }
+
+/// The runner begins during the outage, within the time to catch up. The store returns empty, and after that time.
+#[test]
+fn a_time_that_was_missed_during_an_outage_keeps_the_job_overdue() {
+    let setup = Setup::new();
+    let proxy = Proxy::start(setup.server.address(), Opaque).unwrap();
+    proxy.refuse(true);
+    let url = format!("redis://{}", proxy.address());
+    // The minute must not change between the two readings of the clock.
+    let now = || std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
+    until("a minute has time left", || now() % 60 < 58);
+    let catch_up = now() % 60 + 8;
+    setup.write("crontab", due(&format!("k --catch-up {catch_up}s"), "touch ran"));
+    let (runner, step) = with_a_clock(&setup, &url);
+    runner.until_stderr_has("has no known run");
+    proxy.refuse(false);
+    until("the job is registered", || !jobs(&setup.url()).is_empty());
+    check(&setup.url()).exits(1).shows("OVERDUE");
+    until_idle(&runner);
+    setup.redis(&["FLUSHALL"]);
+    step();
+    runner.until_stderr_has("\"k\" was registered again");
+    check(&setup.url()).exits(1).shows("OVERDUE");
+    assert!(!setup.file("ran").exists());
+}

@@ -29,6 +29,9 @@ pub(super) struct Request {
     pub(super) change_zone: bool,
     pub(super) purpose: Purpose,
     pub(super) force: bool,
+    /// A scheduled time, in Unix seconds, for which the caller knows of no run.
+    #[cfg(feature = "daily")]
+    pub(super) unserved: Option<i64>,
     /// Set for a caller of `next_run`.
     pub(super) pace: Option<Pace>,
 }

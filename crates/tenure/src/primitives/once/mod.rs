@@ -196,6 +196,15 @@ impl Once {
         self
     }
 
+    /// Names a scheduled time, since the Unix epoch, for which the caller knows of no run. Once it is too late for that
+    /// time, a job without a run is registered as overdue.
+    #[cfg(feature = "daily")]
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unserved(self, time: Option<Duration>) -> Once {
+        self.with(|request| request.unserved = time.and_then(|time| time.as_secs().try_into().ok()))
+    }
+
     /// Registers a job that catches up again, if its record is missing, or overdue under another schedule in the same
     /// time zone. This never starts a run. It does nothing while the lock is held, or if the job would still be
     /// overdue. Returns whether it has written.

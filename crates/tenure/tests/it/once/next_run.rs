@@ -286,3 +286,25 @@ async fn a_schedule_is_validated_without_the_store() {
         assert_eq!(invalid.validate_schedule().unwrap_err().kind(), ErrorKind::Invalid, "{invalid:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_time_that_was_missed_during_an_outage_stays_overdue_although_the_record_is_lost() {
+    for (outage, is_missed) in [(MINUTE * 5, false), (MINUTE * 17, true)] {
+        let store = Store::new();
+        let (tenure, connection) = store.client(1);
+        let operator = store.client(2).0;
+        store.set_clock(NEW_YEAR + MINUTE * 100);
+        let waiting = tokio::spawn(nightly(&tenure).next_run());
+        sleep(MINUTE * 10).await;
+        connection.set_down(true);
+        assert!(operator.forget_job("job", SECOND).await.unwrap());
+        sleep(outage).await;
+        connection.set_down(false);
+        sleep(MINUTE * 3).await;
+        assert_eq!(operator.job_status("job").await.unwrap().unwrap().is_overdue, is_missed);
+        let run = waiting.await.unwrap().unwrap();
+        assert_eq!(clock(&store), if is_missed { 7200 + 86_400 } else { 7200 });
+        succeed(run).await;
+        assert!(!operator.job_status("job").await.unwrap().unwrap().needs_attention());
+    }
+}

@@ -60,7 +60,8 @@ pub(super) fn decide(
     let is_too_old = schedule.catch_up.is_some_and(|catch_up| case.time_since(time) > catch_up);
     let is_due = request.is_due(schedule, last, coverage) && (request.force || !is_too_old);
     if request.purpose != Purpose::Run || !is_due {
-        let amendment = if is_repair { case.repair() } else { case.amendment() }.map(Box::new);
+        let usual = || if is_repair { case.repair() } else { case.amendment() };
+        let amendment = request.unserved.and_then(|time| case.missed(time)).or_else(usual).map(Box::new);
         return Ok(Decision::Skip(Skip { amendment, upcoming: case.upcoming(), ..Skip::after(last) }));
     }
 
@@ -107,6 +108,20 @@ impl Case<'_> {
 
     fn has_other_zone(&self) -> bool {
         self.stored.and_then(zone_of).is_some_and(|zone| !self.calendar.zone().has_name(zone))
+    }
+
+    /// Returns a record that is overdue since `time`, if it is too late for that time and the store has no run at all.
+    ///
+    /// After a loss of data, the job would otherwise be registered as new, which ends a true alert.
+    fn missed(&self, time: i64) -> Option<Amendment> {
+        let registration = self.registration(Some(time))?;
+        let registered = self.stored.and_then(|stored| stored.details().registration.as_ref());
+        let is_missed = self.calendar.latest(time) == time && self.time_since(time) > registration.catch_up;
+        let is_unrecorded = self.stored.and_then(StoredRun::as_run).is_none()
+            && registered.is_none_or(|registered| registered.due > time);
+        let stored = self.stored.cloned().unwrap_or_else(StoredRun::lasting_blank);
+        (is_missed && is_unrecorded && !self.has_other_zone())
+            .then(|| Amendment { record: Some(stored.amended(None, Some(registration))), is_required: false })
     }
 
     /// Returns the record with this caller's registration, if the job has none or is overdue under another schedule.

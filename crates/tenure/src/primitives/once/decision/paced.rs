@@ -55,6 +55,11 @@ pub(super) fn decide(
         retry_failed: until_retry == Some(Duration::ZERO),
         purpose: if is_settled { Purpose::Repair } else { request.purpose },
         pace: None,
+        #[cfg(feature = "daily")]
+        unserved: match (&request.schedule.rule, pace.settled) {
+            (Rule::Calendar(calendar), Some(settled)) => calendar.time_after(settled),
+            _ => None,
+        },
         ..request.clone()
     };
     let mut decision = super::decide(&single_check, stored, now)?;

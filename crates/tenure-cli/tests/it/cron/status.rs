@@ -181,3 +181,20 @@ fn each_row_of_the_page_leads_with_one_status() {
         "{page}"
     );
 }
+
+#[test]
+fn a_failed_run_stays_counted_after_a_success_and_a_reload() {
+    let setup = Setup::new();
+    setup.write("crontab", due("k --retry-failed", "test -e tried || { touch tried; false; }"));
+    let (runner, address) = listen(&setup, &setup.url());
+    runner.until_stderr_has("succeeded");
+    setup.write("crontab", setup.read("crontab") + "# tenure: new --catch-up 1s\n0 0 29 2 * true\n");
+    runner.signal(Signal::HUP);
+    let counts = [("k", "succeeded", 1), ("k", "failed", 1), ("new", "succeeded", 0), ("new", "failed", 0)];
+    let expected = counts
+        .map(|(key, outcome, count)| {
+            format!("tenure_cron_runs_total{{key=\"{key}\",outcome=\"{outcome}\"}} {count}\n")
+        })
+        .concat();
+    until("the runs are counted", || request(&address, "GET /metrics").1.ends_with(&expected));
+}

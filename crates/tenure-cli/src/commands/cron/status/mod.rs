@@ -36,14 +36,27 @@ struct Entry {
     job: Job,
     has_attempt_failed: bool,
     is_attempting: bool,
+    runs: Runs,
+}
+
+/// The runs that this runner has completed. In the store, the next success erases a failure.
+#[derive(Clone, Copy, Default)]
+struct Runs {
+    succeeded: u64,
+    failed: u64,
 }
 
 impl Board {
     pub(super) fn set_jobs(&self, jobs: &[Job]) {
+        let mut state = self.0.lock();
         let entry = |job: &Job| {
-            (job.key.clone(), Entry { job: job.clone(), has_attempt_failed: false, is_attempting: false })
+            let runs = state.jobs.get(&job.key).map(|former| former.runs).unwrap_or_default();
+            (
+                job.key.clone(),
+                Entry { job: job.clone(), has_attempt_failed: false, is_attempting: false, runs },
+            )
         };
-        self.0.lock().jobs = jobs.iter().map(entry).collect();
+        state.jobs = jobs.iter().map(entry).collect();
     }
 
     pub(super) fn record_start(&self, key: &str) {
@@ -54,8 +67,12 @@ impl Board {
 
     pub(super) fn record(&self, key: &str, report: &Report) {
         let mut state = self.0.lock();
-        let Some(Entry { job, has_attempt_failed, is_attempting }) = state.jobs.get_mut(key) else { return };
+        let Some(Entry { job, has_attempt_failed, is_attempting, runs }) = state.jobs.get_mut(key) else {
+            return;
+        };
         *is_attempting = false;
+        runs.succeeded += u64::from(matches!(report.outcome, Outcome::Succeeded));
+        runs.failed += u64::from(matches!(report.outcome, Outcome::Failed));
         // Each read compares the zones, because another replica can change that of the record.
         let has_other_zone =
             report.found_schedule.as_ref().is_some_and(|found| job.conflicting_zone(found).is_some());

@@ -6,14 +6,15 @@ use hyper::StatusCode;
 use hyper::body::Bytes;
 use tenure::{JobStatus, RunState};
 
-use super::Entry;
+use super::{Entry, Runs};
 use crate::commands::jobs::prometheus::Exposition;
 use crate::commands::jobs::statuses::Reading;
 use crate::commands::jobs::table::{HEADINGS, NONE, cells, cells_without_record};
 use crate::exit::Failure;
 use crate::output::columns;
-use crate::output::names::{escape_markup, quoted};
+use crate::output::names::{escape_markup, metric_label, quoted};
 
+const RUNS: &str = "tenure_cron_runs_total";
 const UNREADABLE: &str =
     "The store cannot be read, so the state of the jobs is unknown. The runner's log has the cause.";
 
@@ -23,10 +24,14 @@ pub(super) struct Row {
     is_unreadable: bool,
     /// Why this runner cannot attempt the job.
     obstacle: Option<String>,
+    runs: Runs,
 }
 
 impl Row {
-    pub(super) fn new(Entry { job, has_attempt_failed, is_attempting }: Entry, reading: Reading) -> Row {
+    pub(super) fn new(
+        Entry { job, has_attempt_failed, is_attempting, runs }: Entry,
+        reading: Reading,
+    ) -> Row {
         let is_unreadable = reading.is_err();
         let status = reading.ok().flatten();
         // An attempt reports only after its run, so the failure of the previous one may have passed.
@@ -45,7 +50,7 @@ impl Row {
         };
         let obstacle =
             reason.map(|reason| format!("This runner cannot attempt {}: {reason}.", quoted(&job.key)));
-        Row { key: job.key, status, is_unreadable, obstacle }
+        Row { key: job.key, status, is_unreadable, obstacle, runs }
     }
 
     fn is_well(&self) -> bool {
@@ -140,6 +145,17 @@ fn metrics(rows: &[Row]) -> Result<View, Failure> {
         body.extend([line, "\n"]);
         Ok(())
     })?;
+    body.push_str(&format!(
+        "# HELP {RUNS} Number of runs that this runner has completed.\n# TYPE {RUNS} counter\n"
+    ));
+    for Row { key, runs, .. } in rows {
+        for (outcome, count) in [("succeeded", runs.succeeded), ("failed", runs.failed)] {
+            body.push_str(&format!(
+                "{RUNS}{{key=\"{}\",outcome=\"{outcome}\"}} {count}\n",
+                metric_label(key)
+            ));
+        }
+    }
     Ok(View {
         status: StatusCode::OK,
         content_type: "text/plain; version=0.0.4; charset=utf-8",

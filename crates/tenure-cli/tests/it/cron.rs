@@ -1,5 +1,6 @@
 //! `tenure cron`. A job that is due every minute is due as soon as its runner starts, so no test waits for a minute.
 
+mod failures;
 mod labels;
 mod repair;
 mod status;

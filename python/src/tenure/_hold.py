@@ -14,7 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from . import _callers, _supervision
-from ._connection import boot_clock_ms
+from ._connection import boot_clock_ms, encode_fields
 from ._entry import Entry
 from ._errors import quoted
 from ._inspection import waiting_of
@@ -52,6 +52,8 @@ class Hold(Request):
     held_until = math.inf
     #: Why the last renewal failed, if the helper has reported that with the loss.
     renewal_error: str | None = None
+    #: The type of the exception with which a job has failed. Its message is not recorded, because it may contain secrets.
+    exception: type[BaseException] | None = None
 
     def __init__(self, connection: Connection, claim: Claim, wait: float | None) -> None:
         Request.__init__(self, connection.new_id())
@@ -216,7 +218,7 @@ class Hold(Request):
             self.lose("max_hold")
         # This is sent even after a loss, because the helper does not kill a process that releases within the grace period.
         if self.claim.terms.is_job:
-            self.connection.send(b'{"id":%d,"op":"release","result":"%b"}\n' % (self.id, self._result(succeeded)), loop)
+            self.connection.send(b'{"id":%d,"op":"release",%b}\n' % (self.id, encode_fields(self._result(succeeded))), loop)
         else:
             self.connection.send(b'{"id":%d,"op":"release"}\n' % self.id, loop)
         self.is_released = True
@@ -224,8 +226,12 @@ class Hold(Request):
             self.advance(FINISHED)
             self.entries = []
 
-    def _result(self, succeeded: bool) -> bytes:
+    def _result(self, succeeded: bool) -> dict[str, str]:
         # A caller that was cancelled before it received the grant must not use up the job's period.
         if not any(entry.serial for entry in self.entries):
-            return b"not_started"
-        return b"succeeded" if succeeded and self.loss is None else b"failed"
+            return {"result": "not_started"}
+        if succeeded and self.loss is None:
+            return {"result": "succeeded"}
+        if self.exception is None or "cause" not in self.connection.features:
+            return {"result": "failed"}
+        return {"result": "failed", "cause": self.exception.__name__}

@@ -36,6 +36,7 @@ class Release:
         self.caller = _callers.current_caller()
         self.generators = _generators.running_generators() if any(entry.generator for entry in entries) else []
         self._exception_id = id(sys.exc_info()[1])
+        self._exception_type = sys.exc_info()[0]
         self._serial = _nesting.new_serial()
         self._taken: dict[Entry, bool] = {}
 
@@ -83,7 +84,10 @@ class Release:
             if is_loss:
                 entry.lose("released")
             # This is the result of a run-once job. A release in a finally clause sees the job's exception.
-            hold = entry.leave(self._exception_id in (id(None), entry.exception_id) and entry.loss is None, loop)
+            has_raised = self._exception_id not in (id(None), entry.exception_id)
+            if has_raised and entry.hold is not None:
+                entry.hold.exception = self._exception_type
+            hold = entry.leave(not has_raised and entry.loss is None, loop)
             # A block stays registered until its end, which reports a loss.
             if not entry.is_block:
                 entry.close()

@@ -167,7 +167,7 @@ class Section(Generic[Entered]):
         entry = self._own_block(statement)
         if entry is None:
             return
-        hold = _end_block(entry, kind is None, None)
+        hold = _end_block(entry, kind, None)
         if hold is not None:
             hold.connection.wait(hold, FINISHED)
             log_release(hold)
@@ -179,7 +179,7 @@ class Section(Generic[Entered]):
     ) -> Coroutine[Any, Any, None]:
         # The release is sent before the coroutine starts, because the statement drops its guard in between.
         entry = self._own_block(statement)
-        hold = None if entry is None else _end_block(entry, kind is None, asyncio._get_running_loop())
+        hold = None if entry is None else _end_block(entry, kind, asyncio._get_running_loop())
         return _finish_async_block(entry, hold, kind, error)
 
     if TYPE_CHECKING:
@@ -196,10 +196,12 @@ class Section(Generic[Entered]):
         __aexit__ = _block.GuardedExit(_exit_async)
 
 
-def _end_block(entry: Entry, succeeded: bool, loop: asyncio.AbstractEventLoop | None) -> Hold | None:
+def _end_block(entry: Entry, kind: type[BaseException] | None, loop: asyncio.AbstractEventLoop | None) -> Hold | None:
     """Returns the entry's hold if the caller should wait for the reply to the release."""
     try:
-        hold = entry.leave(succeeded, loop)
+        if kind is not None and entry.hold is not None:
+            entry.hold.exception = kind
+        hold = entry.leave(kind is None, loop)
         entry.close()
         return hold
     except BaseException:

@@ -120,7 +120,12 @@ impl Grant {
 async fn end_run(run: Run, result: JobResult) -> tenure::Result<Released> {
     match result {
         JobResult::Succeeded => run.succeed().await,
-        JobResult::Failed => run.fail().await,
+        JobResult::Failed { cause } => {
+            if let Some(cause) = cause {
+                run.set_cause(&cause);
+            }
+            run.fail().await
+        }
         JobResult::NotStarted => run.abandon().await,
     }
 }

@@ -17,6 +17,10 @@ use crate::args::grace::default_grace;
 use crate::commands::hold::keep::{CHECKS_PER_TTL, Loss, Protocol, Step, cause_name, keep, stop_program};
 use crate::commands::hold::program::Program;
 
+/// The causes that the helper records for a failed run.
+const MAX_HOLD: &str = "max_hold was reached";
+const CLOSED: &str = "the program exited or closed its client";
+
 /// A request whose key has been granted.
 pub(super) struct GrantedRequest<'a> {
     pub(super) server: &'a Server,
@@ -62,7 +66,7 @@ impl GrantedRequest<'_> {
                 End::MaxHold => return Box::pin(self.end_at_max_hold(grant, program, grace)).await,
                 End::InputEnded => {
                     self.reply.finish(&Event::Lost { cause: "closed", renewal_error: None });
-                    return drop(Box::pin(grant.release(JobResult::Failed)).await);
+                    return drop(Box::pin(grant.release(JobResult::failed(CLOSED))).await);
                 }
                 End::Downgrade(reply) => match Box::pin(self.downgrade(grant, reply)).await {
                     Some(downgraded) => grant = downgraded,
@@ -115,6 +119,12 @@ impl GrantedRequest<'_> {
     }
 
     async fn release(self, grant: Grant, result: JobResult) {
+        // The client may notice that limit first, because it gets the time in whole milliseconds.
+        let is_at_max_hold = self.time_until_max_hold().is_some_and(|left| left <= Duration::from_millis(1));
+        let result = match result {
+            JobResult::Failed { .. } if is_at_max_hold => JobResult::failed(MAX_HOLD),
+            result => result,
+        };
         let is_degraded = grant.is_degraded();
         let has_expired = grant.remaining().is_zero();
         let renewal_error = grant.renewal_error();
@@ -150,7 +160,7 @@ impl GrantedRequest<'_> {
         };
         drop(self.reply);
         let result = result.filter(|result| matches!(result, JobResult::NotStarted));
-        drop(grant.release(result.unwrap_or(JobResult::Failed)).await);
+        drop(grant.release(result.unwrap_or_else(|| JobResult::failed(MAX_HOLD))).await);
     }
 
     /// Reports a loss. Dropping the grant releases whatever the store still has, so this returns only when the client

@@ -67,6 +67,7 @@ const FEATURES: &[&str] = &[
     "program",
     "max_hold",
     "catch_up",
+    "cause",
     "retry",
     "policy",
     "test_store",

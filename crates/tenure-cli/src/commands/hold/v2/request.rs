@@ -24,12 +24,19 @@ pub(super) enum Message {
 }
 
 /// What the client reports about a run-once job. Other requests ignore it.
-#[derive(Clone, Copy)]
 pub(super) enum JobResult {
     Succeeded,
-    Failed,
+    Failed {
+        cause: Option<String>,
+    },
     /// The client never began the job, so the run does not count.
     NotStarted,
+}
+
+impl JobResult {
+    pub(super) fn failed(cause: &str) -> JobResult {
+        JobResult::Failed { cause: Some(cause.to_owned()) }
+    }
 }
 
 pub(super) enum Operation {
@@ -129,9 +136,10 @@ fn message(id: Option<Id>, fields: &mut Fields) -> Result<Message, String> {
 }
 
 fn job_result(fields: &mut Fields) -> Result<JobResult, String> {
+    let cause = fields.optional("cause")?;
     match fields.optional::<String>("result")?.as_deref() {
         Some("succeeded") => Ok(JobResult::Succeeded),
-        Some("failed") | None => Ok(JobResult::Failed),
+        Some("failed") | None => Ok(JobResult::Failed { cause }),
         Some("not_started") => Ok(JobResult::NotStarted),
         Some(_) => {
             Err("the field \"result\" must be \"succeeded\", \"failed\" or \"not_started\"".to_owned())

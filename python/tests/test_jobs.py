@@ -1,4 +1,4 @@
-"""The causes of failed jobs."""
+"""Services that wait for their jobs, and the causes of failed jobs."""
 
 from __future__ import annotations
 
@@ -7,10 +7,11 @@ import contextlib
 import json
 import os
 import subprocess
+import threading
 import time
 from unittest import mock
 
-from support import HANG, HOUR, Case, until
+from support import HANG, HOUR, Case, on_a_thread, reserved_port, until
 
 import tenure
 
@@ -53,3 +54,87 @@ class Causes(JobCase):
         with older, self.assertRaises(ValueError), self.locks.once(self.key, every=HOUR).attempt():
             raise ValueError
         self.assertEqual((self.status()["consecutive_failures"], self.status()["cause"]), (1, None))
+
+
+class Waiting(JobCase):
+    def test_the_block_waits_for_a_whole_period(self) -> None:
+        job = self.locks.once(self.key, every=1, slack=0.9, wait=0)
+        began = time.monotonic()
+
+        async def run() -> int:
+            async with job.next_run() as lease:
+                return lease.token
+
+        with job.next_run() as lease:
+            first = lease.token
+        self.assertGreater(asyncio.run(run()), first)
+        self.assertGreaterEqual(time.monotonic() - began, 0.99)
+
+    def test_a_calendar_job_catches_up_and_has_its_time(self) -> None:
+        with self.locks.once(self.key, schedule="* * * * *").next_run() as lease:
+            self.assertEqual(lease.scheduled_at.second, 0)
+
+    def test_the_stop_ends_a_wait_but_not_a_run(self) -> None:
+        stop = threading.Event()
+        block = self.locks.once(self.key, every=HOUR).next_run(stop=stop)
+        with block:
+            stop.set()
+            time.sleep(0.5)
+        self.assertEqual(self.status()["state"], "done")
+        self.assertRaises(tenure.Stopped, block.__enter__)
+        stop.clear()
+        waiting = on_a_thread(block.__enter__)
+        until(self.is_awaited)
+        stop.set()
+        self.assertRaises(tenure.Stopped, waiting.result, HANG)
+
+    def test_a_grant_that_races_with_the_end_of_the_wait_leaves_the_job_due(self) -> None:
+        job = self.locks.once(self.key, every=HOUR)
+
+        async def end_after_the_grant(stop: asyncio.Event | None) -> None:
+            async def wait() -> None:
+                async with job.next_run(stop=stop):
+                    self.fail("the block was entered")
+
+            task = asyncio.create_task(wait())
+            for _ in range(2):
+                await asyncio.sleep(0)
+            # The loop is blocked, so the task cannot take its grant.
+            until(lambda: any(getattr(request, "grant", None) for request in self.locks._connect()[0].requests()))
+            if stop is None:
+                task.cancel()
+            else:
+                stop.set()
+            with self.assertRaises(asyncio.CancelledError if stop is None else tenure.Stopped):
+                await task
+
+        async def both() -> None:
+            for stop in (None, asyncio.Event()):
+                await end_after_the_grant(stop)
+                until(lambda: not self.locks._connect()[0].requests() and not self.is_locked())
+                self.assertIsNone(job.last_run())
+
+        self.locks.inspect(self.key)
+        asyncio.run(both())
+
+    def test_the_wait_outlasts_an_outage(self) -> None:
+        with tenure.testing.Store() as store:
+            job = store.client().once(self.key, every=HOUR)
+
+            def run() -> None:
+                with job.next_run():
+                    pass
+
+            with store.outage():
+                waiting = on_a_thread(run)
+                time.sleep(0.3)
+                self.assertFalse(waiting.done())
+            waiting.result(HANG)
+
+    def test_a_wrong_schedule_is_rejected_without_the_store(self) -> None:
+        with reserved_port() as port, tenure.Client(f"redis://127.0.0.1:{port}") as locks:
+            locks.once(self.key, daily_at="02:00", tz="Europe/Berlin", ttl=5, max_hold=60).validate_schedule()
+            for wrong in ({"daily_at": "02:00", "tz": "Europe/Berln"}, {"schedule": "0 0 2 * * *"}, {"tick": 1}):
+                job = locks.once(self.key, **wrong)
+                self.assertRaisesRegex(tenure.Invalid, "is invalid", job.validate_schedule)
+                self.assertRaises(tenure.Invalid, job.next_run().__enter__)

@@ -19,11 +19,11 @@ from ._arguments import Duration, Key
 from ._client import Client
 from ._decorator import current_lease
 from ._election import Campaign, Election, Leadership
-from ._errors import Busy, Deadlock, Error, Full, Invalid, Lost, Unavailable, Unsupported
+from ._errors import Busy, Deadlock, Error, Full, Invalid, Lost, Stopped, Unavailable, Unsupported
 from ._inspection import Holder, KeyState, LastRun, Leader, Pruned, Waiting
 from ._lease import Lease
 from ._lock import Attempt, Lock, ReadWriteLock, Semaphore
-from ._once import Once
+from ._once import NextRun, Once
 from ._policy import Policy, Retry
 
 __all__ = [
@@ -46,12 +46,14 @@ __all__ = [
     "Lease",
     "Lock",
     "Lost",
+    "NextRun",
     "Once",
     "Policy",
     "Pruned",
     "ReadWriteLock",
     "Retry",
     "Semaphore",
+    "Stopped",
     "Unavailable",
     "Unsupported",
     "Waiting",

@@ -98,11 +98,18 @@ class Claim:
             self.problem = str(error)
 
     def with_permits(self, permits: int) -> Claim:
+        claim = self.with_fields(permits=permits)
+        claim.terms.permits = permits
+        return claim
+
+    def with_fields(self, **fields: object) -> Claim:
         claim = copy.copy(self)
         terms = claim.terms = copy.copy(self.terms)
-        terms.permits = permits
-        terms.fields = encode_fields({**json.loads(b"{%b}" % terms.fields), "permits": permits})
+        terms.fields = encode_fields({**self.fields(), **fields})
         return claim
+
+    def fields(self) -> dict[str, Any]:
+        return dict(json.loads(b"{%b}" % self.terms.fields))
 
     def check(self) -> None:
         if self.problem is not None:

@@ -205,7 +205,7 @@ class Client:
         grace: Duration | None = None,
         max_hold: Duration | None = None,
     ) -> Once:
-        """Returns a job that only the first of its callers runs. It is not a scheduler: something must still call it.
+        """Returns a job that only the first of its callers runs. A service waits for it with :meth:`Once.next_run`.
 
         :param every: Run at most once per period, by the store's clock.
         :param daily_at: Run at most once a day. Each day begins at this time, such as ``"02:00"``.

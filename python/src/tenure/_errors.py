@@ -33,6 +33,10 @@ class Deadlock(Busy, RuntimeError):
     """The caller would wait for a lock that cannot be released until the caller continues."""
 
 
+class Stopped(Error):
+    """The wait of :meth:`Once.next_run` has ended, because its ``stop`` event was set. The job has not started."""
+
+
 class Lost(Error):
     """The lock was lost. Another client may already hold it, or may acquire it soon."""
 

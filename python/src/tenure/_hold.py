@@ -39,6 +39,7 @@ _EXPLANATIONS = {
     "taken": "the store no longer lists this holder",
 }
 _CLOSED: Event = {"event": "failed", "kind": "closed", "message": "the client was closed before the lock was acquired"}
+STOPPED: Event = {"event": "stopped"}
 #: The helper's default grace period in milliseconds, unless a third of the TTL is less.
 _DEFAULT_GRACE = 2000
 
@@ -54,6 +55,8 @@ class Hold(Request):
     renewal_error: str | None = None
     #: The type of the exception with which a job has failed. Its message is not recorded, because it may contain secrets.
     exception: type[BaseException] | None = None
+    #: The event that ends the wait for a job.
+    stop: threading.Event | asyncio.Event | None = None
 
     def __init__(self, connection: Connection, claim: Claim, wait: float | None) -> None:
         Request.__init__(self, connection.new_id())
@@ -134,6 +137,10 @@ class Hold(Request):
         self.refusal = self.refusal or failure
         self.advance(ANSWERED)
 
+    def refuse_if_stopped(self) -> None:
+        if self.stop is not None and self.stop.is_set():
+            self.refuse(STOPPED)
+
     def client_is_closing(self) -> None:
         self.refuse(_CLOSED)
         if self.grant is None or self.is_released:
@@ -155,6 +162,8 @@ class Hold(Request):
         for entry in self.entries[:]:
             if entry.loop is not None and entry.loop.is_closed():
                 entry.end_with_loop()
+        if self.grant is None:
+            self.refuse_if_stopped()
         if self.grant is None or self.is_released:
             if now_ms >= self.reply_due and silence_ms >= STALL_TIMEOUT:
                 self._stop_waiting()

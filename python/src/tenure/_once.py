@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import datetime
+import threading
 from typing import TYPE_CHECKING, Any, Callable, TypeVar, overload
 
 from . import _arguments
-from ._errors import Invalid, quoted
+from ._errors import Invalid, Stopped, quoted
+from ._hold import STOPPED
+from ._lease import Lease
 from ._lock import Attempt
+from ._section import Section
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
@@ -15,6 +20,9 @@ if TYPE_CHECKING:
     from typing_extensions import ParamSpec
 
     from ._claim import Claim, Terms
+    from ._entry import Entry
+    from ._errors import Deadlock
+    from ._hold import Hold
     from ._inspection import LastRun
 
     Parameters = ParamSpec("Parameters")
@@ -82,6 +90,36 @@ def _tick(given: object) -> str:
     raise _arguments.wrong_type("tick", "a string, a whole number, a date or a datetime", given)
 
 
+class NextRun(Section[Lease]):
+    """A block that is entered when its job is due. Create it with :meth:`Once.next_run`."""
+
+    def __init__(self, claim: Claim, stop: threading.Event | asyncio.Event | None) -> None:
+        super().__init__(claim, None)
+        self._stop = stop
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self._claim, self._stop)
+
+    def _request(self, entry: Entry, wait: float | None, loop: asyncio.AbstractEventLoop | None) -> tuple[Hold, Deadlock | None]:
+        if self._stop is not None and self._stop.is_set():
+            raise self._stopped()
+        hold, error_if_busy = super()._request(entry, wait, loop)
+        hold.stop = self._stop
+        return hold, error_if_busy
+
+    def _admit(self, entry: Entry, hold: Hold, is_optional: bool, error_if_busy: Deadlock | None) -> Lease | None:
+        # A grant that has raced with the stop is released as not started, like that of any block that is never entered.
+        hold.refuse_if_stopped()
+        if hold.refusal is STOPPED:
+            raise self._stopped()
+        return super()._admit(entry, hold, is_optional, error_if_busy)
+
+    def _stopped(self) -> Stopped:
+        error = Stopped(f"the wait for {quoted(self._claim.keys[0])} was stopped")
+        error.key = self._claim.keys[0]
+        return error
+
+
 class Once:
     """A job that runs once per period, however many processes start it. Create it with :meth:`Client.once`.
 
@@ -109,6 +147,22 @@ class Once:
     def attempt(self) -> Attempt:
         """Returns a block that is entered with the run's lease, or with ``None`` if the job is not due."""
         return Attempt(self._claim, self._claim.terms.wait)
+
+    def next_run(self, *, stop: threading.Event | asyncio.Event | None = None) -> NextRun:
+        """Returns a block that waits until the job is due, and is entered with the run's lease.
+
+        Every replica of a service enters it in a loop, and one of them gets each run. It waits through outages, and starts no
+        run early, so ``slack`` and ``wait`` do not apply. ``catch_up`` defaults to five minutes. Cancelling a task ends its wait.
+
+        :param stop: Setting this event ends the wait with :class:`Stopped`, but lets a running job finish.
+        """
+        if stop is not None and not isinstance(stop, (threading.Event, asyncio.Event)):
+            raise _arguments.wrong_type("stop", "a threading.Event or an asyncio.Event", stop)
+        return NextRun(self._claim.with_fields(op="next_run"), stop)
+
+    def validate_schedule(self) -> None:
+        """Raises :class:`Invalid` if the key or the schedule is wrong for :meth:`next_run`. This does not use the store."""
+        self._claim.client._call({**self._claim.fields(), "op": "validate_schedule", "key": self._claim.keys[0]})
 
     def last_run(self) -> LastRun | None:
         """Returns the last run, or ``None`` if the job has never run."""

@@ -22,16 +22,16 @@ def test_the_lifespan_leads_and_resigns():
     asyncio.run(serve())
     assert election.leader() is None
 
-def test_the_leader_loop_outlasts_missing_tables_but_not_a_rejected_login(monkeypatch, caplog):
+def test_the_leader_loop_outlasts_missing_tables_and_an_expired_certificate(monkeypatch, caplog):
     from tenure._errors import error_of
-    kinds = ["unavailable", "unsupported", "invalid", "internal", "denied"]
+    kinds = ["unavailable", "unsupported", "invalid", "internal", "denied", "closed"]
     class Failing:
         def campaign(self, value):
             raise error_of({"kind": kinds.pop(0), "message": "the cause"})
     monkeypatch.setitem(globals(), "election", Failing())
     with pytest.raises(tenure.Unavailable):
         asyncio.run(lead())
-    assert (kinds, caplog.text.count("the cause")) == ([], 5)
+    assert (kinds, caplog.text.count("the cause")) == ([], 6)
 """
 
 HANDLER_TEST = """

@@ -1,11 +1,11 @@
-//! The requests `acquire`, `campaign` and `once`, until their key is granted.
+//! The requests `acquire`, `campaign`, `once` and `next_run`, until their key is granted.
 
 use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use tenure::engine::Mode;
-use tenure::{Begun, Key, LastRun, Lock, LockSet, Moment, Tenure};
+use tenure::{Begun, Key, LastRun, Lock, LockSet, Moment, Once, Tenure, testing};
 
 use super::Server;
 use super::event::{Event, Problem};
@@ -105,7 +105,9 @@ impl Acquire {
             Primitive::Lock(LockFields { retry: None, policy: None, .. }) | Primitive::Job(_) => {
                 IfUnavailable::Fail
             }
-            Primitive::Lock(_) | Primitive::Election { .. } => IfUnavailable::Continue,
+            Primitive::Lock(_) | Primitive::Election { .. } | Primitive::NextRun(_) => {
+                IfUnavailable::Continue
+            }
         }
     }
 
@@ -173,6 +175,7 @@ impl Attempt<'_> {
                 Begun::Now(run) => Grant::Run(Box::new(run)),
                 Begun::Already(last) => return Ok(Acquired::Skipped(last)),
             },
+            Primitive::NextRun(fields) => Grant::Run(Box::new(Box::pin(self.job(fields).next_run()).await?)),
         };
         if grant.is_degraded() && request.program.is_some() {
             let message = "the store is unavailable, and a supervised program never runs without its lock";
@@ -252,29 +255,46 @@ impl Attempt<'_> {
         self.server.lookups.watch(self.tenure, || locks.waits_for(), report).await
     }
 
+    fn job(&self, fields: &JobFields) -> Once {
+        job(self.tenure, &self.request.key, fields).ttl(self.ttl).class(CLASS)
+    }
+
     async fn begin(&self, fields: &JobFields) -> tenure::Result<Begun> {
-        let job = self.tenure.once(&self.request.key).ttl(self.ttl).class(CLASS);
-        let mut job = match &fields.schedule {
-            Schedule::Every(period) => job.every(*period),
-            Schedule::DailyAt { time, change_zone } => job.daily_at(time).change_zone(*change_zone),
-            Schedule::Cron { schedule, change_zone } => job.schedule(schedule).change_zone(*change_zone),
-            Schedule::Tick { name, rewind } => job.tick(name).rewind(*rewind),
-        };
-        job = job.retry_failed(fields.retry_failed);
-        if let Some(slack) = fields.slack {
-            job = job.slack(slack);
-        }
-        if let Some(duration) = fields.catch_up {
-            job = job.catch_up(duration);
-        }
-        if let Some(duration) = fields.keep_for {
-            job = job.keep_for(duration);
-        }
         match self.request.wait {
-            Some(wait) => job.begin_within(wait).await,
-            None => job.begin().await,
+            Some(wait) => self.job(fields).begin_within(wait).await,
+            None => self.job(fields).begin().await,
         }
     }
+}
+
+fn job(tenure: &Tenure, key: &str, fields: &JobFields) -> Once {
+    let job = tenure.once(key).retry_failed(fields.retry_failed);
+    let mut job = match &fields.schedule {
+        Schedule::Every(period) => job.every(*period),
+        Schedule::DailyAt { time, change_zone } => job.daily_at(time).change_zone(*change_zone),
+        Schedule::Cron { schedule, change_zone } => job.schedule(schedule).change_zone(*change_zone),
+        Schedule::Tick { name, rewind } => job.tick(name).rewind(*rewind),
+    };
+    if let Some(slack) = fields.slack {
+        job = job.slack(slack);
+    }
+    if let Some(duration) = fields.catch_up {
+        job = job.catch_up(duration);
+    }
+    if let Some(duration) = fields.keep_for {
+        job = job.keep_for(duration);
+    }
+    job
+}
+
+/// A job needs a client, and the real one may not be able to connect. An empty store in memory stands in for it.
+pub(super) fn validate_schedule(key: &str, fields: &JobFields) -> Result<(), Problem> {
+    let validated = job(&testing::Store::new().client(), key, fields).validate_schedule();
+    // The full message would name the wrong engine.
+    validated.map_err(|error| {
+        let advice = error.get_advice().map(|advice| format!("; {advice}")).unwrap_or_default();
+        Problem::invalid(format!("the job {} is invalid: {}{advice}", tenure::quoted(key), error.what()))
+    })
 }
 
 /// A single lock is not put into a set, because only a single lock can be degraded, retried or downgraded.

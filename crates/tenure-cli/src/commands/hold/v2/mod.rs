@@ -31,7 +31,7 @@ use std::sync::Arc;
 
 use tokio::sync::mpsc;
 
-use self::event::{Event, Problem};
+use self::event::{Event, Outcome, Problem};
 use self::fields::{Id, Line, Malformed};
 use self::input::Input;
 use self::output::Output;
@@ -54,6 +54,8 @@ const FEATURES: &[&str] = &[
     "acquire",
     "campaign",
     "once",
+    "next_run",
+    "validate_schedule",
     "check",
     "extend",
     "downgrade",
@@ -167,6 +169,10 @@ impl Server {
         let running = running.clone();
         match operation {
             Operation::Lease { lease, action } => self.forward(&lease, action, reply),
+            Operation::ValidateSchedule(key, fields) => match acquire::validate_schedule(&key, &fields) {
+                Ok(()) => reply.finish(&Event::Done(Outcome::Nothing {})),
+                Err(problem) => reply.fail(problem),
+            },
             Operation::Acquire(request) => {
                 tokio::spawn(async move {
                     acquire::serve(&server, client, &request, reply, commands).await;

@@ -41,11 +41,16 @@ impl JobResult {
 
 pub(super) enum Operation {
     Acquire(Box<Acquire>),
-    Lease { lease: Id, action: LeaseAction },
+    /// Checks the key and the schedule of a request `next_run`.
+    ValidateSchedule(String, JobFields),
+    Lease {
+        lease: Id,
+        action: LeaseAction,
+    },
     Query(Query),
 }
 
-/// A request that holds a key: `acquire`, `campaign` or `once`.
+/// A request that holds a key: `acquire`, `campaign`, `once` or `next_run`.
 pub(super) struct Acquire {
     pub(super) key: String,
     pub(super) ttl: Option<Duration>,
@@ -59,6 +64,7 @@ pub(super) enum Primitive {
     Lock(LockFields),
     Election { value: Vec<u8>, policy: Option<Policy> },
     Job(JobFields),
+    NextRun(JobFields),
 }
 
 pub(super) struct LockFields {
@@ -167,6 +173,15 @@ fn operation(name: &str, fields: &mut Fields) -> Result<Operation, String> {
             return acquire(Primitive::Election { value: value(fields)?, policy: policy(fields)? }, fields);
         }
         "once" => return acquire(Primitive::Job(job(fields)?), fields),
+        "next_run" => return acquire(Primitive::NextRun(job(fields)?), fields),
+        "validate_schedule" => {
+            // A client can send the fields of its `next_run` unchanged.
+            let job = job(fields)?;
+            for name in ["ttl_ms", "max_hold_ms"] {
+                fields.optional::<Duration>(name)?;
+            }
+            return Ok(Operation::ValidateSchedule(fields.required("key")?, job));
+        }
         "check" => return about_lease(LeaseAction::Check, fields),
         "extend" => return about_lease(LeaseAction::Extend(fields.required("ttl_ms")?), fields),
         "downgrade" => return about_lease(LeaseAction::Downgrade, fields),
@@ -204,6 +219,9 @@ fn acquire(primitive: Primitive, fields: &mut Fields) -> Result<Operation, Strin
     };
     if request.max_hold == Some(Duration::ZERO) {
         return Err("the field \"max_hold_ms\" must be greater than zero".to_owned());
+    }
+    if matches!(request.primitive, Primitive::NextRun(_)) && request.wait.is_some() {
+        return Err("\"next_run\" has no \"wait_ms\"; release the request to end its wait".to_owned());
     }
     if let Primitive::Lock(LockFields { retry: Some(_), other_keys, slot, .. }) = &request.primitive
         && (request.wait.is_some() || *slot || !other_keys.is_empty())

@@ -1,0 +1,33 @@
+"""The service of the Python guide, with a job that is due every two seconds. It logs its runs to the file ``runs``."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+from pathlib import Path
+
+from fastapi import FastAPI
+
+import tenure
+
+GUIDE = Path(__file__).parents[3] / "docs/guides/python.md"
+
+
+async def work(lease: tenure.Lease) -> None:
+    def log(event: str) -> None:
+        with open("runs", "a") as runs:
+            runs.write(f"{event} {os.getpid()} {lease.token}\n")
+
+    log("began")
+    while Path("busy").exists():
+        await asyncio.sleep(0.02)
+    log("ended")
+
+
+source = next(block for block in re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL) if "next_run" in block)
+source = re.sub(r"daily_at=.*\)", "every=2, ttl=3)", source)
+source = re.sub(r"print\(.*", "await work(lease)", source)
+names = {"asyncio": asyncio, "tenure": tenure, "locks": tenure.Client(), "work": work}
+exec(source, names)
+api = FastAPI(lifespan=names["reporting"])

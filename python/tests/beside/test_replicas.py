@@ -1,0 +1,97 @@
+"""Three replicas of the guide's FastAPI service share one job. They have a Redis server of their own."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+import unittest
+from pathlib import Path
+from typing import Callable
+
+import tenure
+
+# A timeout for hangs only: no test asserts on elapsed time.
+HANG = 120
+
+
+def until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + HANG
+    while not condition():
+        assert time.monotonic() < deadline, "the condition never became true"
+        time.sleep(0.02)
+
+
+class Replicas(unittest.TestCase):
+    def setUp(self) -> None:
+        folder = tempfile.TemporaryDirectory()
+        self.addCleanup(folder.cleanup)
+        self.folder = Path(folder.name)
+        (self.folder / "runs").touch()
+        self.url = f"redis+unix://{self.folder}/redis.sock"
+
+    def start(self, line: list[str]) -> subprocess.Popen[bytes]:
+        path = f"{Path(__file__).parent}:{Path(tenure.__file__).parents[1]}"
+        process = subprocess.Popen(line, cwd=self.folder, env={**os.environ, "PYTHONPATH": path, "TENURE_URL": self.url})
+        self.addCleanup(process.wait, HANG)
+        self.addCleanup(process.kill)
+        return process
+
+    def start_store(self) -> subprocess.Popen[bytes]:
+        return self.start(["redis-server", "--port", "0", "--unixsocket", "redis.sock", "--appendonly", "yes"])
+
+    def runs(self) -> list[list[str]]:
+        return [line.split() for line in (self.folder / "runs").read_text().splitlines()]
+
+    def await_runs(self, count: int) -> None:
+        ended = sum(event == "ended" for event, *_ in self.runs()) + count
+        until(lambda: sum(event == "ended" for event, *_ in self.runs()) >= ended)
+
+    def await_long_run(self) -> int:
+        """Returns the replica whose run lasts until the file ``busy`` is deleted."""
+        (self.folder / "busy").touch()
+        time.sleep(0.2)
+        until(lambda: self.runs()[-1][0] == "began")
+        return int(self.runs()[-1][1])
+
+    def test_the_job_continues_through_an_outage_a_crash_and_a_shutdown(self) -> None:
+        # The replicas start before their store.
+        lines = [[sys.executable, "-m", "uvicorn", "--uds", f"{number}.sock", "reports:api"] for number in range(3)]
+        replicas = {replica.pid: replica for replica in map(self.start, lines)}
+        until(lambda: len(list(self.folder.glob("?.sock"))) == 3)
+        store = self.start_store()
+        self.await_runs(2)
+
+        store.terminate()
+        store.wait(HANG)
+        time.sleep(5)
+        self.start_store()
+        self.await_runs(2)
+
+        crashed = replicas.pop(self.await_long_run())
+        crashed.kill()
+        crashed.wait(HANG)
+        (self.folder / "busy").unlink()
+        self.await_runs(2)
+
+        working = replicas.pop(self.await_long_run())
+        (idle,) = replicas.values()
+        for replica in (working, idle):
+            replica.send_signal(signal.SIGTERM)
+        idle.wait(HANG)
+        time.sleep(1)
+        self.assertIsNone(working.poll(), "a shutdown must wait for the running job")
+        (self.folder / "busy").unlink()
+        working.wait(HANG)
+        with tenure.Client(self.url) as locks:
+            self.assertEqual(locks.inspect("reports/nightly").last_run.state, "done")
+
+        runs = self.runs()
+        tokens = [int(token) for event, _, token in runs if event == "began"]
+        self.assertEqual(tokens, sorted(set(tokens)))
+        # Each run has ended before the next began, except for the one that crashed.
+        unfinished = [run for run, following in zip(runs, runs[1:]) if run[0] == "began" and following != ["ended", *run[1:]]]
+        self.assertEqual([int(replica) for _, replica, _ in unfinished], [crashed.pid])

@@ -1,7 +1,8 @@
-// Works under a lock: hold KEY SECONDS
+// A Go client for `tenure hold --many --protocol 2`, with a lock and a scheduled job. It needs Go 1.21 and no module.
+// Copy this file, and replace the demonstration at its end.
 //
-// `tenure hold` writes a line of JSON per event and releases when its standard input is closed. That also
-// happens when this program dies, whatever killed it.
+//	TENURE_URL=redis://localhost go run hold.go KEY SECONDS            holds a lock for some seconds
+//	TENURE_URL=redis://localhost go run hold.go KEY SECONDS SCHEDULE   runs a job that takes so long, until Ctrl-C
 package main
 
 import (
@@ -10,103 +11,325 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"os"
 	"os/exec"
+	"os/signal"
+	"slices"
 	"strconv"
+	"sync"
+	"syscall"
 	"time"
 )
 
-// Hold is a lock that is held. Its context ends when the lock is lost.
-type Hold struct {
-	context.Context
-	Token   uint64
-	command *exec.Cmd
-	input   io.Closer
-	done    chan error
+// Fields are those of a request, such as "key", "ttl_ms" and "schedule". docs/reference/protocol.md lists them.
+type Fields map[string]any
+
+// Lease describes a grant. Send its token with each write, so that the resource can reject a stale holder.
+type Lease struct {
+	Token       int64     `json:"token,string"`
+	ScheduledAt time.Time `json:"scheduled_at"`
 }
+
+// Work runs under a lock. Its context is cancelled if the lock is lost.
+type Work func(ctx context.Context, lease Lease) error
+
+// Error has one of the protocol's kinds, such as "busy", "unavailable" or "lost".
+type Error struct {
+	Kind    string `json:"kind"`
+	Message string `json:"message"`
+}
+
+func (e *Error) Error() string { return e.Message }
+
+func lost(cause string) error { return &Error{"lost", "the lock was lost: " + cause} }
 
 type event struct {
-	Event string `json:"event"`
-	Token string `json:"token"`
+	Lease
+	Error
+	ID           int      `json:"id"`
+	Event        string   `json:"event"`
+	Cause        string   `json:"cause"`
+	ReleaseError *Error   `json:"error"`
+	Features     []string `json:"features"`
+	BootMs       int64    `json:"boot_ms"`
+	ValidMs      int64    `json:"valid_ms"`
+	ValidUntilMs int64    `json:"valid_until_boot_ms"`
 }
 
-// Acquire waits for the lock.
-func Acquire(ctx context.Context, key string, options ...string) (*Hold, error) {
-	arguments := append([]string{"hold"}, options...)
-	command := exec.Command("tenure", append(arguments, "--", key)...)
-	command.Stderr = os.Stderr
-	input, err := command.StdinPipe()
-	if err != nil {
-		return nil, err
-	}
-	output, err := command.StdoutPipe()
-	if err != nil {
-		return nil, err
-	}
-	if err := command.Start(); err != nil {
-		return nil, err
-	}
-	events := json.NewDecoder(output)
-	for {
-		var received event
-		if err := events.Decode(&received); err != nil {
-			return nil, fmt.Errorf("not acquired: %w", command.Wait())
-		}
-		if received.Event == "waiting" {
-			fmt.Println("waiting")
-		}
-		if received.Event != "granted" {
-			continue
-		}
-		token, err := strconv.ParseUint(received.Token, 10, 64)
-		if err != nil {
-			return nil, errors.Join(err, input.Close(), command.Wait())
-		}
-		held, lost := context.WithCancel(ctx)
-		hold := &Hold{held, token, command, input, make(chan error, 1)}
-		go func() {
-			// End of file also means a loss, because nothing renews the lock after tenure has exited.
-			defer lost()
-			for events.Decode(&received) == nil && received.Event != "lost" {
-			}
-			hold.done <- command.Wait()
-		}()
-		return hold, nil
-	}
+type request struct {
+	id      int
+	granted chan Lease
+	final   chan event
+	// expiry fires when the lease's validity ends, even if the helper is stalled. Only the reader uses it.
+	expiry *time.Timer
+	held   context.Context
+	lose   context.CancelCauseFunc
 }
 
-// Release releases the lock. An error means that the lock had been lost, or that its state is unknown.
-func (hold *Hold) Release() error {
-	return errors.Join(hold.input.Close(), <-hold.done)
+// Client serves all locks of a program. Its zero value uses the store in TENURE_URL or TENURE_URL_FILE. It starts the
+// helper when it needs one. The helper releases all locks when this program exits for any reason.
+type Client struct {
+	mutex  sync.Mutex
+	input  io.WriteCloser
+	open   map[int]*request
+	lastID int
+	// exited is closed when the helper has exited.
+	exited   chan struct{}
+	features []string
+	// writing is separate, because a write can wait until the reader has made progress.
+	writing sync.Mutex
 }
 
-func work(key string, seconds float64) error {
-	end := time.Now().Add(time.Duration(seconds * float64(time.Second)))
-	hold, err := Acquire(context.Background(), key, "--ttl", "3s")
+// WithLock waits for a lock until ctx ends, runs work, and releases the lock.
+func (c *Client) WithLock(ctx context.Context, fields Fields, work Work) error {
+	return c.hold(ctx, ctx, "acquire", fields, work)
+}
+
+// NextRun waits until a job is due or ctx ends, runs work, and records its result. A job that has started may finish.
+func (c *Client) NextRun(ctx context.Context, job Fields, work Work) error {
+	return c.hold(ctx, context.WithoutCancel(ctx), "next_run", job, work)
+}
+
+// ValidateSchedule rejects a job with a wrong key or schedule. It does not use the store.
+func (c *Client) ValidateSchedule(job Fields) error {
+	r, err := c.start(context.Background(), "validate_schedule", job)
 	if err != nil {
 		return err
 	}
-	fmt.Println("granted with token", hold.Token)
-	for time.Now().Before(end) {
-		// Do one unit of work here, and pass the token with each write.
-		select {
-		case <-hold.Done():
-			return errors.New("lost")
-		case <-time.After(200 * time.Millisecond):
-		}
+	if final := <-r.final; final.Event != "done" {
+		return &final.Error
 	}
-	if err := hold.Release(); err != nil {
-		return fmt.Errorf("lost: %w", err)
-	}
-	fmt.Println("released")
 	return nil
 }
 
-func main() {
-	seconds, err := strconv.ParseFloat(os.Args[2], 64)
-	if err == nil {
-		err = work(os.Args[1], seconds)
+// Close releases all locks, and waits for the helper. Call it after all work has ended. In a container, the helper would
+// otherwise be killed with this program.
+func (c *Client) Close() {
+	c.mutex.Lock()
+	input, exited := c.input, c.exited
+	c.mutex.Unlock()
+	if input != nil {
+		_ = input.Close()
+		<-exited
 	}
+}
+
+func (c *Client) hold(waiting, working context.Context, op string, fields Fields, work Work) (err error) {
+	r, err := c.start(working, op, fields)
+	if err != nil {
+		return err
+	}
+	defer r.lose(nil)
+	// This also releases a grant that is on its way, or the lock of work that panics. It reports a failed request.
+	release := Fields{"result": "not_started"}
+	defer func() { err = errors.Join(err, c.release(r, release)) }()
+	select {
+	case <-waiting.Done():
+		return waiting.Err()
+	case final := <-r.final:
+		r.final <- final
+		return nil
+	case lease := <-r.granted:
+		if waiting.Err() != nil || r.held.Err() != nil {
+			return waiting.Err()
+		}
+		release = Fields{"result": "failed", "cause": "the job panicked"}
+		err = work(r.held, lease)
+		// Every user of the store can read the cause, so it has no message, which may contain secrets.
+		release["cause"] = fmt.Sprintf("%T", err)
+		if loss := (*Error)(nil); errors.As(context.Cause(r.held), &loss) {
+			release["cause"] = loss.Message
+		} else if err == nil {
+			release["result"] = "succeeded"
+		}
+		return err
+	}
+}
+
+// release ends a request, and returns an error if it has failed or its lock was lost.
+func (c *Client) release(r *request, fields Fields) error {
+	if err := c.send(r.id, "release", fields); err != nil {
+		return err
+	}
+	if loss := (*Error)(nil); errors.As(context.Cause(r.held), &loss) {
+		return loss
+	}
+	select {
+	case final := <-r.final:
+		switch {
+		case final.Event == "lost":
+			return lost(final.Cause)
+		case final.Event == "failed":
+			return &final.Error
+		case final.ReleaseError != nil:
+			return final.ReleaseError
+		}
+		return nil
+	case <-time.After(30 * time.Second):
+		return &Error{"unavailable", "the helper has not confirmed the release"}
+	}
+}
+
+func (c *Client) start(ctx context.Context, op string, fields Fields) (*request, error) {
+	r := &request{granted: make(chan Lease, 1), final: make(chan event, 1)}
+	r.held, r.lose = context.WithCancelCause(ctx)
+	if err := c.register(r); err != nil {
+		return nil, err
+	}
+	return r, c.send(r.id, op, fields)
+}
+
+func (c *Client) register(r *request) error {
+	c.mutex.Lock()
+	defer c.mutex.Unlock()
+	if c.open == nil {
+		helper := exec.Command("tenure", "hold", "--many", "--protocol", "2")
+		helper.Stderr = os.Stderr
+		// A new session shields the helper from Ctrl-C, so that the locks outlast this program's shutdown.
+		helper.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
+		input, inputErr := helper.StdinPipe()
+		output, outputErr := helper.StdoutPipe()
+		started := time.Now()
+		if err := errors.Join(inputErr, outputErr, helper.Start()); err != nil {
+			return err
+		}
+		c.input, c.open, c.exited = input, map[int]*request{}, make(chan struct{})
+		go c.read(helper, json.NewDecoder(output), started, c.exited)
+	}
+	c.lastID++
+	r.id = c.lastID
+	c.open[r.id] = r
+	return nil
+}
+
+// send returns no error for a helper that has exited, because the reader then ends all requests.
+func (c *Client) send(id int, op string, fields Fields) error {
+	message := Fields{"id": id, "op": op}
+	maps.Copy(message, fields)
+	c.mutex.Lock()
+	input := c.input
+	// An older helper would reject the whole release.
+	if !slices.Contains(c.features, "cause") {
+		delete(message, "cause")
+	}
+	c.mutex.Unlock()
+	line, err := json.Marshal(message)
+	if err != nil {
+		return err
+	}
+	c.writing.Lock()
+	defer c.writing.Unlock()
+	_, _ = input.Write(append(line, '\n'))
+	return nil
+}
+
+// read passes the helper's events to their requests, until the helper exits.
+func (c *Client) read(helper *exec.Cmd, events *json.Decoder, started time.Time, exited chan struct{}) {
+	defer close(exited)
+	end := event{Event: "failed", Error: Error{"closed", "the helper has exited"}}
+	// The helper's clock showed zero no earlier than this.
+	var boot time.Time
+	for {
+		var e event
+		if events.Decode(&e) != nil {
+			break
+		}
+		c.mutex.Lock()
+		r := c.open[e.ID]
+		switch e.Event {
+		case "ready":
+			c.features = e.Features
+			boot = started.Add(-time.Duration(e.BootMs+1) * time.Millisecond)
+		case "fatal":
+			end.Error = e.Error
+		case "log", "rejected":
+			fmt.Fprintln(os.Stderr, "tenure:", e.Message)
+		case "granted", "renewed":
+			// The first limit misses the time that the event was unread, and the second misses a suspend.
+			validUntil := boot.Add(time.Duration(e.ValidUntilMs) * time.Millisecond)
+			r.extend(min(time.Duration(e.ValidMs)*time.Millisecond, time.Until(validUntil)), e)
+		case "released", "cancelled", "lost", "skipped", "done", "failed":
+			if r != nil {
+				delete(c.open, e.ID)
+				r.finish(e)
+			}
+		}
+		c.mutex.Unlock()
+	}
+	c.mutex.Lock()
+	for _, r := range c.open {
+		r.finish(end)
+	}
+	c.open = nil
+	_ = c.input.Close()
+	c.mutex.Unlock()
+	_ = helper.Wait()
+}
+
+func (r *request) extend(validity time.Duration, e event) {
+	if e.Event == "renewed" {
+		r.expiry.Reset(validity)
+		return
+	}
+	r.expiry = time.AfterFunc(validity, func() { r.lose(lost("expired")) })
+	r.granted <- e.Lease
+}
+
+func (r *request) finish(e event) {
+	if r.expiry != nil {
+		r.expiry.Stop()
+		if e.Event != "released" {
+			r.lose(lost(e.Cause + e.Message))
+		}
+	}
+	r.final <- e
+}
+
+// The demonstration.
+
+func main() {
+	if len(os.Args) < 3 {
+		exit(errors.New("usage: hold KEY SECONDS [SCHEDULE]"))
+	}
+	seconds, err := strconv.ParseFloat(os.Args[2], 64)
+	exit(err)
+	work := func(ctx context.Context, lease Lease) error {
+		fmt.Println("granted with token", lease.Token)
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-time.After(time.Duration(seconds * float64(time.Second))):
+			return nil
+		}
+	}
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	defer stop()
+	var locks Client
+	defer locks.Close()
+	if len(os.Args) > 3 {
+		job := Fields{"key": os.Args[1], "schedule": os.Args[3]}
+		// A misspelled schedule stops the deployment. In a service, each job then gets its own goroutine.
+		exit(locks.ValidateSchedule(job))
+		runJob(ctx, &locks, job, work)
+	} else if err := locks.WithLock(ctx, Fields{"key": os.Args[1], "ttl_ms": 3000}, work); err != nil {
+		exit(fmt.Errorf("the lock was not acquired, or not kept: %w", err))
+	} else {
+		fmt.Println("released")
+	}
+}
+
+// runJob continues after any error, because even "invalid" can pass, as it does for a database that is being restored.
+func runJob(ctx context.Context, locks *Client, job Fields, work Work) {
+	for ctx.Err() == nil {
+		if err := locks.NextRun(ctx, job, work); err != nil && !errors.Is(err, ctx.Err()) {
+			fmt.Fprintln(os.Stderr, "the job was not completed:", err)
+			time.Sleep(time.Second)
+		}
+	}
+}
+
+func exit(err error) {
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)

@@ -75,6 +75,7 @@ class Helper {
   #exited;
   #open = new Map();
   #lastId = 0;
+  #features = [];
   #stopwatch = new Stopwatch();
   /** How far the helper's clock is ahead of the stopwatch, at most. */
   #clockOffset = Infinity;
@@ -102,8 +103,10 @@ class Helper {
     return { id, ended };
   }
 
-  release(id) {
-    this.#send({ id, op: "release" });
+  /** The fields report the end of a job. Other requests ignore them. */
+  release(id, { result, cause }) {
+    // An older helper would reject the whole release.
+    this.#send({ id, op: "release", result, cause: this.#features.includes("cause") ? cause : undefined });
   }
 
   announceClose() {
@@ -140,6 +143,7 @@ class Helper {
     const request = this.#open.get(event.id);
     if (event.event === "ready") {
       this.#noteClock(event, 0);
+      this.#features = event.features;
     } else if (event.event === "fatal") {
       this.end = event;
     } else if (event.event === "log" || event.event === "rejected") {
@@ -160,14 +164,14 @@ class Helper {
 }
 
 /** Waits for the lock, unless `signal` is aborted first. Returns the lease, whose `ended` resolves with the final event. */
-async function acquire(helper, key, { signal, ...options }) {
+async function acquire(helper, key, { signal, ...fields }) {
   signal?.throwIfAborted();
   if (helper.isClosing) throw new TenureError(CLOSING);
   const lease = { validUntil: 0 };
   let endWait;
   const waited = new Promise((resolve) => (endWait = resolve));
   helper.ping();
-  const request = helper.request({ op: "acquire", key, ...options }, (event) => {
+  const request = helper.request({ key, ...fields }, (event) => {
     noteValidity(lease, event);
     if (event.event === "granted" || event === CLOSING) endWait(event);
     if (event === CLOSING) lease.onClosing?.();
@@ -177,7 +181,7 @@ async function acquire(helper, key, { signal, ...options }) {
   signal?.removeEventListener("abort", endWait);
   if (signal?.aborted || helper.isClosing) {
     // This also releases a grant that is already on its way.
-    helper.release(request.id);
+    helper.release(request.id, { result: "not_started" });
     throw signal?.aborted ? signal.reason : new TenureError(CLOSING);
   }
   if (first.event !== "granted") throw new TenureError(first);
@@ -230,7 +234,9 @@ async function hold(helper, key, options, work) {
   const [result] = await Promise.allSettled([runWork()]);
   lease.onClosing = undefined;
   workEndedAt = helper.bootMs();
-  helper.release(lease.id);
+  // Every user of the store can read the cause, so it has no message, which may contain secrets.
+  const failure = { result: "failed", cause: result.reason?.constructor?.name };
+  helper.release(lease.id, result.status === "fulfilled" && !loss.signal.aborted ? { result: "succeeded" } : failure);
   await settled;
   if (result.status === "rejected") {
     const hidesLoss = loss.signal.aborted && result.reason !== loss.signal.reason;
@@ -240,7 +246,7 @@ async function hold(helper, key, options, work) {
   return result.value;
 }
 
-/** A client keeps the program running only while a call of `withLock` or `close` is in progress. */
+/** A client keeps the program running only while one of its calls is in progress. */
 export class Client {
   #url;
   #helper;
@@ -259,8 +265,30 @@ export class Client {
    * `options` has the fields of the request `acquire`. An `AbortSignal` in `options.signal` cancels the wait for the lock.
    */
   withLock(key, options, work) {
+    return this.#track(hold(this.#liveHelper(), key, { op: "acquire", ...options }, work));
+  }
+
+  /**
+   * Waits until a job is due, runs `work` as `withLock` does, and records its result. `options` has the fields of the request
+   * `next_run`, and `grant.scheduled_at` is the time that the run serves. `options.signal` ends the wait, but not a run.
+   */
+  nextRun(key, options, work) {
+    return this.#track(hold(this.#liveHelper(), key, { op: "next_run", ...options }, work));
+  }
+
+  /** Rejects a job with a wrong key or schedule. It does not use the store. */
+  async validateSchedule(key, options) {
+    const request = this.#liveHelper().request({ op: "validate_schedule", key, ...options, signal: undefined });
+    const final = await this.#track(request.ended);
+    if (final.event !== "done") throw new TenureError(final);
+  }
+
+  #liveHelper() {
     if (this.#helper.end && !this.#helper.isClosing) this.#helper = new Helper(this.#url);
-    const call = hold(this.#helper, key, options ?? {}, work);
+    return this.#helper;
+  }
+
+  #track(call) {
     this.#calls.add(call);
     return keepAlive(call).finally(() => this.#calls.delete(call));
   }

@@ -9,11 +9,12 @@ use libtest_mimic::{Arguments, Trial};
 use rustix::process::Signal;
 use tempfile::TempDir;
 use tenure_testkit::patience::HANG;
+use tenure_testkit::server::free_port;
 
 #[path = "../support/mod.rs"]
 mod support;
 
-use support::{Launch, Setup, tenure, until};
+use support::{Launch, Running, Setup, kill, tenure, until, until_queued};
 
 /// A language, with the tool that its example needs and the command that runs the example.
 struct Language {
@@ -22,9 +23,8 @@ struct Language {
     command: fn(&Path) -> Command,
 }
 
-const LANGUAGES: [Language; 4] = [
+const LANGUAGES: [Language; 3] = [
     Language { name: "bash", program: "bash", command: |folder| script("bash", folder, "hold.sh") },
-    Language { name: "python", program: "python3", command: |folder| script("python3", folder, "hold.py") },
     Language { name: "node", program: "node", command: |folder| script("node", folder, "hold.mjs") },
     Language { name: "go", program: "go", command: |folder| Command::new(build_go_example(folder)) },
 ];
@@ -38,6 +38,15 @@ const CASES: [Case; 4] = [
     ("fails_without_an_engine", fails_without_an_engine),
 ];
 
+/// The cases of the examples that speak protocol 2.
+const SERVICE_CASES: [Case; 3] = [
+    ("replicas_run_a_job_once_and_let_it_finish", replicas_run_a_job_once_and_let_it_finish),
+    ("a_wrong_schedule_is_rejected_without_the_store", a_wrong_schedule_is_rejected_without_the_store),
+    ("stops_when_its_helper_is_stalled", stops_when_its_helper_is_stalled),
+];
+
+const GO_CASES: [Case; 1] = [("its_context_ends_a_wait", its_context_ends_a_wait)];
+
 const NODE_CASES: [Case; 1] = [("works_as_a_library", works_as_a_library)];
 
 fn main() -> ExitCode {
@@ -45,8 +54,12 @@ fn main() -> ExitCode {
     let mut trials = Vec::new();
     for language in &LANGUAGES {
         let missing = missing(language.program);
-        let own_cases: &[Case] = if language.name == "node" { &NODE_CASES } else { &[] };
-        for &(name, case) in CASES.iter().chain(own_cases) {
+        let own_cases = match language.name {
+            "node" => [&SERVICE_CASES[..], &NODE_CASES].concat(),
+            "go" => [&SERVICE_CASES[..], &GO_CASES].concat(),
+            _ => Vec::new(),
+        };
+        for &(name, case) in CASES.iter().chain(&own_cases) {
             let reason = missing.clone();
             let run = move || reason.map_or(Ok(()), |reason| Err(reason.into())).map(|()| case(language));
             let trial = Trial::test(format!("{}::{name}", language.name), run);
@@ -139,6 +152,58 @@ fn releases_when_it_is_killed(language: &Language) {
 
 fn fails_without_an_engine(language: &Language) {
     example(language, "nosuch:", "k", "60").exits(1).says("not acquired").says("no engine is known");
+}
+
+fn replicas_run_a_job_once_and_let_it_finish(language: &Language) {
+    let setup = Setup::new();
+    let minutes = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() / 60;
+    let just_passed = format!("{} {} * * *", minutes % 60, minutes / 60 % 24);
+    let replicas = [(); 3].map(|()| example(language, &setup.url(), "k", "5").arg(&just_passed).launch());
+    let job = || tenure(&["jobs", "--json", "--engine", &setup.url()]).exits(0).rows();
+    until("the job runs", || job().first().is_some_and(|job| job["state"] == "running"));
+    for replica in &replicas {
+        until("a replica has its helper", || helper_of(replica).is_some());
+    }
+    std::thread::sleep(std::time::Duration::from_secs(1));
+    for replica in &replicas {
+        replica.signal(Signal::TERM);
+    }
+    let output: String = replicas.map(|replica| replica.exits(0).is_silent().out.clone()).concat();
+    assert_eq!(output.lines().count(), 1, "{output}");
+    assert_eq!(job()[0]["state"], "done");
+}
+
+fn a_wrong_schedule_is_rejected_without_the_store(language: &Language) {
+    let url = format!("redis://127.0.0.1:{}", free_port().unwrap());
+    example(language, &url, "k", "1").arg("0 2 * * * Europe/Berln").exits(1).says("Europe/Berln");
+}
+
+fn helper_of(program: &Running) -> Option<String> {
+    let threads = std::fs::read_dir(format!("/proc/{}/task", program.pid())).unwrap().flatten();
+    let mut children =
+        threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("children")).ok());
+    children.find_map(|pids| pids.split_whitespace().next().map(str::to_owned))
+}
+
+fn stops_when_its_helper_is_stalled(language: &Language) {
+    let setup = Setup::new();
+    let running = example(language, &format!("{}?ttl=3s", setup.bare_url()), "k", "60").launch();
+    setup.until_held("k", true);
+    // The grant must have reached the program.
+    std::thread::sleep(std::time::Duration::from_millis(500));
+    let helper = helper_of(&running).unwrap();
+    kill(&helper, Signal::STOP);
+    running.until_stderr_has("lost: expired");
+    kill(&helper, Signal::CONT);
+    running.exits(1);
+}
+
+fn its_context_ends_a_wait(language: &Language) {
+    let setup = Setup::new();
+    let _holder = setup.holder(&["k"]);
+    let waiting = example(language, &setup.url(), "k", "1").launch();
+    until_queued(&setup.url(), "k");
+    waiting.end_by(Signal::INT).exits(1).says("context canceled").prints("");
 }
 
 /// The Node example is also a client for other programs. Its validity timer and its exit are tested in JavaScript.

@@ -128,6 +128,9 @@ impl Serve {
         let books = Books::later(&self.db, self.guard, self.writers + SPARE_CONNECTIONS)?;
         let prepared = schema::prepare(books.clone()).await?;
         let cache = self.connect_cache().await?;
+        if cache.is_none() && self.lock.is_some() {
+            tracing::warn!("without a cache, orders take no lock, so --lock has no effect on them");
+        }
         let locks = Locks::connect(self.lock.as_deref().unwrap_or("memory:")).await;
         let locks = locks.map_err(|error| format!("--lock or SECKILL_LOCK: {error}"))?;
         let service = Service::new(Layers {

@@ -72,7 +72,8 @@ impl Service {
         deadline: Instant,
     ) -> Outcome {
         let Entitlement { epoch, is_reserved, barriers } = entitlement;
-        let lease = self.lock_buyer(wish).await?;
+        // Without a reservation, the order of the writes decides who wins, and the lock store would change that order.
+        let lease = if is_reserved { self.lock_buyer(wish).await? } else { None };
         let token = lease.as_ref().and_then(|lease| i64::try_from(lease.token().get()).ok());
         let request = |token| OrderRequest {
             wish: wish.clone(),

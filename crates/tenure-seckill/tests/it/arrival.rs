@@ -1,15 +1,18 @@
 //! Units that must first wait for the flags of other nodes still go to buyers in their order of arrival.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use tenure_seckill::now_ms;
 use tenure_seckill::sale::{Sale, Terms};
 use tenure_seckill::service::{Layers, Refusal, Service};
+use tenure_seckill::turns::Turns;
+use tenure_testkit::server::EtcdServer;
 use tokio::time::{Instant, sleep_until};
 
 use crate::support::shop::Shop;
-use crate::support::{Database, HOUR, LOCALHOST, basket, buy, name, open, sale, wish};
+use crate::support::{Database, HOUR, LOCALHOST, basket, buy, name, open, sale, wish, with_long_timeout};
 
 const UNITS: u32 = 5;
 
@@ -18,8 +21,13 @@ async fn on_each_cache(scene: impl AsyncFn(&Shop)) {
     join_all(shops.iter().map(|shop| scene(shop))).await;
 }
 
+/// The lock store answers each batch in the order of its keys.
 async fn layers(shop: &Shop) -> Layers {
-    Layers { sold_out_for: Duration::from_millis(500), ..shop.layers().await }
+    static LOCK_STORE: LazyLock<EtcdServer> =
+        LazyLock::new(|| EtcdServer::start(Default::default()).unwrap());
+    let url = format!("etcd://{}?prefix={}/", LOCK_STORE.address(), rand::random::<u64>());
+    let turns = Some(Turns::new(tenure::connect(with_long_timeout(url)).await.unwrap()));
+    Layers { sold_out_for: Duration::from_millis(500), turns, ..shop.layers().await }
 }
 
 /// The buyers keep coming until well after the longest lease has ended.
@@ -27,7 +35,8 @@ async fn assert_the_first_buyers_win(shop: &Shop, node: &Service) {
     let start = Instant::now();
     let visit = async |buyer: u32| {
         sleep_until(start + Duration::from_millis(25) * buyer).await;
-        match buy(node, buyer).await {
+        // The names are a permutation in which the first buyers come last.
+        match buy(node, format!("u{:02}", 99 - buyer * 7 % 30 - if buyer < UNITS { 0 } else { 30 })).await {
             Ok(_) => Some(buyer),
             Err(Refusal::SoldOut) => None,
             Err(refusal) => panic!("{shop}: buyer {buyer}: {refusal:?}"),
@@ -92,4 +101,16 @@ async fn the_first_buyers_win_while_the_node_begins_to_bypass_the_cache() {
     let node = open(layers(&shop).await, UNITS).await;
     shop.redis().kill();
     assert_the_first_buyers_win(&shop, &node).await;
+}
+
+#[tokio::test]
+async fn the_lock_store_does_not_reorder_a_crowd_without_reservations() {
+    let shop = Shop::in_memory();
+    let node = open(Layers { cache: None, ..layers(&shop).await }, UNITS).await;
+    buy(&node, "first").await.unwrap();
+    let bought = join_all((10..40).rev().map(|name| buy(&node, name))).await;
+    let winners: Vec<u32> =
+        (1..).zip(bought).filter_map(|(place, order)| order.ok().map(|_| place)).collect();
+    assert_eq!(winners, Vec::from_iter(1..UNITS));
+    assert_eq!(shop.database.count("select count(*) from seckill_turns"), 0);
 }

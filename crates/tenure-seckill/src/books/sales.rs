@@ -1,5 +1,7 @@
 //! Creates, changes and removes sales.
 
+use std::time::Duration;
+
 use sqlx::any::AnyRow;
 use sqlx::{AnyConnection, Row};
 
@@ -133,6 +135,15 @@ impl Books {
     pub async fn sale(&self, id: &Name) -> Result<Sale, BooksError> {
         let query = query!(self, &format!("{SELECT_SALES} where id = ?"), id.as_str());
         self.with_timeout(self.fetch(query, read_sale)).await?.pop().ok_or(BooksError::Unknown)
+    }
+
+    /// Returns the time until a sale opens by the database's clock, which is zero if it is open. Returns `None` if the
+    /// sale has closed, or does not exist.
+    pub(crate) async fn time_until_opening(&self, id: &Name) -> Result<Option<Duration>, BooksError> {
+        let text = "select opens_at - {now} from seckill_sales where id = ? and closes_at > {now}";
+        let read = |row: &AnyRow| row.try_get::<i64, _>(0);
+        let millis = self.with_timeout(self.fetch(query!(self, text, id.as_str()), read)).await?.pop();
+        Ok(millis.map(|millis| Duration::from_millis(u64::try_from(millis).unwrap_or(0))))
     }
 
     /// Returns all sales, except those that closed more than a day ago.

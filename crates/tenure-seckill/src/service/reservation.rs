@@ -12,7 +12,7 @@ use super::cache_updates::log_cache_failure;
 use super::catalog::Offer;
 use super::decision::{FIRST_POLL_DELAY, MAX_POLL_DELAY};
 use super::purchase::Outcome;
-use super::refusal::{Evidence, Rejection, retry_after_seconds};
+use super::refusal::{Evidence, Layer, Rejection, retry_after_seconds};
 use super::settlements::Settlement;
 use super::write::Entitlement;
 use super::{Refusal, Service};
@@ -24,6 +24,8 @@ use crate::sale::{Line, Shortage, Wish};
 
 /// How long a reservation outlives its `Retry-After`.
 const RETRY_MARGIN: Duration = Duration::from_secs(3);
+/// How long a reserved order waits for a database whose clock is behind that of the cache.
+const MAX_WAIT_FOR_OPENING: Duration = Duration::from_secs(1);
 /// The shortest time between two loads of a sale's customers, each of which reads all of its orders.
 const CUSTOMERS_LOAD_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -80,6 +82,9 @@ impl Reservation<'_> {
             sleep_until(self.received + wait).await;
         }
         let mut outcome = self.write(self.decision.epoch, None).await;
+        if let Err(closed @ Rejection { refusal: Refusal::Closed, .. }) = outcome {
+            outcome = Box::pin(self.write_after_opening(closed)).await;
+        }
         if let Err(Rejection { evidence: Some(Evidence::Fence(barriers)), .. }) = outcome
             && let Some(epoch) = Box::pin(self.next_epoch()).await
         {
@@ -105,6 +110,18 @@ impl Reservation<'_> {
     async fn write(&self, epoch: Option<i64>, barriers: Option<Barriers>) -> Outcome {
         let entitlement = Entitlement { epoch, is_reserved: true, barriers };
         self.service.place_order(self.offer, self.wish, entitlement, self.deadline).await
+    }
+
+    /// Repeats a write that the database has rejected as `closed`, if the sale is about to open there. The units would
+    /// otherwise go to a later buyer, while those in between were told `sold-out`.
+    async fn write_after_opening(&self, closed: Rejection) -> Outcome {
+        let service = self.service;
+        let wait = service.with_buyer_connection(service.books().time_until_opening(&self.wish.sale)).await;
+        let wait = wait.map_err(|refusal| Layer::Database.rejects(refusal))?;
+        // The clock has whole milliseconds.
+        sleep(wait.filter(|wait| *wait <= MAX_WAIT_FOR_OPENING).ok_or(closed)? + Duration::from_millis(1))
+            .await;
+        self.write(self.decision.epoch, None).await
     }
 
     /// Waits for the load of the epoch that has fenced this request. Returns that epoch if the reservation has lasted.

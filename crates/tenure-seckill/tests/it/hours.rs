@@ -15,7 +15,9 @@ use tokio::time::sleep;
 use crate::support::retries::{PROPAGATION, eventual_order, final_answer};
 use crate::support::served::{Served, items};
 use crate::support::shop::{Shop, with_each_cache, with_redis};
-use crate::support::{Database, HOUR, LOCALHOST, basket, name, redis, redis_url, sale, tea, until};
+use crate::support::{
+    Database, HOUR, LOCALHOST, basket, buy, name, open, redis, redis_url, sale, tea, until,
+};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_round_of_the_reconciler_does_not_undo_an_earlier_opening() {
@@ -126,4 +128,25 @@ async fn the_reconciler_rarely_visits_a_future_sale_but_sees_it_open() {
     let hours = async || node.cache().unwrap().hours(&future.id).await.unwrap();
     until("the cache has the new hours", async || hours().await == Some((0, future.closes_at))).await;
     assert!(visits_of(1) < before + 8, "{visits:?}");
+}
+
+/// A later opening in the database alone stands for a clock that is behind that of the cache.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reserved_order_waits_up_to_a_second_for_the_opening_in_the_database() {
+    with_redis(async |shop| {
+        let node = open(shop.layers().await, 2).await;
+        buy(&node, "warm").await.unwrap();
+        let set_hours = |hours: String| shop.database.run(&format!("update seckill_sales set {hours}"));
+        let now = tenure_seckill::now_ms;
+        let closes_at = now() + 2 * HOUR;
+        for hours in [(now() + HOUR, closes_at), (0, now() - 1)] {
+            set_hours(format!("opens_at = {}, closes_at = {}", hours.0, hours.1));
+            assert_eq!(buy(&node, "early").await, Err(Refusal::Closed), "{shop}");
+        }
+        let opens_at = now() + 900;
+        set_hours(format!("opens_at = {opens_at}, closes_at = {closes_at}"));
+        buy(&node, "first").await.unwrap_or_else(|refusal| panic!("{shop}: {refusal:?}"));
+        assert!(now() >= opens_at, "{shop}");
+    })
+    .await;
 }

@@ -37,6 +37,9 @@ struct Extensions {
     opens_at: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     closes_at: Option<i64>,
+    /// `Retry-After` has only whole seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    now: Option<i64>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     ignored_fields: Vec<String>,
 }
@@ -74,6 +77,7 @@ impl Problem {
         self.extensions.opens_at = Some(opens_at);
         self.extensions.closes_at = Some(closes_at);
         let now = now_ms();
+        self.extensions.now = Some(now);
         // The store's clock made the decision, and may differ from this node's. So the nearer end is the reason.
         if now < opens_at.midpoint(closes_at) && now < closes_at {
             self.detail = format!("the sale opens at {}", utc(opens_at));

@@ -69,7 +69,7 @@ pub(super) async fn list(
     }
     let mut sales = context.service.books().sales_after(&after, size.with_lookahead()).await?;
     let next = size.cut(&mut sales).map(|sale| sale.id.clone());
-    Ok(Json(json!({ "sales": sales, "next": next })))
+    Ok(Json(json!({ "sales": sales, "next": next, "now": crate::now_ms() })))
 }
 
 /// The operator reads the database. Everybody else reads the node's copy, because countdowns poll this route.

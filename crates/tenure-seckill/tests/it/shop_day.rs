@@ -233,7 +233,10 @@ fn sales_are_listed_in_pages() {
         }
         let first = node.get("/sales?limit=2").1;
         assert!(first["sales"][0]["id"] == "a" && first["next"] == "b", "{first}");
-        assert_eq!(node.get("/sales?after=b").1, json!({ "sales": [node.get("/sales/c").1], "next": null }));
+        let before = tenure_seckill::now_ms();
+        let last = node.get("/sales?after=b").1;
+        assert!((before..=tenure_seckill::now_ms()).contains(&last["now"].as_i64().unwrap()), "{last}");
+        assert_eq!(last, json!({ "sales": [node.get("/sales/c").1], "next": null, "now": last["now"] }));
         assert_eq!(node.get("/sales?after=a%00").0, 400);
     });
 }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 use tenure_seckill::now_ms;
+use tenure_testkit::patience::check_bound;
 use tenure_testkit::proxy::{Kind, Opaque, Proxy};
 
 use crate::browser::{Browser, shows};
@@ -69,6 +70,7 @@ fn a_buyer_waits_for_the_opening_and_then_buys_cancels_and_pays() {
     browser.until("the rejection is explained", &shows("is sold out"));
 
     node.send("DELETE", &format!("/orders/{}", other.unwrap().1["number"].as_str().unwrap()), &[], "");
+    browser.until("the rejection is gone", &format!("!({})", shows("is sold out")));
     browser.click("buy");
     browser.click("pay");
     browser.until("the payment is shown", &shows("is paid"));
@@ -77,6 +79,31 @@ fn a_buyer_waits_for_the_opening_and_then_buys_cancels_and_pays() {
     assert_eq!(database.value("select buyer from seckill_orders where state = 'paid'").unwrap(), name);
     assert!(browser.urls.iter().all(|url| url.starts_with(&node.url)), "{:?}", browser.urls);
     assert_eq!(browser.errors, [""; 0], "the script failed, or the page violates its own security policy");
+}
+
+/// The device's clock is slow by less than the `Date` header could show, and the buyer may ask once per second.
+#[test]
+fn an_early_click_is_sent_at_the_opening() {
+    let database = Database::sqlite();
+    let node = Served::ready(serve(&database.url(), "memory").args(["--dev", "--per-buyer", "1"]));
+    node.send(
+        "POST",
+        "/sales",
+        &[],
+        &new_sale("s", (now_ms() + HOUR, FAR_FUTURE), &[("tea", 1)]).to_string(),
+    );
+    let mut browser = visit(&node.url);
+    browser.until("the countdown runs", &shows("Opens in 59:"));
+    browser.evaluate("{ const now = Date.now; Date.now = () => now() - 1400; }");
+    let opens_at = now_ms() + 5000;
+    node.send("PATCH", "/sales/s", &[], &json!({ "opens_at": opens_at }).to_string());
+    wait_until("the opening is near", || now_ms() >= opens_at - 700);
+    browser.click("buy");
+    browser.until("the order is shown", &shows("You got it"));
+    let outcomes = &node.get("/operator/figures").1["counted"]["seckill_orders_total"];
+    assert_eq!(*outcomes, json!({ "accepted": 1 }));
+    let ordered_at = database.count("select at from seckill_ledger where kind = 'DEDUCT'");
+    check_bound(Duration::from_millis(ordered_at.abs_diff(opens_at)), Duration::from_millis(200));
 }
 
 #[test]

@@ -3,17 +3,17 @@
 // A client must follow three rules, which `submit` and `deliver` implement:
 //
 // 1. Store a request with its idempotency key before sending it, and keep it until its answer is final.
-// 2. After a 429, a 503 or no answer, repeat the same request, but not before `Retry-After` has passed.
+// 2. After a 429, a 503 or no answer, repeat the same request, but not before `Retry-After` has passed. After `closed`,
+//    repeat it at the opening, by the server's time.
 // 3. Read the state of the order in the answer, because a repeat returns the order as it is now.
 
 const POLL_MS = 1000;
 const RENDER_MS = 100;
 // Longer than the service's own timeout for an order.
 const TIMEOUT_MS = 15000;
-// The `Date` header has whole seconds, so it cannot correct a clock that is off by less than this.
-const CLOCK_TOLERANCE_MS = 2000;
-// A click that comes slightly too early is repeated. A sale that was postponed needs a new click.
-const MAX_WAIT_FOR_OPENING_MS = 3000;
+// A click that comes slightly too early is sent at the opening. A sale that was postponed needs a new click.
+const MAX_WAIT_FOR_OPENING_MS = 2000;
+const MIN_RETRY_MS = 50;
 
 const REASONS_TO_RETRY = {
   "closed": "The sale has not opened yet.",
@@ -62,7 +62,8 @@ const store = changes => sessionStorage.setItem(location.pathname, JSON.stringif
 
 let sales = [];
 let stock = {};
-let outcome = "";
+// The problem with which the last request has ended, if any.
+let rejection;
 let clockOffset = 0;
 
 const serverTime = () => Date.now() + clockOffset;
@@ -77,22 +78,29 @@ async function send({ method = "GET", path, headers, body }) {
   const defaultRetryMs = 1000 + Math.random() * 2000;
   try {
     const response = await fetch(path, { method, headers, body, cache: "no-store", signal: AbortSignal.timeout(TIMEOUT_MS) });
-    const offset = Date.parse(response.headers.get("date")) - Date.now();
-    if (Math.abs(offset - clockOffset) > CLOCK_TOLERANCE_MS) clockOffset = offset;
-    if (response.ok) return { value: await response.json() };
-    const problem = await response.json().catch(() => ({ detail: `status ${response.status}` }));
+    const answer = await response.json().catch(error => response.ok ? Promise.reject(error) : { detail: `status ${response.status}` });
+    // The answer's time is already past, so a request at the opening by this clock is never early.
+    if (answer.now !== undefined) clockOffset = answer.now - Date.now();
+    if (response.ok) return { value: answer };
     const isTransient = response.status === 408 || response.status === 429 || response.status >= 500;
     const retryAfterMs = Number(response.headers.get("retry-after")) * 1000;
-    if (problem.code === "closed" && retryAfterMs > MAX_WAIT_FOR_OPENING_MS) return { problem };
-    return { problem, retryMs: retryAfterMs || (isTransient ? defaultRetryMs : undefined) };
+    if (answer.code === "closed" && retryAfterMs) return { problem: answer, retryMs: retryMsUntilOpening(answer) };
+    return { problem: answer, retryMs: retryAfterMs || (isTransient ? defaultRetryMs : undefined) };
   } catch {
     return { problem: {}, retryMs: defaultRetryMs };
   }
 }
 
-function submit(request) {
+// If the opening has passed, the store's clock is behind that of the node, and the delay grows with each attempt.
+function retryMsUntilOpening({ opens_at, now }) {
+  if (now >= opens_at) return Math.min(Math.max(now - opens_at, MIN_RETRY_MS), MAX_WAIT_FOR_OPENING_MS);
+  return opens_at - now > MAX_WAIT_FOR_OPENING_MS ? undefined : opens_at - now;
+}
+
+function submit(request, delayMs = 0) {
   if (stored.request) return;
-  store({ request: { ...request, orderKey: orderKey(), notBefore: 0, reason: "" } });
+  const reason = delayMs > 0 ? REASONS_TO_RETRY.closed : "";
+  store({ request: { ...request, orderKey: orderKey(), notBefore: Date.now() + delayMs, reason } });
   deliver();
 }
 
@@ -107,7 +115,8 @@ async function deliver() {
       // With `already-bought`, the next poll reads the order that the problem names.
       if (value || problem.order) storeOrder(request.orderKey, value ?? { number: problem.order });
       store({ request: null });
-      outcome = problem ? describeRejection(problem) : "";
+      rejection = problem;
+      if (problem?.item !== undefined) stock[problem.item] = problem.left;
     } else {
       const reason = REASONS_TO_RETRY[problem.code] ?? "The shop does not answer.";
       store({ request: { ...request, notBefore: Date.now() + retryMs, reason } });
@@ -116,8 +125,12 @@ async function deliver() {
   render();
 }
 
-// The service may add codes, so an unknown one is explained by its detail.
-const describeRejection = problem => REJECTIONS[problem.code]?.(problem) ?? `The shop has rejected the request: ${problem.detail}.`;
+function describeRejection(problem) {
+  // A shortage is outdated once units have come back.
+  if (!problem || stock[problem.item] > problem.left) return "";
+  // The service may add codes, so an unknown one is explained by its detail.
+  return REJECTIONS[problem.code]?.(problem) ?? `The shop has rejected the request: ${problem.detail}.`;
+}
 
 async function refreshOrder() {
   const key = orderKey();
@@ -220,7 +233,7 @@ function describeRequest({ reason, notBefore }) {
 }
 
 function render() {
-  showText("outcome", stored.request ? describeRequest(stored.request) : outcome);
+  showText("outcome", stored.request ? describeRequest(stored.request) : describeRejection(rejection));
   const sale = currentSale();
   // The page appears with the sale's stock.
   byId("shop").hidden = !sale || byId("name").textContent !== sale.id;
@@ -232,32 +245,33 @@ function render() {
   byId("countdown").className = isOpen ? "good" : "";
   const order = currentOrder();
   byId("choice").disabled = stored.request !== null;
-  // This clock may be slow, and the service answers a click that is too early with `Retry-After`.
-  const mayBeOpen = sale.opens_at - CLOCK_TOLERANCE_MS <= now && now < sale.closes_at;
-  byId("buy").disabled = !mayBeOpen || LIVE_STATES.includes(order?.state);
+  const isNearOrOpen = sale.opens_at - MAX_WAIT_FOR_OPENING_MS <= now && now < sale.closes_at;
+  byId("buy").disabled = !isNearOrOpen || LIVE_STATES.includes(order?.state);
   renderOrder(order);
 }
 
 byId("buyer").value = stored.buyer;
 byId("buyer").oninput = () => {
   store({ buyer: byId("buyer").value });
-  outcome = "";
+  rejection = undefined;
 };
 byId("form").onsubmit = event => {
   event.preventDefault();
-  submit({
+  const order = {
     method: "POST",
     path: `sales/${currentSale().id}/orders`,
     headers: { ...buyerHeaders(stored.buyer), "content-type": "application/json", "idempotency-key": randomHex(16) },
     body: JSON.stringify([{ item: byId("item").value, quantity: byId("quantity").valueAsNumber }]),
-  });
+  };
+  // A request before the opening would only use up the buyer's rate limit.
+  submit(order, currentSale().opens_at - serverTime());
 };
 // In a real shop, only the service that receives the provider's confirmation sends this, with the operator's token.
 byId("pay").onclick = () => submit({ method: "POST", path: `orders/${currentOrder().number}/payment` });
 byId("cancel").onclick = () =>
   submit({ method: "DELETE", path: `orders/${currentOrder().number}`, headers: buyerHeaders(stored.buyer) });
 window.onhashchange = () => {
-  outcome = "";
+  rejection = undefined;
 };
 
 store({});

@@ -13,8 +13,9 @@ const MAX_EXPIRIES_PER_SALE: i64 = 200;
 /// The reconciler shares the spare connections with the operator.
 const CONCURRENT_EXPIRIES: usize = 2;
 
-/// A failure does not skip the other orders. Returns the first error.
-pub(super) async fn expire_overdue_orders(service: &Service) -> Result<(), RepairError> {
+/// A failure does not skip the other orders. Returns the first error. Sets `has_more` if this round has made progress
+/// in a sale that may have further overdue orders.
+pub(super) async fn expire_overdue_orders(service: &Service, has_more: &mut bool) -> Result<(), RepairError> {
     let mut result = Ok(());
     let overdue = service.books().overdue_items().await?;
     // The gauge comes first, because it matters most while a round is slow.
@@ -22,12 +23,17 @@ pub(super) async fn expire_overdue_orders(service: &Service) -> Result<(), Repai
         if overdue.is_empty() { None } else { service.books().overdue_ages().await?.into_values().max() };
     gauge!("seckill_overdue_seconds").set((oldest_ms.unwrap_or(0) / 1000) as f64);
     for (sale, items) in &overdue {
-        result = result.and(expire_in_sale(service, sale, items).await);
+        result = result.and(expire_in_sale(service, sale, items, has_more).await);
     }
     result
 }
 
-async fn expire_in_sale(service: &Service, sale: &Name, items: &Items) -> Result<(), RepairError> {
+async fn expire_in_sale(
+    service: &Service,
+    sale: &Name,
+    items: &Items,
+    has_more: &mut bool,
+) -> Result<(), RepairError> {
     let books = service.books();
     let stuck = books.stuck_items(sale, items).await?;
     if !stuck.is_empty() {
@@ -36,13 +42,16 @@ async fn expire_in_sale(service: &Service, sale: &Name, items: &Items) -> Result
     let mut overdue = books.overdue_in_sale(sale, &stuck, MAX_EXPIRIES_PER_SALE).await?;
     // The other nodes have the same list, and would otherwise compete for each order.
     overdue.shuffle(&mut rand::rng());
+    let is_full = i64::try_from(overdue.len()) == Ok(MAX_EXPIRIES_PER_SALE);
     let expire = |number: String| async move {
-        if !books.is_order_locked(&number).await? {
-            service.expire(&number).await?;
+        if books.is_order_locked(&number).await? {
+            return Ok(false);
         }
-        Ok(())
+        service.expire(&number).await?;
+        Ok(true)
     };
     let results: Vec<_> =
         stream::iter(overdue).map(expire).buffer_unordered(CONCURRENT_EXPIRIES).collect().await;
-    results.into_iter().collect()
+    *has_more |= is_full && results.iter().any(|expired| matches!(expired, Ok(true)));
+    results.into_iter().try_for_each(|expired| expired.map(drop))
 }

@@ -59,7 +59,9 @@ async fn reconcile_forever(service: &Service) {
         {
             tracing::warn!(%error, "the reconciler failed, and will try again");
         }
-        sleep(ROUND_INTERVAL).await;
+        if !std::mem::take(&mut reconciler.has_more_to_expire) {
+            sleep(ROUND_INTERVAL).await;
+        }
     }
 }
 
@@ -77,6 +79,8 @@ struct Reconciler<'a> {
     service: &'a Service,
     abandoned_after: Duration,
     has_later_rounds: bool,
+    /// The orders of a sale are created together, so they also expire together.
+    has_more_to_expire: bool,
     visits: HashMap<Name, Visit>,
 }
 
@@ -101,12 +105,18 @@ impl Visit {
 
 impl<'a> Reconciler<'a> {
     fn new(service: &'a Service, abandoned_after: Duration) -> Reconciler<'a> {
-        Reconciler { service, abandoned_after, has_later_rounds: false, visits: HashMap::new() }
+        Reconciler {
+            service,
+            abandoned_after,
+            has_later_rounds: false,
+            has_more_to_expire: false,
+            visits: HashMap::new(),
+        }
     }
 
     /// A failure of one step does not skip the others. Returns the first error.
     async fn run_round(&mut self, comparison: Comparison) -> Result<(), RepairError> {
-        let mut result = expiry::expire_overdue_orders(self.service).await;
+        let mut result = expiry::expire_overdue_orders(self.service, &mut self.has_more_to_expire).await;
         if comparison == Comparison::Names {
             result = result.and(self.prune_events().await);
         }

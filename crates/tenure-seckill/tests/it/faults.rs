@@ -9,9 +9,9 @@ use tenure_seckill::books::{Books, Guard};
 use tenure_seckill::cache::Taken;
 use tenure_seckill::sale::{Sale, State};
 use tenure_seckill::service::{Layers, Refusal, Service};
-use tenure_seckill::turns::Turns;
+use tenure_seckill::turns::{Locks, Turns};
 use tenure_seckill::{now_ms, reconcile};
-use tenure_testkit::patience::HANG;
+use tenure_testkit::patience::{HANG, check_bound};
 use tenure_testkit::server::Data;
 
 use crate::support::{
@@ -181,6 +181,22 @@ async fn the_units_of_an_expired_order_are_for_sale_again() {
     reconcile::once(&service, NO_GRACE, true).await.unwrap();
     buy(&service, "bob").await.unwrap();
     assert_sound(service.books(), "s", 1, 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn many_overdue_orders_expire_without_a_pause() {
+    let database = Database::sqlite();
+    let service = open(with_cache(database.books().await, in_memory()), 450).await;
+    for bought in join_all((0..450).map(|buyer| buy(&service, buyer))).await {
+        bought.unwrap();
+    }
+    database.run("update seckill_orders set pay_until = 1");
+    tokio::spawn(reconcile::run(service.clone(), Locks::connect("memory:").await.unwrap()));
+    until("all orders have expired", async || service.books().overdue(1).await.unwrap().is_empty()).await;
+    let longest_pause = database.count(
+        "select max(pause) from (select at - lag(at) over (order by at) as pause from seckill_ledger where kind = 'RESTORE')",
+    );
+    check_bound(Duration::from_millis(longest_pause.unsigned_abs()), Duration::from_millis(450));
 }
 
 /// A node that sells one unit, and remembers for an hour that it is sold out.

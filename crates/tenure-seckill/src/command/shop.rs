@@ -18,7 +18,7 @@ pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause before a retry if the response has no `Retry-After`.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(250);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-const HOUR_MS: i64 = 3_600_000;
+pub(super) const HOUR_MS: i64 = 3_600_000;
 
 pub(super) struct Shop {
     http: Http,

@@ -1,8 +1,9 @@
-//! The throughput of orders on one item.
+//! The throughput of orders on one item, and of their expiry.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use tokio::time::sleep;
 
 use super::node::{ITEM, Node, PLENTY};
 use super::stores::CONNECTIONS;
@@ -12,6 +13,8 @@ use crate::Result;
 
 const DURATION: Duration = Duration::from_secs(3);
 const BUYERS_IN_FLIGHT: usize = 512;
+/// An idle reconciler begins its next round within this time.
+const RECONCILER_DELAY: Duration = Duration::from_millis(500);
 
 async fn peak(stores: &Stores, node: &Node) -> Result<f64> {
     let buyers = node.buyers(&node.create_sale(stores, PLENTY).await?, ITEM);
@@ -20,6 +23,17 @@ async fn peak(stores: &Stores, node: &Node) -> Result<f64> {
         async move { Ok(order.await) }
     })
     .await
+}
+
+/// Makes all orders of a sale overdue together. They were created much faster than they expire, so they do not run out.
+async fn expiries_per_second(stores: &Stores, sale: &str) -> Result<f64> {
+    stores.database.make_orders_overdue(sale).await?;
+    sleep(RECONCILER_DELAY).await;
+    let start = Instant::now();
+    let before = stores.database.available_units(sale).await?;
+    sleep(DURATION).await;
+    let returned = stores.database.available_units(sale).await? - before;
+    Ok(returned as f64 / start.elapsed().as_secs_f64())
 }
 
 /// Compares orders over HTTP with one transaction per order by hand, and measures their latency at half the peak.
@@ -51,5 +65,6 @@ pub(super) async fn throughput(stores: &Stores, node: &Node) -> Result<Value> {
         "p999_us": orders.latency_us(999),
         "commit_p99_us": commits.latency_us(990),
         "p99_over_commit": orders.latency_us(990) as f64 / commits.latency_us(990) as f64,
+        "expired_per_second": expiries_per_second(stores, &sale).await?,
     }))
 }

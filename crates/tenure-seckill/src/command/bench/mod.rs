@@ -112,7 +112,7 @@ enum Measurement {
     OrderCpu,
     /// The CPU time per accepted and per rejected request.
     Cpu,
-    /// Orders per second on one item, without the lock.
+    /// Orders per second on one item, without the lock, and expiries per second.
     Orders,
     /// The throughput at three times the capacity.
     Overload,

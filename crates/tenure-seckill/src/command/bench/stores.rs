@@ -10,6 +10,7 @@ use uuid::Uuid;
 
 use super::node::ITEM;
 use crate::Result;
+use crate::command::shop::HOUR_MS;
 
 /// The connections of the baselines, which is also the service's default number of writers.
 pub(super) const CONNECTIONS: u32 = 16;
@@ -100,7 +101,7 @@ impl Database {
              values (?, ?, ?, 'first', ?, 'reserved', ?)",
         );
         let order = sqlx::query(order).bind(&number).bind(&sale).bind(&number).bind(&number);
-        order.bind(now_ms() + 3_600_000).execute(&mut *tx).await?;
+        order.bind(now_ms() + HOUR_MS).execute(&mut *tx).await?;
         let line = self.sql("insert into seckill_lines (number, item, quantity) values (?, ?, 1)");
         sqlx::query(line).bind(&number).bind(ITEM).execute(&mut *tx).await?;
         let entry = self.sql(
@@ -116,6 +117,17 @@ impl Database {
         let updated = sqlx::query(stock).bind(&sale).bind(ITEM).execute(&mut *tx).await?;
         tx.commit().await?;
         Ok(updated.rows_affected() == 1)
+    }
+
+    pub(super) async fn make_orders_overdue(&self, sale: &str) -> Result<()> {
+        let update = self.sql("update seckill_orders set pay_until = pay_until - ? where sale = ?");
+        sqlx::query(update).bind(HOUR_MS).bind(sale).execute(&self.pool).await?;
+        Ok(())
+    }
+
+    pub(super) async fn available_units(&self, sale: &str) -> Result<i64> {
+        let select = self.sql("select available from seckill_stock where sale = ? and item = ?");
+        Ok(sqlx::query_scalar(select).bind(sale).bind(ITEM).fetch_one(&self.pool).await?)
     }
 
     /// Makes PostgreSQL sleep for a millisecond on each order of the benchmark, so that the database is the limit and

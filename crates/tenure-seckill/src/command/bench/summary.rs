@@ -122,6 +122,7 @@ fn other_rows(report: &Value) -> Vec<Row> {
                 ms("/overload/slowest_operator_us")
             ),
         ),
+        ("expiries/s of unpaid orders on one item".to_owned(), count("/orders/expired_per_second")),
         (
             "the same if the database is the limit".to_owned(),
             format!(

@@ -6,6 +6,7 @@ mod crowds;
 mod deductions;
 mod fairness;
 mod latency;
+mod max_rate;
 mod mixed;
 mod node;
 mod overload;
@@ -53,11 +54,12 @@ pub(crate) struct Bench {
     #[arg(long, value_name = "FILE")]
     plot: Option<PathBuf>,
 
-    /// Run only these measurements, separated by commas. By default, all run, which takes about eight minutes.
+    /// Run only these measurements, separated by commas. By default, all but max-rate run, which takes about eight
+    /// minutes.
     #[arg(long, value_name = "NAMES", value_enum, value_delimiter = ',')]
     only: Vec<Measurement>,
 
-    /// Run cold, steady, peak and order-cpu once with each of these guards, separated by commas.
+    /// Run cold, steady, peak, max-rate and order-cpu once with each of these guards, separated by commas.
     #[arg(
         long,
         value_name = "GUARDS",
@@ -71,12 +73,13 @@ pub(crate) struct Bench {
     #[arg(long, value_name = "RATE", default_value_t = 10_000)]
     sold_out_rate: u32,
 
-    /// Send RATE requests per second in peak, of which 700 are orders.
+    /// Send RATE requests per second in peak, of which 700 are orders. The search of max-rate begins at RATE.
     #[arg(long, value_name = "RATE", default_value_t = 100_000)]
     #[arg(value_parser = clap::value_parser!(u32).range(i64::from(ORDERS_PER_SECOND)..=10_000_000))]
     peak_rate: u32,
 
-    /// Start the nodes of steady and peak with this --per-buyer. Each late buyer sends about one request per second.
+    /// Start the nodes of steady, peak and max-rate with this --per-buyer. Each late buyer sends about one request per
+    /// second.
     #[arg(long, value_name = "RATE")]
     per_buyer: Option<std::num::NonZeroU32>,
 
@@ -84,8 +87,8 @@ pub(crate) struct Bench {
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     cold_starts: u32,
 
-    /// Apply each load of steady, peak, order-cpu, rejections, crowds and cpu for SECONDS. By default, steady and peak
-    /// take 30 s, order-cpu 10 s, and each round of the others 3 s.
+    /// Apply each load of steady, peak, max-rate, order-cpu, rejections, crowds and cpu for SECONDS. By default, steady
+    /// and peak take 30 s, order-cpu 10 s, each round of max-rate 8 s, and each round of the others 3 s.
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=600))]
     duration: Option<u64>,
 }
@@ -101,6 +104,9 @@ enum Measurement {
     Steady,
     /// The latency of 700 orders per second among a crowd of pipelined sold-out requests, and its floor.
     Peak,
+    /// The highest rate of that crowd at which the orders' p99 is within 28 ms, and the rate at saturation, with and
+    /// without the lock. This takes about eight minutes for each guard.
+    MaxRate,
     /// The early buyers who lose during a stall of the database.
     Fairness,
     /// Sold-out rejections per second.
@@ -145,7 +151,8 @@ impl Bench {
     async fn measure_all(&self, stores: &Stores) -> Result<Value> {
         let mut report = json!({ "v": 1, "kind": "seckill-bench", "with_lock": self.lock.is_some() });
         for measurement in <Measurement as clap::ValueEnum>::value_variants() {
-            if self.only.is_empty() || self.only.contains(measurement) {
+            let runs_by_default = *measurement != Measurement::MaxRate;
+            if (self.only.is_empty() && runs_by_default) || self.only.contains(measurement) {
                 tracing::info!(?measurement, "measuring");
                 self.measure(*measurement, stores, &mut report).await?;
                 stores.remove_sales().await?;
@@ -168,6 +175,20 @@ impl Bench {
             has_dashboard: false,
             plot: None,
         }
+    }
+
+    fn peak(&self) -> Steady<'_> {
+        self.steady(self.peak_rate - ORDERS_PER_SECOND, PEAK_REQUESTS_PER_WRITE)
+    }
+
+    async fn max_rate(&self, stores: &Stores, guard: Guard) -> Result<Value> {
+        let peak = Steady { duration: self.duration_or(max_rate::DURATION), ..self.peak() };
+        let without_lock = max_rate::measure(stores, Steady { lock: None, ..peak }, guard).await?;
+        let mut figures = json!({ "without_lock": without_lock });
+        if peak.lock.is_some() {
+            figures["with_lock"] = max_rate::measure(stores, peak, guard).await?;
+        }
+        Ok(figures)
     }
 
     async fn order_cpu(&self, stores: &Stores, guard: Guard) -> Result<Value> {
@@ -206,9 +227,11 @@ impl Bench {
                 }
                 report["steady_by_guard"] = by_guard;
             }
-            Measurement::Peak => {
-                let peak = self.steady(self.peak_rate - ORDERS_PER_SECOND, PEAK_REQUESTS_PER_WRITE);
-                report["peak"] = peak.measure(stores).await?;
+            Measurement::Peak => report["peak"] = self.peak().measure(stores).await?,
+            Measurement::MaxRate => {
+                for guard in &self.guard {
+                    report["max_rate"][guard_name(*guard)] = self.max_rate(stores, *guard).await?;
+                }
             }
             Measurement::Fairness => {
                 report["fairness"] = fairness::measure(stores, &node(lock).await?).await?

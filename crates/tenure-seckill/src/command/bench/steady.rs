@@ -46,10 +46,10 @@ pub(super) struct Steady<'a> {
     pub(super) plot: Option<&'a Path>,
 }
 
-struct SteadyRun {
+pub(super) struct SteadyRun {
     guard: Guard,
     answers: Answers,
-    figures: Value,
+    pub(super) figures: Value,
 }
 
 impl Steady<'_> {
@@ -73,7 +73,8 @@ impl Steady<'_> {
         Ok(runs.into_iter().map(with_floor).collect())
     }
 
-    async fn run(&self, stores: &Stores, guard: Guard) -> Result<SteadyRun> {
+    /// Applies the load once, to a new node.
+    pub(super) async fn run(&self, stores: &Stores, guard: Guard) -> Result<SteadyRun> {
         let guard_option = format!("--guard={}", guard_name(guard));
         let limit = self.per_buyer.map(|rate| format!("--per-buyer={rate}"));
         let arguments: Vec<&str> = limit.as_deref().into_iter().chain([&*guard_option]).collect();

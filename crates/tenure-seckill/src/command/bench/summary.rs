@@ -8,7 +8,8 @@ type Row = (String, String);
 const MISSING: &str = "-";
 
 pub(super) fn table(report: &Value) -> String {
-    let rows = [rows_by_guard(report), other_rows(report), crowd_rows(report)].concat();
+    let rows =
+        [rows_by_guard(report), max_rate_rows(report), other_rows(report), crowd_rows(report)].concat();
     let lines: Vec<String> = rows
         .iter()
         .filter(|(_, result)| result.split([' ', ';']).next() != Some(MISSING))
@@ -75,6 +76,23 @@ fn rows_by_guard(report: &Value) -> Vec<Row> {
     rows
 }
 
+fn max_rate_rows(report: &Value) -> Vec<Row> {
+    let mut rows = Vec::new();
+    for (guard, setups) in entries(&report["max_rate"]) {
+        for (setup, found) in entries(setups) {
+            let goal = ms(found, "/p99_goal_us");
+            let result = match &found["within_goal"] {
+                Value::Null => "none".to_owned(),
+                best => format!("{} (p99: {} ms)", count(best, "/offered_per_second"), ms(best, "/p99_us")),
+            };
+            let setup = setup.replace('_', " the ");
+            rows.push((format!("requests/s at a p99 within {goal} ms, {setup} ({guard})"), result));
+            rows.push(("  at saturation".to_owned(), count(found, "/saturation/answered_per_second")));
+        }
+    }
+    rows
+}
+
 fn crowd_rows(report: &Value) -> Vec<Row> {
     let row = |(name, crowd): (&String, &Value)| {
         let result = format!(
@@ -114,6 +132,7 @@ fn other_rows(report: &Value) -> Vec<Row> {
                 figure(report, "/orders/over_by_hand", 1.0, 1)
             ),
         ),
+        ("expiries/s of unpaid orders on one item".to_owned(), count("/orders/expired_per_second")),
         (
             "capacity served at three times the load; operator".to_owned(),
             format!(
@@ -122,7 +141,6 @@ fn other_rows(report: &Value) -> Vec<Row> {
                 ms("/overload/slowest_operator_us")
             ),
         ),
-        ("expiries/s of unpaid orders on one item".to_owned(), count("/orders/expired_per_second")),
         (
             "the same if the database is the limit".to_owned(),
             format!(

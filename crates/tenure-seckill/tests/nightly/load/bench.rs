@@ -67,6 +67,27 @@ fn the_benchmark_measures_each_guard_a_new_node_and_each_crowd() {
     assert_nothing_is_left(&database);
 }
 
+#[test]
+fn the_benchmark_searches_for_the_highest_rate_with_and_without_the_lock() {
+    let database = Database::postgres();
+    let redis = redis();
+    let mut bench = seckill(&["bench", "--cache", &redis_url(&redis), "--db", &database.url()]);
+    bench.args(["--only=max-rate", "--lock=memory:", "--guard=version", "--duration=1", "--peak-rate=20000"]);
+    let end = bench.output().unwrap();
+    assert!(end.status.success(), "{end:?}");
+    let printed = report(&end);
+    for setup in ["with_lock", "without_lock"] {
+        let found = &printed["max_rate"]["version"][setup];
+        assert!(found["saturation"]["answered_per_second"].as_f64() > Some(0.0), "{found}");
+        let trial = &found["trials"][0];
+        assert!(trial["p99_us"].as_f64() > Some(0.0), "{found}");
+        let rejections = trial["runs"][0]["sold_out_offered_per_second"].as_u64().unwrap();
+        assert_eq!(trial["offered_per_second"], rejections + 700, "{found}");
+    }
+    assert_eq!(String::from_utf8_lossy(&end.stderr).matches("at saturation").count(), 2, "{end:?}");
+    assert_nothing_is_left(&database);
+}
+
 fn assert_nothing_is_left(database: &Database) {
     for table in ["sales", "stock", "orders", "lines", "ledger", "turns"] {
         assert_eq!(database.count(&format!("select count(*) from seckill_{table}")), 0, "{table}");

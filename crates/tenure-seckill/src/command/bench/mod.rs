@@ -105,7 +105,7 @@ enum Measurement {
     /// The latency of 700 orders per second among a crowd of pipelined sold-out requests, and its floor.
     Peak,
     /// The highest rate of that crowd at which the orders' p99 is within 28 ms, and the rate at saturation, with and
-    /// without the lock. This takes about eight minutes for each guard.
+    /// without the lock. This takes about ten minutes for each guard.
     MaxRate,
     /// The early buyers who lose during a stall of the database.
     Fairness,

@@ -3,6 +3,7 @@
 mod batches;
 mod flushes;
 mod installation;
+mod lone_requests;
 mod pruning_and_clocks;
 mod queues;
 
@@ -134,6 +135,11 @@ async fn try_send(to: &mut PgConnection, alone: bool, requests: &[Request]) -> s
         detail: row.get("detail"),
     });
     Ok(replies.collect())
+}
+
+fn code(error: &sqlx::Error) -> String {
+    let code = error.as_database_error().and_then(|error| error.code().map(|code| code.into_owned()));
+    code.unwrap_or_else(|| panic!("{error}"))
 }
 
 async fn send(to: &mut PgConnection, requests: &[Request]) -> Vec<Reply> {

@@ -2,11 +2,6 @@
 
 use super::*;
 
-fn code(error: &sqlx::Error) -> String {
-    let code = error.as_database_error().and_then(|error| error.code().map(|code| code.into_owned()));
-    code.unwrap_or_else(|| panic!("{error}"))
-}
-
 /// Sends a batch concurrently with others. Returns `None` if it has waited too long for the insert of another.
 async fn send_among_others(to: &mut PgConnection, requests: &[Request]) -> Option<Vec<Reply>> {
     let is_collision = |error: &sqlx::Error| code(error) == "55P03";

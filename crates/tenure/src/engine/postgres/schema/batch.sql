@@ -96,6 +96,7 @@ $$;
 -- * The tokens of a key keep increasing, even if it was pruned in between.
 -- * No row is inserted into a table that lacks its unique key, and a key that has several rows is not granted.
 -- * The commit is flushed, unless the whole transaction has only joined and left queues.
+-- * The shortcut for a lone request gives the same reply and the same rows as steps 1 to 4.
 --
 -- The settings keep the plans on the indexes, however few rows the tables had when they were made.
 create or replace function @SCHEMA@.fly(alone boolean, client text, host text, kinds int2[], keys text[],
@@ -115,7 +116,13 @@ declare
     request_count int := coalesce(cardinality(keys), 0);
     -- Earlier writes of the caller's transaction may need the flush.
     skips_flush boolean := txid_current_if_assigned() is null;
+    -- The locked row of a lone request. Its fields are null if the key is new.
+    lone record;
+    lone_token bigint;
+    tries_shortcut boolean;
     uses_queue boolean;
+    -- An assignment is evaluated without starting a query, unlike `perform`.
+    ignored text;
     executed record;
     now bigint;
     min_token bigint;
@@ -127,7 +134,7 @@ declare
     verdicts int2[];
     new_indexes int4[];
     queue_indexes int4[];
-    granted_rows int;
+    written_rows int;
     -- For each of these tables: the index of a request that relies on its unique key, if there is one.
     keys_probe int4;
     holds_probe int4;
@@ -139,7 +146,10 @@ begin
             hint = 'set default_transaction_isolation of this user or database to ''read committed''';
     end if;
     if request_count = 0 then
-        perform @SCHEMA@.send_deferred_notifications();
+        -- An empty batch follows every release, and most have nothing to send.
+        if current_setting('tenure.deferred_handoffs', true) <> '' then
+            perform @SCHEMA@.send_deferred_notifications();
+        end if;
         return;
     end if;
     -- An application's role or URL may have turned this off. The crash of any server process could then lose a grant.
@@ -147,13 +157,79 @@ begin
         perform set_config('synchronous_commit', 'on', true);
     end if;
     if alone then
-        perform set_config('lock_timeout', '1500ms', true);
-        select key_row.crowd and (kinds[1] = @RELEASE@ or key_row.owner is distinct from owners[1])
-            into uses_queue from @SCHEMA@.keys key_row where key_row.key = keys[1] for update;
+        ignored := set_config('lock_timeout', '1500ms', true);
+        select key_row.raw, key_row.crowd, key_row.owner, key_row.until into lone
+            from @SCHEMA@.keys key_row where key_row.key = keys[1] for update;
+        if lone.crowd then
+            uses_queue := kinds[1] = @RELEASE@ or lone.owner is distinct from owners[1];
+        else
+            tries_shortcut := kinds[1] = @RELEASE@ or modes[1] = @EXCLUSIVE@;
+        end if;
     end if;
     now := @SCHEMA@.clock();
     -- As in `next`, tokens follow the clock unless it is evidently wrong.
     min_token := case when now < @CLOCK_LIMIT@ then now else 0 end;
+
+    -- The shortcut: the holder's release, a new key and a free key need only one write. Any other request continues
+    -- with step 1.
+    if tries_shortcut then
+        if kinds[1] = @RELEASE@ then
+            if lone.owner = owners[1] and lone.until > now then
+                update @SCHEMA@.keys key_row set owner = null, until = now, host = null, since = null, value = null
+                    where key_row.key = keys[1];
+                get diagnostics written_rows = row_count;
+            end if;
+        elsif lone.raw is null then
+            begin
+                -- The floor is read in a later statement than this lock, so it covers every pruned key.
+                ignored := pg_advisory_xact_lock_shared(@NEW_KEYS_LOCK@);
+                now := @SCHEMA@.clock();
+                insert into @SCHEMA@.keys as key_row (key, raw, owner, until, host, since, value)
+                    select keys[1], greatest(meta.floor + 1, case when now < @CLOCK_LIMIT@ then now end), owners[1],
+                        now + terms[1], fly.host, now / 1000, vals[1]
+                    from @SCHEMA@.meta meta
+                    on conflict (key) do nothing returning key_row.raw into lone_token;
+                get diagnostics written_rows = row_count;
+                if written_rows = 0 then
+                    -- Step 3 reports an empty `meta`.
+                    if exists (select from @SCHEMA@.meta) then
+                        raise unique_violation;
+                    end if;
+                end if;
+            exception
+                when unique_violation then
+                    raise exception 'another transaction has inserted the same key' using errcode = '40001';
+                -- The last condition is a class that includes this one, and step 3 would wait a second time.
+                when lock_not_available then
+                    raise;
+                -- The unique key is missing, or a deferrable one exists. The probe after step 4 decides.
+                when invalid_column_reference or object_not_in_prerequisite_state then
+                    null;
+            end;
+        elsif (lone.owner is null or lone.until <= now) and lone.raw < @MAX_TOKEN@ then
+            lone_token := greatest(lone.raw + 1, min_token);
+            update @SCHEMA@.keys key_row
+                set raw = lone_token, owner = owners[1], until = now + terms[1], host = fly.host, since = now / 1000,
+                    value = vals[1]
+                where key_row.key = keys[1];
+            get diagnostics written_rows = row_count;
+        end if;
+        -- Only the key's first row was read, but an update by key finds its duplicates too.
+        if written_rows > 1 then
+            raise undefined_table using message = 'the unique key of keys (key) is missing';
+        elsif written_rows = 1 then
+            at := 1;
+            if kinds[1] = @RELEASE@ then
+                verdict := @RELEASED@;
+            else
+                verdict := @GRANTED@;
+                raw := lone_token;
+                left_us := terms[1];
+            end if;
+            return next;
+            return;
+        end if;
+    end if;
 
     -- Step 1: lock the existing rows, and decide the requests that the row alone decides.
     if uses_queue then
@@ -203,8 +279,8 @@ begin
                 host = fly.host, since = now / 1000, value = vals[i]
             from unnest(array_positions(verdicts, @GRANTED@::int2)) i where key_row.key = keys[i]
             returning i, verdicts[i], key_row.raw, terms[i], null::int4, null::text, null::text;
-        get diagnostics granted_rows = row_count;
-        if granted_rows > cardinality(array_positions(verdicts, @GRANTED@::int2)) then
+        get diagnostics written_rows = row_count;
+        if written_rows > cardinality(array_positions(verdicts, @GRANTED@::int2)) then
             raise undefined_table using message = 'the unique key of keys (key) is missing';
         end if;
     end if;
@@ -276,7 +352,6 @@ begin
     end if;
     skips_flush := skips_flush and cardinality(queue_indexes) = request_count;
     foreach at in array queue_indexes loop
-        -- An assignment is evaluated without starting a query.
         executed := @SCHEMA@.execute_with_queue(client, fly.host, kinds[at], keys[at], owners[at], modes[at],
             takes[at], totals[at], terms[at], vals[at], joins[at], skips_flush);
         skips_flush := executed.skips_flush;

@@ -319,9 +319,13 @@ async fn a_late_renewal_does_not_confirm_an_entry_that_has_expired_meanwhile() {
     proxy.hold(Direction::Reply, true);
     let entries = [request.lock_entry()];
     let (renewed, ()) = tokio::join!(engine.renew(&entries), async {
-        tokio::time::sleep(Duration::from_millis(1500)).await;
+        // The deletion must still be unanswered when the renewal's reply arrives.
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        proxy.hold(Direction::Request, true);
+        tokio::time::sleep(Duration::from_secs(1)).await;
         proxy.hold(Direction::Reply, false);
     });
+    proxy.hold(Direction::Request, false);
     tokio::time::sleep(Duration::from_millis(300)).await;
     let exists = !raw.children("/locks/a").unwrap().is_empty();
     assert!(exists || !matches!(renewed[0], Renewed::Kept(_)), "{renewed:?}");

@@ -1,33 +1,33 @@
-//! The lines to try in `docs/concepts/how-locks-work.md`: one holds a lock, and the store's own client shows it.
+//! The lines to try in `docs/concepts/how-locks-work.md`: each runs the store's own client under a lock, to show it.
 
 use std::net::SocketAddr;
 
-use rustix::process::Signal;
 use tenure_testkit::server::{EtcdServer, PostgresServer, RedisServer, ZookeeperServer};
 
-use crate::support::{Launch, shell, until};
+use crate::support::{Launch, shell};
 
 const PAGE: &str = include_str!("../../../../docs/concepts/how-locks-work.md");
+const EXTEND_PATH: &str = "export PATH=\"$PATH:/usr/share/zookeeper/bin\"";
 
 fn section(heading: &str) -> &'static str {
     let (_, rest) = PAGE.split_once(&format!("\n### {heading}\n")).unwrap();
     rest.split("\n##").next().unwrap()
 }
 
-/// Runs the two lines of a section, after `redirect` has pointed them to the test's server. The second must print the
-/// text that `sign` returns for the holder's process ID, and only while the lock is held.
-fn try_lines(heading: &str, redirect: impl Fn(&str) -> String, sign: impl Fn(&str) -> String) {
+/// Runs the line of a section once, after `redirect` has pointed it to the test's server. The store's client must print
+/// the text that `sign` returns for the holder's process ID, and only while the lock is held.
+fn try_line(heading: &str, redirect: impl Fn(&str) -> String, sign: impl Fn(&str) -> String) {
     let (_, block) = section(heading).split_once("```sh\n").unwrap();
     let block = redirect(block.split_once("```").unwrap().0);
-    let [hold, look] = block.lines().collect::<Vec<_>>()[..] else { panic!("expected two lines: {block}") };
-    let arguments = hold.strip_prefix("tenure ").and_then(|line| line.strip_suffix(" &")).unwrap();
-    let holder = shell(&format!("exec \"$0\" {arguments}")).launch();
+    let [line] = block.lines().collect::<Vec<_>>()[..] else { panic!("expected one line: {block}") };
+    let arguments = line.strip_prefix("tenure ").unwrap();
+    let holder = shell(&format!("{EXTEND_PATH}; exec \"$0\" {arguments}")).launch();
     let sign = sign(&holder.pid());
-    let is_shown =
-        || shell(&format!("PATH=$PATH:/usr/share/zookeeper/bin; {look}")).finish().out.contains(&sign);
-    until("the store's client shows the lock", is_shown);
-    holder.end_by(Signal::TERM).exits(143);
-    assert!(!is_shown(), "`{look}` prints {sign} without a lock");
+    holder.exits(0).shows(&sign);
+
+    let (_, client) = line.split_once(" -- ").unwrap();
+    let unlocked = shell(&format!("{EXTEND_PATH}; {client}")).finish();
+    assert!(!unlocked.out.contains(&sign), "`{client}` prints {sign} without a lock");
 }
 
 /// The holder appears as `PID@HOST`.
@@ -43,7 +43,7 @@ fn with_server(text: &str, default_port: u16, address: SocketAddr) -> String {
 fn redis() {
     let server = RedisServer::start(Default::default()).unwrap();
     let client = format!("redis-cli -p {}", server.address().port());
-    try_lines(
+    try_line(
         "Redis",
         |text| with_server(text, 6379, server.address()).replace("redis-cli", &client),
         process,
@@ -54,7 +54,7 @@ fn redis() {
 fn etcd() {
     let server = EtcdServer::start(Default::default()).unwrap();
     let client = format!("etcdctl --endpoints {}", server.address());
-    try_lines("etcd", |text| with_server(text, 2379, server.address()).replace("etcdctl", &client), process);
+    try_line("etcd", |text| with_server(text, 2379, server.address()).replace("etcdctl", &client), process);
 }
 
 #[test]
@@ -62,7 +62,7 @@ fn zookeeper() {
     let server = ZookeeperServer::start(Default::default()).unwrap();
     let client = format!("zkCli.sh -server {}", server.address());
     let redirect = |text: &str| with_server(text, 2181, server.address()).replace("zkCli.sh", &client);
-    try_lines("ZooKeeper", redirect, |_| "-lock-0000000000".to_owned());
+    try_line("ZooKeeper", redirect, |_| "-lock-0000000000".to_owned());
 }
 
 #[test]
@@ -71,5 +71,5 @@ fn postgres() {
     let redirect = |text: &str| text.replace("postgres://postgres@127.0.0.1:5432/postgres", &server.url());
     let init = section("SQL").split('`').find_map(|code| code.strip_prefix("tenure init ")).unwrap();
     shell(&format!("\"$0\" init {}", redirect(init))).exits(0);
-    try_lines("SQL", redirect, process);
+    try_line("SQL", redirect, process);
 }

@@ -327,7 +327,7 @@ fn capabilities_page() -> String {
         "Engine",
         "Shared locks",
         "Semaphores",
-        "Mode conversion",
+        "Downgrade",
         "Run-once jobs and cron",
         "Rate limits",
         "FIFO waiting",

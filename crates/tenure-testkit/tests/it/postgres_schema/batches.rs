@@ -280,3 +280,16 @@ async fn contended_requests_do_not_depend_on_array_nulls() {
         assert_eq!(alone(&mut to, join("a", waiter)).await.verdict, BUSY);
     }
 }
+
+/// PostgreSQL rejects `on conflict` on a table with a rule.
+#[tokio::test]
+async fn tables_with_rules_work_and_still_need_their_keys() {
+    let (to, server) = &mut prepared().await;
+    for table in ["keys", "holds", "places"] {
+        server.sql(&format!("create rule announce as on insert to tenure.{table} do also notify inserts"));
+    }
+    assert_eq!(alone(to, claim("a", 1)).await.verdict, GRANTED);
+    assert_eq!(verdicts(to, &[join("a", 2), shared(claim("b", 2))]).await, [BUSY, GRANTED]);
+    server.sql("alter table tenure.keys drop constraint keys_pkey");
+    assert_eq!(code(&try_send(to, true, &[claim("c", 1)]).await.unwrap_err()), "42P01");
+}

@@ -199,11 +199,11 @@ begin
             exception
                 when unique_violation then
                     raise exception 'another transaction has inserted the same key' using errcode = '40001';
-                -- The last condition is a class that includes this one, and step 3 would wait a second time.
+                -- `object_not_in_prerequisite_state` includes a lock timeout, and step 3 would wait a second time.
                 when lock_not_available then
                     raise;
-                -- The unique key is missing, or a deferrable one exists. The probe after step 4 decides.
-                when invalid_column_reference or object_not_in_prerequisite_state then
+                -- The unique key is missing or deferrable, or the table has a rule. The probe after step 4 decides.
+                when invalid_column_reference or object_not_in_prerequisite_state or feature_not_supported then
                     null;
             end;
         elsif (lone.owner is null or lone.until <= now) and lone.raw < @MAX_TOKEN@ then

@@ -41,8 +41,8 @@ begin
                 where ctid = @SCHEMA@.entry_of(p_key, p_owner) and key = p_key
                 on conflict (key, seq) do nothing;
         end case;
-    exception when object_not_in_prerequisite_state then
-        -- There is a deferrable key. Only the catalog tells whether an immediate one exists too.
+    exception when object_not_in_prerequisite_state or feature_not_supported then
+        -- The table has a deferrable key or a rule. Only the catalog tells whether it has an immediate key.
         begin
             perform @SCHEMA@.tenure_require_key(('@SCHEMA@.' || p_table)::regclass, p_columns);
         exception when insufficient_privilege then

@@ -3,8 +3,9 @@
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use tenure_testkit::patience::check_bound;
 use tenure_testkit::server::{
     Data, EtcdOptions, EtcdServer, MariadbOptions, MariadbServer, PostgresOptions, PostgresServer,
     RedisOptions, ZookeeperOptions, ZookeeperServer, free_port,
@@ -135,12 +136,7 @@ fn the_next_address_is_tried_if_the_first_does_not_respond() {
         (format!("etcd://{}", stores.etcd.address()), stores.etcd.address()),
         (format!("zk://{}/locks", stores.zookeeper.address()), stores.zookeeper.address()),
     ] {
-        // A listener with a full backlog does not answer connection attempts.
-        let silent = TcpListener::bind(("::1", address.port())).unwrap();
-        rustix::net::listen(&silent, 0).unwrap();
-        let fill =
-            || TcpStream::connect_timeout(&silent.local_addr().unwrap(), Duration::from_millis(300)).ok();
-        let _full: Vec<_> = std::iter::from_fn(fill).collect();
+        let _silent = silent_listener(("::1", address.port()));
         let mut command = Command::new("unshare");
         let mut script =
             "mount --bind hosts /etc/hosts && $0 init && $0 prune && $0 run silent -- true".to_owned();
@@ -152,4 +148,28 @@ fn the_next_address_is_tried_if_the_first_does_not_respond() {
         command.env("TENURE_URL", url.replace("127.0.0.1", "localhost") + "?timeout=6s");
         command.exits(0);
     }
+}
+
+/// After a failover, this time counts against every lease.
+#[test]
+fn an_unresponsive_postgres_host_costs_a_third_of_the_timeout() {
+    let server = PostgresServer::start(PostgresOptions::default()).unwrap();
+    tenure(&["init", &server.url()]).exits(0);
+    let (silent, _backlog) = silent_listener(("127.0.0.1", 0));
+    let hosts = format!("{},{}", silent.local_addr().unwrap(), server.address());
+    let url = server.url().replace(&server.address().to_string(), &hosts) + "?timeout=18s";
+    let start = Instant::now();
+    tenure(&["run", "--engine", &url, "key", "--", "true"]).exits(0);
+    assert!(start.elapsed() >= Duration::from_secs(6), "the first host was not tried");
+    check_bound(start.elapsed(), Duration::from_secs(9));
+}
+
+/// Returns a listener that answers no connection attempt, and the connections that fill its backlog.
+fn silent_listener(address: (&str, u16)) -> (TcpListener, Vec<TcpStream>) {
+    let listener = TcpListener::bind(address).unwrap();
+    rustix::net::listen(&listener, 0).unwrap();
+    let fill =
+        || TcpStream::connect_timeout(&listener.local_addr().unwrap(), Duration::from_millis(300)).ok();
+    let backlog = std::iter::from_fn(fill).collect();
+    (listener, backlog)
 }

@@ -164,8 +164,12 @@ async fn connect_to_host(
     if let Some(stream) = simulated_network::dial(name) {
         return log_in(options, config, stream?, name).await.map_err(io::Error::other);
     }
+    // An unresponsive address must leave time for the next one.
+    let head_start = options.timeout / 3;
+    // Hosts are tried one after another, while leases wait for their renewal.
+    let default_timeout = if options.servers().len() > 1 { head_start } else { Duration::MAX };
+    let timeout = options.connect_timeout().unwrap_or(default_timeout);
     let attempt = |address| async move {
-        let timeout = options.connect_timeout().unwrap_or(Duration::MAX);
         let stream = tokio::time::timeout(timeout, connect(address, KEEPALIVE, KEEPALIVE / 3)).await;
         let stream = stream.map_err(|_| io::Error::other("connection timed out"))??;
         if let Some(retries) = config.get_keepalives_retries() {
@@ -179,8 +183,6 @@ async fn connect_to_host(
         log_in(options, config, stream, name).await.map_err(io::Error::other)
     };
     let target = hostaddr.map_or_else(|| name.to_owned(), IpAddr::to_string);
-    // An unresponsive address must leave time for the next one.
-    let head_start = options.timeout / 3;
     any_address(&target, port, head_start, |addresses| shuffle_if_balanced(config, addresses), attempt).await
 }
 

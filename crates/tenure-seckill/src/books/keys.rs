@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::sync::atomic::Ordering;
 
 use futures_util::TryStreamExt as _;
 use sqlx::any::AnyRow;
@@ -217,7 +218,8 @@ impl Books {
         connection: &mut AnyConnection,
         keys: &[UniqueKey],
     ) -> Result<(), sqlx::Error> {
-        if self.endpoints.dialect != Dialect::Postgres {
+        // A probe is the second choice, because it fires statement triggers and fails on a table with a rule.
+        if !self.is_catalog_denied.load(Ordering::Relaxed) {
             return self.unique_indexes(connection, keys).await?.require(keys);
         }
         let probes: Vec<String> = keys.iter().map(UniqueKey::probe).collect();
@@ -320,10 +322,17 @@ impl Books {
         };
         // A pooler may give each message of a prepared statement to another server, unless a transaction is open.
         let rows = if self.is_pooled() {
-            sqlx::raw_sql(AssertSqlSafe(text)).fetch_all(connection).await?
+            sqlx::raw_sql(AssertSqlSafe(text)).fetch_all(connection).await
         } else {
-            query!(self, &text).fetch_all(connection).await?
+            query!(self, &text).fetch_all(connection).await
         };
-        rows.iter().map(read_pair).collect::<Result<_, _>>().map(UniqueIndexes)
+        match &rows {
+            Ok(_) => self.is_catalog_denied.store(false, Ordering::Relaxed),
+            Err(error) if has_code(error, &[INSUFFICIENT_PRIVILEGE]) => {
+                self.is_catalog_denied.store(true, Ordering::Relaxed);
+            }
+            Err(_) => {}
+        }
+        rows?.iter().map(read_pair).collect::<Result<_, _>>().map(UniqueIndexes)
     }
 }

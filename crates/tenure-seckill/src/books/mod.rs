@@ -83,6 +83,8 @@ pub struct Books {
     is_prepared: Arc<AtomicBool>,
     /// Whether a unique key was missing at the start, so that the preparation is incomplete.
     lacks_keys: Arc<AtomicBool>,
+    /// Whether PostgreSQL has denied the last read of its catalog of indexes.
+    is_catalog_denied: Arc<AtomicBool>,
     shop: ShopId,
     /// Orders this node's writers on SQLite, whose own lock makes writers sleep and retry in no particular order.
     file_lock: Arc<tokio::sync::Mutex<()>>,

@@ -52,6 +52,7 @@ impl Books {
             guard,
             is_prepared: Arc::default(),
             lacks_keys: Arc::default(),
+            is_catalog_denied: Arc::default(),
             shop: ShopId::default(),
             file_lock: Arc::default(),
         })

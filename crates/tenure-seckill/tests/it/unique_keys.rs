@@ -131,6 +131,17 @@ async fn postgres_needs_the_key_of_the_new_events_and_accepts_no_deferrable_key(
     assert_lacks(books.buy(&tea("bob"), None).await, "seckill_orders", "sale, live");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rule_can_make_the_ledger_append_only_on_postgres() {
+    let database = Database::postgres();
+    let books = database.selling(&[("tea", 9)]).await;
+    database.run("create rule append_only as on update to seckill_ledger do instead nothing");
+    let order = new_order(books.buy(&tea("ann"), None).await);
+    assert!(books.restock(&name("s"), &name("tea"), 1, &name("more"), "test").await.unwrap());
+    assert!(books.end(&order, State::Cancelled).await.unwrap());
+    assert_sound(&books, "s", 0, 0).await;
+}
+
 #[test]
 fn a_node_checks_its_keys_without_the_catalog_of_indexes_on_postgres() {
     // Without a password the node would log in as the superuser, who has every permission.

@@ -264,9 +264,11 @@ impl Books {
         if self.endpoints.dialect != Dialect::Mysql {
             return Ok(Vec::new());
         }
-        let text = "select cast(table_name as char) from information_schema.tables
+        // Without the hint, a server with `derived_merge=off` would build the view for all of its tables.
+        let text = "select /*+ merge(tables) */ cast(table_name as char) from information_schema.tables
                     where table_schema = database() and engine <> 'InnoDB' and table_name like 'seckill%' order by 1";
-        let mut tables = self.fetch(query!(self, text).persistent(false), read_text).await?;
+        let mut tables =
+            self.with_timeout(self.fetch(query!(self, text).persistent(false), read_text)).await?;
         tables.retain(|table| ALL.iter().any(|key| key.table == table));
         let repair = |table| {
             format!(

@@ -371,6 +371,7 @@ impl<W: Waiters> Acquisition<'_, W> {
         if handoff.is_ready() {
             return Ok(Step::Done(Outcome::Held(hold)));
         }
+        self.waiters.report(Report::Extending(self.now()));
         let extended = tokio::select! {
             biased;
             step = self.abandoned() => {

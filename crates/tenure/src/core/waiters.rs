@@ -25,6 +25,8 @@ pub(super) enum Report<'a> {
     Answered { sent: Moment, error: Option<&'a Error> },
     /// Another owner holds the lock, which ends the single attempts. `wait` is set if the acquisition now waits.
     Blocked { blocker: Blocker, wait: Option<StoreWait> },
+    /// The lock has been handed off, and its extension begins at this time.
+    Extending(Moment),
     /// The acquisition no longer waits for that owner.
     WaitEnded,
     /// The single attempts fail with this error, while the other tasks keep waiting.

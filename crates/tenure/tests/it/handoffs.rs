@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use tenure::engine::Engine as _;
 use tenure::engine::memory::Memory;
-use tenure::{Key, Lease, Lock, Owner, Tenure};
+use tenure::{ErrorKind, Key, Lease, Lock, Owner, Tenure};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::scripted::{Call, Fault, Scripted};
 use crate::support::{client, force_release, holders, ms, settle};
@@ -26,10 +26,14 @@ struct Scene {
 
 impl Scene {
     async fn new(lock: impl FnOnce(Tenure) -> Lock) -> Scene {
+        Scene::with_waiter(|tenure| tokio::spawn(lock(tenure).acquire())).await
+    }
+
+    async fn with_waiter(spawn: impl FnOnce(Tenure) -> JoinHandle<tenure::Result<Lease>>) -> Scene {
         let (other, memory) = client();
         let (tenure, engine) = Scripted::client(&memory);
         let holder = Some(other.mutex("k").acquire().await.unwrap());
-        let waiter = tokio::spawn(lock(tenure).acquire());
+        let waiter = spawn(tenure);
         settle().await;
         Scene { other, memory, engine, holder, waiter, held_replies: Vec::new() }
     }
@@ -149,4 +153,52 @@ async fn a_caller_that_gives_up_during_the_extension_frees_the_key() {
     scene.waiter.abort();
     settle().await;
     assert_eq!(holders(&scene.memory, "k").await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_handoff_may_outlast_only_the_wait_of_its_own_task() {
+    let mut second = None;
+    let mut scene = Scene::with_waiter(|tenure| {
+        let lock = tenure.with_full_handoffs().mutex("k");
+        let first = tokio::spawn(lock.acquire_within(ms(500)));
+        second = Some(tokio::spawn(lock.acquire_within(ms(1500))));
+        first
+    })
+    .await;
+    scene.hold_renewal_replies(10);
+    let owner = scene.hand_off().await;
+    assert_eq!(second.unwrap().await.unwrap().unwrap_err().kind(), ErrorKind::TimedOut);
+    scene.held_replies.clear();
+    assert_eq!(scene.waiter.await.unwrap().unwrap().owner(), owner);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_outage_during_the_extension_is_not_a_busy_lock() {
+    for wait in [ms(500), 10 * SECOND, ms(20_500)] {
+        let began = Instant::now();
+        let waiter =
+            |tenure: Tenure| tokio::spawn(tenure.with_full_handoffs().mutex("k").acquire_within(wait));
+        let mut scene = Scene::with_waiter(waiter).await;
+        for _ in 0..100 {
+            scene.engine.next(Call::Renew, Fault::TimedOut(3600 * SECOND));
+            scene.engine.next(Call::Acquire, Fault::TimedOut(2 * SECOND));
+        }
+        scene.hand_off().await;
+        assert_eq!(scene.waiter.await.unwrap().unwrap_err().kind(), ErrorKind::Unavailable, "{wait:?}");
+        assert!(began.elapsed() < wait.max(3 * SECOND) + ms(100), "{wait:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_extension_of_a_stale_handoff_does_not_outlast_the_timeout() {
+    for (wait, kind) in [(2 * SECOND, ErrorKind::TimedOut), (3 * SECOND, ErrorKind::Unavailable)] {
+        let began = Instant::now();
+        let mut scene =
+            Scene::with_waiter(|tenure| tokio::spawn(tenure.mutex("k").acquire_within(wait))).await;
+        scene.hold_renewal_replies(10);
+        sleep(ms(1600)).await;
+        scene.hand_off().await;
+        assert_eq!(scene.waiter.await.unwrap().unwrap_err().kind(), kind);
+        assert!(began.elapsed() < wait + ms(100));
+    }
 }

@@ -51,8 +51,16 @@ impl Requests {
         if silence < if has_replied { MIN_SILENCE_AFTER_REPLY } else { MIN_SILENCE } {
             return None;
         }
-        let error =
-            Error::new(ErrorKind::Unavailable, format!("the engine did not answer within {timeout:?}"));
-        Some(error.advice("check that the server is running and reachable").inconclusive())
+        Some(silence_error(timeout))
     }
+}
+
+/// Returns the error for a wait that ends while its handoff is being extended, if that is overdue.
+pub(super) fn blame_extension(core: &Core, handed_off_at: Moment, timeout: Duration) -> Option<Error> {
+    (core.background.now().since(handed_off_at) >= MIN_SILENCE_AFTER_REPLY).then(|| silence_error(timeout))
+}
+
+fn silence_error(timeout: Duration) -> Error {
+    let error = Error::new(ErrorKind::Unavailable, format!("the engine did not answer within {timeout:?}"));
+    error.advice("check that the server is running and reachable").inconclusive()
 }

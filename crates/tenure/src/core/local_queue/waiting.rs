@@ -1,14 +1,19 @@
 //! A task's wait for its turn, and the error with which its timeout ends.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
 
 use super::operation_slot::OperationPoller;
 use super::queue::Reply;
-use super::timeout::MIN_STALL;
+use super::timeout::{MIN_STALL, blame_extension};
 use crate::base::error::{Error, ErrorKind};
 use crate::base::process::has_own_pid;
+use crate::base::time::Moment;
+
+/// How long after a handoff its extension may outlast a wait. The store keeps a handoff for this long at most.
+const EXTENSION_ALLOWANCE: Duration = Duration::from_secs(3);
 
 /// A task's place in a local queue. Dropping it removes the task from the queue.
 pub(crate) struct Waiting<'a> {
@@ -40,8 +45,24 @@ impl Waiting<'_> {
         {
             return reply;
         }
+        // A client that extends every handoff would otherwise give up locks that it has got in time.
+        if core.extends_every_handoff.load(Ordering::Relaxed)
+            && let Some(handed_off_at) = self.handed_off_at()
+        {
+            let allowance = (handed_off_at + EXTENSION_ALLOWANCE).since(core.background.now());
+            if let Ok(reply) = tokio::time::timeout(allowance, self.turn()).await {
+                return reply;
+            }
+        }
         let requests = queue.lock().progress.requests;
-        Err(requests.blame_store(core, began, timeout).unwrap_or_else(|| self.timeout_error(timeout)))
+        Err(requests
+            .blame_store(core, began, timeout)
+            .or_else(|| blame_extension(core, self.handed_off_at()?, timeout))
+            .unwrap_or_else(|| self.timeout_error(timeout)))
+    }
+
+    fn handed_off_at(&self) -> Option<Moment> {
+        self.poller.queue.lock().progress.handed_off_at(self.id)
     }
 
     /// Returns the error for a wait that a holder has outlasted.

@@ -319,7 +319,7 @@ func main() {
 	}
 }
 
-// runJob continues after any error, because even "invalid" can pass, as it does for a database that is being restored.
+// runJob continues after any error, because even "invalid" can be temporary, as it is during a restore.
 func runJob(ctx context.Context, locks *Client, job Fields, work Work) {
 	for ctx.Err() == nil {
 		if err := locks.NextRun(ctx, job, work); err != nil && !errors.Is(err, ctx.Err()) {

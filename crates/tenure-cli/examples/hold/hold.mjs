@@ -35,7 +35,7 @@ async function runJob(signal) {
       await locks.nextRun(key, { schedule, signal }, work);
     } catch (error) {
       if (signal.aborted && error === signal.reason) return;
-      // Even "invalid" can pass, as it does for a database that is being restored.
+      // Even "invalid" can be temporary, as it is during a restore.
       console.error("the job was not completed:", error);
       await sleep(1000);
     }

@@ -202,3 +202,24 @@ async fn the_extension_of_a_stale_handoff_does_not_outlast_the_timeout() {
         assert!(began.elapsed() < wait + ms(100));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_second_waiter_blames_the_store_only_if_the_extension_stays_unanswered() {
+    for (is_answered, kind) in [(true, ErrorKind::TimedOut), (false, ErrorKind::Unavailable)] {
+        let mut second = None;
+        let mut scene = Scene::with_waiter(|tenure| {
+            let lock = tenure.with_full_handoffs().mutex("k");
+            let first = tokio::spawn(lock.acquire_within(ms(500)));
+            second = Some(tokio::spawn(lock.acquire_within(10 * SECOND)));
+            first
+        })
+        .await;
+        if !is_answered {
+            scene.hold_renewal_replies(100);
+        }
+        scene.hand_off().await;
+        let first = scene.waiter.await.unwrap();
+        assert_eq!(first.is_ok(), is_answered);
+        assert_eq!(second.unwrap().await.unwrap().unwrap_err().kind(), kind);
+    }
+}

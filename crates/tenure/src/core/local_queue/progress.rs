@@ -18,16 +18,9 @@ pub(super) struct Progress {
     /// Set while the acquisition waits for a lock that the store has reported as held.
     store_wait: Option<StoreWait>,
     pub(super) requests: Requests,
-    /// The latest extension of a handoff, until the store answers a further acquire request.
-    extension: Option<Extension>,
+    /// When the extension of a handoff began. It stays set if that fails, until the store answers the next request.
+    pub(super) handed_off_at: Option<Moment>,
     place: Place,
-}
-
-#[derive(Clone, Copy)]
-struct Extension {
-    /// The ID of the task that the lock is for.
-    waiter: u64,
-    began: Moment,
 }
 
 /// What has become of the first place that a private queue took in the store's queue.
@@ -61,11 +54,6 @@ impl Progress {
             (Place::KeptUntil(_), Some(entry)) => Place::KeptUntil(entry.last_waiting_at()),
             (place, _) => place,
         }
-    }
-
-    /// Returns since when a task has been waiting only for the store, because the lock was handed off to it.
-    pub(super) fn handed_off_at(&self, waiter: u64) -> Option<Moment> {
-        self.extension.filter(|extension| extension.waiter == waiter).map(|extension| extension.began)
     }
 
     pub(super) fn end_wait(&mut self) {
@@ -120,7 +108,7 @@ impl Waiters for LocalQueue {
                 let is_contended = error.is_some_and(Error::is_contended);
                 state.progress.requests =
                     Requests { owner: None, unanswered_since: None, last_answered: Some(sent), is_contended };
-                state.progress.extension = None;
+                state.progress.handed_off_at = None;
                 // An `Unavailable` reply still counts toward the time for which the policy waits.
                 if !error.is_some_and(Error::is_unavailable) {
                     state.outage.end();
@@ -134,10 +122,7 @@ impl Waiters for LocalQueue {
                 state.progress.store_wait = wait;
                 self.dismiss_single_attempts(state, || Ok(None));
             }
-            Report::Extending(began) => {
-                state.progress.extension =
-                    state.waiting.front().map(|first| Extension { waiter: first.id, began });
-            }
+            Report::Extending(began) => state.progress.handed_off_at = Some(began),
             Report::WaitEnded => state.progress.end_wait(),
             Report::AttemptFailed(error) => self.dismiss_single_attempts(state, || Err(error.clone())),
         }

@@ -202,6 +202,7 @@ impl LocalQueue {
         while state.waiting.pop_front_if(|waiter| waiter.reply.is_closed()).is_some() {}
         let first = state.waiting.front().map(|first| (first.settings.clone(), first.wait_mode));
         state.cleanup = None;
+        state.progress.handed_off_at = None;
         if first.is_none() {
             state.phase = Phase::Idle;
         }
@@ -234,6 +235,7 @@ impl LocalQueue {
         let held = ActiveHold { hold: hold.clone(), ticket, since, turns: 0 };
         if usable && state.give_turn(core, self, &held) {
             state.progress.forget_blocker();
+            state.progress.handed_off_at = None;
             state.phase = Phase::Held(ActiveHold { turns: 1, ..held });
             self.dismiss_single_attempts(state, || Ok(None));
             return None;

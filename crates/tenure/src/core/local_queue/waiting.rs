@@ -61,8 +61,11 @@ impl Waiting<'_> {
             .unwrap_or_else(|| self.timeout_error(timeout)))
     }
 
+    /// Returns since when this task has been waiting only for the store. A handoff is for the first waiter.
     fn handed_off_at(&self) -> Option<Moment> {
-        self.poller.queue.lock().progress.handed_off_at(self.id)
+        let state = self.poller.queue.lock();
+        let is_first = state.waiting.front().is_some_and(|first| first.id == self.id);
+        state.progress.handed_off_at.filter(|_| is_first)
     }
 
     /// Returns the error for a wait that a holder has outlasted.

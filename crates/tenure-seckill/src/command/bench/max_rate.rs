@@ -123,10 +123,13 @@ mod tests {
     async fn the_result_depends_neither_on_the_first_rate_nor_on_one_outlier() {
         for first_rate in [ORDERS_PER_SECOND, 100_000, 1_000_000] {
             for outlier_us in [1, 900_000] {
-                let runs = Cell::new(0);
+                let runs = Cell::new(0_usize);
                 let run = async |rate| {
                     runs.set(runs.get() + 1);
-                    Ok(figures(rate, if runs.get() % ROUNDS == 0 { outlier_us } else { rate * 2 / 5 }))
+                    Ok(figures(
+                        rate,
+                        if runs.get().is_multiple_of(ROUNDS) { outlier_us } else { rate * 2 / 5 },
+                    ))
                 };
                 let found = search(first_rate, run).await.unwrap();
                 assert_eq!(found["within_goal"]["offered_per_second"], 70_000, "{found}");

@@ -10,7 +10,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 use crate::scripted::{Call, Fault, Scripted};
-use crate::support::{client, force_release, holders, ms, settle};
+use crate::support::{client, force_release, holders, ms, pause_process, settle};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -221,5 +221,22 @@ async fn the_second_waiter_blames_the_store_only_if_the_extension_stays_unanswer
         let first = scene.waiter.await.unwrap();
         assert_eq!(first.is_ok(), is_answered);
         assert_eq!(second.unwrap().await.unwrap().unwrap_err().kind(), kind);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pause_during_the_extension_is_not_blamed_on_the_store() {
+    // The pause begins before the first wait has ended, and after the second one.
+    for wait in [2 * SECOND, ms(500)] {
+        let waiter =
+            |tenure: Tenure| tokio::spawn(tenure.with_full_handoffs().mutex("k").acquire_within(wait));
+        let mut scene = Scene::with_waiter(waiter).await;
+        scene.hold_renewal_replies(10);
+        let owner = scene.hand_off().await;
+        sleep(ms(600)).await;
+        pause_process(4 * SECOND);
+        sleep(ms(10)).await;
+        scene.held_replies.clear();
+        assert_eq!(scene.waiter.await.unwrap().unwrap().owner(), owner, "{wait:?}");
     }
 }

@@ -5,18 +5,13 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use tenure::engine::{AcquireRequest, Engine as _, Mode};
 use tenure::{ErrorKind, Key, LossCause, Outage, Policy, Released};
-use tokio::time::{advance, sleep};
+use tokio::time::sleep;
 
 use crate::scripted::{Call, Fault, Scripted};
-use crate::support::{client, force_release, holders, ms, settle, waiting_for};
+use crate::support::{client, force_release, holders, ms, pause_process, settle, waiting_for};
 
 const SECOND: Duration = Duration::from_secs(1);
 const RUN_WITHOUT_LOCK: Policy = Policy::new().outage(Outage::RunWithoutLock(Duration::from_secs(30)));
-
-/// Moves the clock without running any task, as a pause of the process does.
-fn pause_process(duration: Duration) {
-    let _ = advance(duration).now_or_never();
-}
 
 #[tokio::test(start_paused = true)]
 async fn a_deposed_leader_is_told_although_the_reply_to_its_proclamation_is_lost() {

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures_util::FutureExt as _;
 use metrics_util::debugging::{DebuggingRecorder, Snapshotter};
 use tenure::engine::memory::Memory;
 use tenure::engine::{
@@ -12,6 +13,7 @@ use tenure::engine::{
 };
 use tenure::{Background, Error, ErrorKind, Guarantees, Key, Lease, Lock, Owner, Result, Tenure};
 use tokio::task::JoinHandle;
+use tokio::time::advance;
 
 pub(crate) fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -45,6 +47,11 @@ pub(crate) async fn settle() {
     for _ in 0..50 {
         tokio::task::yield_now().await;
     }
+}
+
+/// Moves the clock without running any task, as a pause of the process does.
+pub(crate) fn pause_process(duration: Duration) {
+    let _ = advance(duration).now_or_never();
 }
 
 pub(crate) async fn holders(engine: &dyn Engine, key: &str) -> usize {

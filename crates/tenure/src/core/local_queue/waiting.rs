@@ -33,16 +33,7 @@ impl Waiting<'_> {
     pub(crate) async fn turn_within(&mut self, timeout: Duration) -> Reply {
         let OperationPoller { core, queue, .. } = self.poller;
         let began = core.background.now();
-        if let Ok(reply) = tokio::time::timeout(timeout, self.turn()).await {
-            return reply;
-        }
-        // This task may poll the request itself, so a stall of its runtime has also kept the store from replying. The
-        // store gets that time back.
-        let stall = core.background.now().since(began + timeout);
-        if stall >= MIN_STALL
-            && queue.lock().progress.requests.unanswered_since.is_some()
-            && let Ok(reply) = tokio::time::timeout(stall.min(timeout), self.turn()).await
-        {
+        if let Some(reply) = self.turn_despite_stall(timeout).await {
             return reply;
         }
         // A client that extends every handoff would otherwise give up locks that it has got in time.
@@ -50,7 +41,7 @@ impl Waiting<'_> {
             && let Some(handed_off_at) = self.handed_off_at()
         {
             let allowance = (handed_off_at + EXTENSION_ALLOWANCE).since(core.background.now());
-            if let Ok(reply) = tokio::time::timeout(allowance, self.turn()).await {
+            if let Some(reply) = self.turn_despite_stall(allowance).await {
                 return reply;
             }
         }
@@ -59,6 +50,23 @@ impl Waiting<'_> {
             .blame_store(core, began, timeout)
             .or_else(|| blame_extension(core, self.handed_off_at()?, timeout))
             .unwrap_or_else(|| self.timeout_error(timeout)))
+    }
+
+    /// Waits `timeout` for this task's turn, and up to as long again if its runtime has stalled during a request.
+    async fn turn_despite_stall(&mut self, timeout: Duration) -> Option<Reply> {
+        let OperationPoller { core, queue, .. } = self.poller;
+        let deadline = core.background.now() + timeout;
+        if let Ok(reply) = tokio::time::timeout(timeout, self.turn()).await {
+            return Some(reply);
+        }
+        // This task may poll the request itself, so a stall of its runtime has also kept the store from replying. The
+        // store gets that time back.
+        let stall = core.background.now().since(deadline);
+        let is_unanswered = queue.lock().progress.requests.unanswered_since.is_some();
+        if stall < MIN_STALL || !(is_unanswered || self.handed_off_at().is_some()) {
+            return None;
+        }
+        tokio::time::timeout(stall.min(timeout), self.turn()).await.ok()
     }
 
     /// Returns since when this task has been waiting only for the store. A handoff is for the first waiter.

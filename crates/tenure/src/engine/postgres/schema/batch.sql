@@ -191,14 +191,15 @@ begin
                     on conflict (key) do nothing returning key_row.raw into lone_token;
                 get diagnostics written_rows = row_count;
                 if written_rows = 0 then
-                    -- Step 3 reports an empty `meta`.
-                    if exists (select from @SCHEMA@.meta) then
-                        raise unique_violation;
-                    end if;
+                    -- This undoes an insert that a trigger has redirected to another table.
+                    raise no_data_found;
                 end if;
             exception
-                when unique_violation then
-                    raise exception 'another transaction has inserted the same key' using errcode = '40001';
+                -- Without a rival, step 3 repeats the insert or reports an empty `meta`.
+                when no_data_found or unique_violation then
+                    if exists (select from @SCHEMA@.keys key_row where key_row.key = keys[1]) then
+                        raise exception 'another transaction has inserted the same key' using errcode = '40001';
+                    end if;
                 -- `object_not_in_prerequisite_state` includes a lock timeout, and step 3 would wait a second time.
                 when lock_not_available then
                     raise;

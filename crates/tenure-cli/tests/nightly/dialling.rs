@@ -164,6 +164,26 @@ fn an_unresponsive_postgres_host_costs_a_third_of_the_timeout() {
     check_bound(start.elapsed(), Duration::from_secs(9));
 }
 
+#[test]
+fn the_addresses_of_an_unresponsive_postgres_host_share_half_of_the_timeout() {
+    let setup = Setup::new();
+    let server = PostgresServer::start(PostgresOptions::default()).unwrap();
+    tenure(&["init", &server.url()]).exits(0);
+    let port = free_port().unwrap();
+    let addresses = ["127.0.0.2", "127.0.0.3", "127.0.0.4"];
+    let _silent = addresses.map(|address| silent_listener((address, port)));
+    setup.write("hosts", addresses.map(|address| format!("{address} localhost\n")).concat());
+    let hosts = format!("localhost:{port},{}", server.address());
+    let url = server.url().replace(&server.address().to_string(), &hosts) + "?timeout=12s";
+    let mut command = Command::new("unshare");
+    let script = "mount --bind hosts /etc/hosts && $0 run key -- true";
+    command.args(["-rm", "sh", "-c", script, env!("CARGO_BIN_EXE_tenure")]).current_dir(setup.file(""));
+    let start = Instant::now();
+    command.env("TENURE_URL", url).exits(0);
+    assert!(start.elapsed() >= Duration::from_secs(6), "only one address was tried");
+    check_bound(start.elapsed(), Duration::from_secs(8));
+}
+
 /// Returns a listener that answers no connection attempt, and the connections that fill its backlog.
 fn silent_listener(address: (&str, u16)) -> (TcpListener, Vec<TcpStream>) {
     let listener = TcpListener::bind(address).unwrap();

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use tenure_testkit::proxy::{Direction, Opaque, Proxy};
+use tenure_testkit::server::{PostgresOptions, PostgresServer};
 
 use crate::support::{Launch, Setup, Stores, tenure};
 
@@ -40,4 +41,17 @@ fn every_command_gets_its_lock() {
             scope.spawn(|| commands_take_turns(url, *server));
         }
     });
+}
+
+#[test]
+fn a_fast_postgres_host_overtakes_a_slow_one() {
+    let server = PostgresServer::start(PostgresOptions::default()).unwrap();
+    tenure(&["init", &server.url()]).exits(0);
+    let slow = Proxy::beside(server.address(), Opaque).unwrap();
+    slow.delay(Direction::Reply, Duration::from_millis(800));
+    let hosts = format!("{},{}", slow.address(), server.address());
+    let url = server.url().replace(&server.address().to_string(), &hosts);
+    // The slow host would lose a lease that is this short.
+    tenure(&["run", "--engine", &url, "--ttl", "3s", "key", "--", "sleep", "4"]).exits(0);
+    assert_eq!(slow.connections(), 1);
 }

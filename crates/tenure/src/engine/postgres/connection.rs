@@ -3,8 +3,8 @@
 use std::io;
 use std::net::IpAddr;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -24,7 +24,7 @@ use super::options::{Hold, KEEPALIVE, Options, TCP_USER_TIMEOUT};
 use crate::base::callback::catch_tls_panic;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::platform::{self, Host};
-use crate::engine_common::dial::{any_address, connect};
+use crate::engine_common::dial::{any_address, connect, race};
 use crate::engine_common::login::while_answered;
 use crate::engine_common::simulated_network;
 use crate::engine_common::sql::errors::{connect_timed_out, connection_failed, unavailable};
@@ -92,39 +92,58 @@ pub(super) async fn dial(options: &Options) -> Result<Connection> {
     let first_host = options.first_host.load(Ordering::Relaxed);
     servers.sort_by_key(|(index, _)| *index < first_host);
     shuffle_if_balanced(&config, &mut servers);
-    // A request must have time for another host after a silent one.
+    // A request must have time for another host after a silent one. A slow host gets the same head start, and its login
+    // continues in case no other host is faster.
     let timeout = if servers.len() > 1 { options.timeout / 2 } else { options.timeout };
-    let mut last_error = unavailable("the URL names no host");
+    // The other hosts may be replicas, whose errors would hide this cause.
+    let limit_error = OnceLock::new();
+    let mut attempts = Vec::new();
     for (index, (host, port)) in &servers {
-        let mut config = config.clone();
-        let password_source = options.add_stored_password(&mut config, host, *port);
-        let logging_in = async {
-            let connected =
-                connect_to_host(options, &config, host, config.get_hostaddrs().get(*index), *port).await;
-            // No request has been sent yet, so nothing can have taken effect.
-            let failed =
-                |error: io::Error| error.downcast().unwrap_or_else(|io| connection_failed(&io)).surely();
-            let mut connection = connected.map_err(failed)?;
-            if !seeks_primary(&config) {
-                drive_while(&mut connection.messages, check_server(&connection.client, options.hold)).await?;
+        attempts.push(async {
+            let connected = try_host(options, &config, *index, host, *port, timeout).await;
+            options.first_host.store(*index + usize::from(connected.is_err()), Ordering::Relaxed);
+            if let Err(error) = &connected
+                && error.is_at_connection_limit()
+            {
+                limit_error.get_or_init(|| error.clone());
             }
-            Ok(connection)
-        };
-        let connected = while_answered(timeout, logging_in, || connect_timed_out(timeout)).await;
-        options.first_host.store(index + usize::from(connected.is_err()), Ordering::Relaxed);
-        match connected {
-            Ok(connection) => return Ok(connection),
-            // Keep the connection limit error. The other hosts may be replicas, whose errors would hide the cause.
-            Err(_) if last_error.is_at_connection_limit() => {}
-            Err(error) => {
-                last_error = match password_source {
-                    Some(source) if error.kind() == ErrorKind::Denied => error.more_advice(&source),
-                    _ => error,
-                };
-            }
-        }
+            connected
+        });
     }
-    Err(last_error.prefixed(&format!("{}: ", options.address())))
+    let connected =
+        race(attempts, timeout).await.unwrap_or_else(|| Err(unavailable("the URL names no host")));
+    connected.map_err(|error| {
+        limit_error.into_inner().unwrap_or(error).prefixed(&format!("{}: ", options.address()))
+    })
+}
+
+/// Logs in to the URL's host at `index`, for as long as each step is answered within `timeout`.
+async fn try_host(
+    options: &Options,
+    config: &Config,
+    index: usize,
+    host: &Host,
+    port: u16,
+    timeout: Duration,
+) -> Result<Connection> {
+    let mut config = config.clone();
+    let password_source = options.add_stored_password(&mut config, host, port);
+    let logging_in = async {
+        let connected =
+            connect_to_host(options, &config, host, config.get_hostaddrs().get(index), port).await;
+        // No request has been sent yet, so nothing can have taken effect.
+        let failed = |error: io::Error| error.downcast().unwrap_or_else(|io| connection_failed(&io)).surely();
+        let mut connection = connected.map_err(failed)?;
+        if !seeks_primary(&config) {
+            drive_while(&mut connection.messages, check_server(&connection.client, options.hold)).await?;
+        }
+        Ok(connection)
+    };
+    let connected = while_answered(timeout, logging_in, || connect_timed_out(timeout)).await;
+    connected.map_err(|error| match password_source {
+        Some(source) if error.kind() == ErrorKind::Denied => error.more_advice(&source),
+        _ => error,
+    })
 }
 
 /// Shuffles hosts or addresses if the configuration enables `load_balance_hosts`.
@@ -166,7 +185,7 @@ async fn connect_to_host(
     }
     // An unresponsive address must leave time for the next one.
     let head_start = options.timeout / 3;
-    // Hosts are tried one after another, while leases wait for their renewal.
+    // Leases wait for their renewal until the next host is tried.
     let default_timeout = if options.servers().len() > 1 { head_start } else { Duration::MAX };
     let timeout = options.connect_timeout().unwrap_or(default_timeout);
     let attempt = |address| async move {

@@ -32,10 +32,10 @@ mod compatibility {
 }
 
 mod load {
-    mod many;
     mod rate_limits;
 
     mod alone {
+        mod many;
         mod sim;
     }
 }

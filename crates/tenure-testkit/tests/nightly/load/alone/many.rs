@@ -1,4 +1,6 @@
 //! Many leases of one client.
+//!
+//! Their renewals take a quarter of a core in an unoptimized build, which a burst of other processes would not leave.
 
 use std::time::{Duration, Instant};
 

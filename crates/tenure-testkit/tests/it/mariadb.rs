@@ -66,6 +66,12 @@ async fn connections_that_closed_while_idle_are_not_used() {
     for silently in [false, true] {
         let looks = tokio::join!(engine.look(&key), engine.look(&key), engine.look(&key));
         assert!(looks.0.is_ok() && looks.1.is_ok() && looks.2.is_ok());
+        // A login outlives the call that began it, so a connection may not be idle yet.
+        let mut reads = 0;
+        while reads != proxy.reads() {
+            reads = proxy.reads();
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        }
         if silently {
             proxy.half_open()
         } else {

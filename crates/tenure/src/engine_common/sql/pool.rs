@@ -553,24 +553,36 @@ impl<D: SqlDriver> Pool<D> {
     /// Connection attempts are staggered. If all retried requests connected concurrently on a loaded machine, none
     /// would finish in time.
     async fn connect_or_reuse(self: &Arc<Self>) -> Result<D::Connection> {
-        if let Some(earlier) = self.logins.claim() {
-            match earlier.outcome().await {
-                // That login may have begun on a route that is dead by now.
-                Err(error) if error.is_outage() && !error.is_at_connection_limit() => {}
-                outcome => return outcome,
+        let connect_guard = loop {
+            if let Some(outcome) = self.inherit_login().await {
+                return outcome;
             }
-        }
-        let connect_guard = self.connect_lock.lock().await;
-        if let Ok(Some(connection)) = tokio::time::timeout(self.timeout / 4, self.take_idle()).await {
-            return Ok(connection);
-        }
-        let mut connecting = pin!(self.logins.claim().unwrap_or_else(|| self.start_login()).outcome());
+            let connect_guard = self.connect_lock.lock().await;
+            if let Ok(Some(connection)) = tokio::time::timeout(self.timeout / 4, self.take_idle()).await {
+                return Ok(connection);
+            }
+            if !self.logins.has_unclaimed() {
+                break connect_guard;
+            }
+        };
+        let mut connecting = pin!(self.start_login().outcome());
         tokio::select! {
             biased;
             connected = &mut connecting => return connected,
             () = tokio::time::sleep(EXCLUSIVE_CONNECT_TIME) => drop(connect_guard),
         }
         connecting.await
+    }
+
+    /// Waits for the logins that earlier calls have left. Returns `None` if the caller must log in by itself.
+    async fn inherit_login(&self) -> Option<Result<D::Connection>> {
+        loop {
+            match self.logins.claim()?.outcome().await {
+                // That login may have begun on a route that is dead by now.
+                Err(error) if error.is_outage() && !error.is_at_connection_limit() => {}
+                outcome => return Some(outcome),
+            }
+        }
     }
 
     fn start_login(self: &Arc<Self>) -> PendingLogin<D::Connection> {

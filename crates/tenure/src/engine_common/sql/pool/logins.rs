@@ -36,6 +36,10 @@ impl<C> Logins<C> {
         (Login(number), PendingLogin(outcome))
     }
 
+    pub(super) fn has_unclaimed(&self) -> bool {
+        self.0.lock().values().any(Claimant::is_closed)
+    }
+
     /// Claims the oldest login for which no call waits.
     pub(super) fn claim(&self) -> Option<PendingLogin<C>> {
         let mut logins = self.0.lock();

@@ -79,6 +79,54 @@ async fn connections_that_were_dropped_while_idle_fail_no_request_and_no_renewal
     }
 }
 
+/// A server behind a route that was silently cut while the first logins were in progress.
+struct CutDuringLogins(AtomicUsize);
+
+#[async_trait]
+impl SqlDriver for CutDuringLogins {
+    type Connection = ();
+    type Call = ();
+    type Row = ();
+
+    const PING_AFTER_IDLE: Duration = Duration::MAX;
+
+    fn address(&self) -> String {
+        "here".to_owned()
+    }
+
+    async fn connect(&self) -> Result<()> {
+        if self.0.fetch_add(1, Ordering::Relaxed) < BEFORE {
+            std::future::pending::<()>().await;
+        }
+        Ok(())
+    }
+
+    async fn is_alive(&self, (): &mut (), _: bool) -> bool {
+        true
+    }
+
+    async fn count_running_calls(&self, (): &mut ()) -> usize {
+        0
+    }
+
+    async fn execute(&self, (): (), (): &()) -> (Option<()>, Rows<Self>) {
+        (Some(()), Ok(Vec::new()))
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_logs_in_after_all_earlier_logins_have_failed() {
+    let driver = |_| CutDuringLogins(AtomicUsize::new(0));
+    let timeout = Duration::from_secs(2);
+    let pool =
+        Pools::new(Sharing::Separate(BEFORE), driver, timeout, &Background::on_this_runtime(1)).requests;
+    for _ in 0..BEFORE {
+        drop(pool.start_login());
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    assert!(pool.call((), OnConflict::Fail).await.is_ok());
+}
+
 /// A server whose login takes several slow replies.
 #[derive(Default)]
 struct Slow {

@@ -297,14 +297,17 @@ async fn tables_with_rules_work_and_still_need_their_keys() {
 /// This is how a table is partitioned by inheritance.
 #[tokio::test]
 async fn a_trigger_may_redirect_new_keys_to_a_child_table() {
-    let (to, server) = &mut prepared().await;
-    server.sql(
-        "create table tenure.child (like tenure.keys including all) inherits (tenure.keys); \
-         create function redirect() returns trigger language plpgsql \
-             as 'begin insert into tenure.child values (new.*); return null; end'; \
-         create trigger redirect before insert on tenure.keys for each row execute function redirect()",
-    );
-    assert_eq!(alone(to, claim("a", 1)).await.verdict, GRANTED);
-    assert_eq!(verdicts(to, &[claim("a", 2), claim("b", 2)]).await, [BUSY, GRANTED]);
-    assert_eq!(alone(to, claim("b", 1)).await.verdict, BUSY);
+    for copied in ["including all", "including defaults"] {
+        let (to, server) = &mut prepared().await;
+        server.sql(&format!(
+            "create table tenure.child (like tenure.keys {copied}) inherits (tenure.keys); \
+             create function redirect() returns trigger language plpgsql \
+                 as 'begin insert into tenure.child values (new.*); return null; end'; \
+             create trigger redirect before insert on tenure.keys for each row execute function redirect()"
+        ));
+        assert_eq!(alone(to, claim("a", 1)).await.verdict, GRANTED);
+        assert_eq!(verdicts(to, &[claim("a", 2), claim("b", 2)]).await, [BUSY, GRANTED]);
+        assert_eq!(alone(to, claim("b", 1)).await.verdict, BUSY);
+        assert_eq!(server.sql("select count(*) from tenure.keys"), [[Some("2".to_owned())]], "{copied}");
+    }
 }

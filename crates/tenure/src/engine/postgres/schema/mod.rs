@@ -15,7 +15,7 @@ pub(super) const VERSION: i64 = 1;
 ///
 /// Each function stores the revision in its body. An older `tenure init` replaces the bodies, so it erases the revision
 /// too, whereas it would keep a `COMMENT` or a table row. Functions of revision 1 have no such marker.
-const REVISION: u32 = 13;
+const REVISION: u32 = 14;
 const REVISION_PREFIX: &str = "tenure revision ";
 
 /// Takes the advisory lock that serializes concurrent runs of the script.

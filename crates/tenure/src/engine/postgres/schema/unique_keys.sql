@@ -41,8 +41,10 @@ begin
                 where ctid = @SCHEMA@.entry_of(p_key, p_owner) and key = p_key
                 on conflict (key, seq) do nothing;
         end case;
-    exception when unique_violation then
-        -- The upsert was planned, so the key exists. A trigger has redirected the copy to a child table.
+        -- This undoes what a trigger has written, such as a copy that it has redirected to a child table.
+        raise no_data_found;
+    exception when no_data_found or unique_violation then
+        -- The upsert was planned, so the key exists.
         null;
     when object_not_in_prerequisite_state or feature_not_supported then
         -- The table has a deferrable key or a rule. Only the catalog tells whether it has an immediate key.

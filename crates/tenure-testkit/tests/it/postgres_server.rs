@@ -12,8 +12,9 @@ use futures_util::FutureExt as _;
 use sqlx::Connection as _;
 use sqlx::postgres::{PgConnectOptions, PgConnection, PgSslMode};
 use tenure::engine::{AcquireRequest, Answer, Mode, Renewed};
-use tenure::{Key, Owner, Tenure};
+use tenure::{ErrorKind, Key, Owner, Tenure};
 use tenure_testkit::patience::{HANG, check_bound, until};
+use tenure_testkit::proxy::{Direction, Opaque, Proxy, Verdict};
 use tenure_testkit::server::{Data, PgBouncer, PostgresOptions, PostgresServer};
 
 use crate::support::{connect, take_a_turn, wait_for};
@@ -216,6 +217,22 @@ async fn the_primary_is_found_behind_two_silent_hosts() {
     let [first, second] = silent.each_ref().map(|listener| listener.local_addr().unwrap());
     let url = server.url().replacen("@", &format!("@{first},{second},"), 1) + "?timeout=6s";
     take_a_turn(connect(url).await.mutex("k")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_that_fails_later_does_not_hide_a_rejected_login() {
+    let options = PostgresOptions { password: Some("x".to_owned()), ..PostgresOptions::default() };
+    let server = PostgresServer::start(options).unwrap();
+    let failing = Proxy::start(server.address(), Opaque).unwrap();
+    // The second host has its turn after 3 s, and the first times out 2 s later.
+    failing.rule(|message| match (message.direction, message.index) {
+        (Direction::Request, _) => Verdict::Pass,
+        (Direction::Reply, 0) => Verdict::Delay(Duration::from_secs(2)),
+        (Direction::Reply, _) => Verdict::Mute,
+    });
+    let url = server.url().replacen(":x@", &format!(":wrong@{},", failing.address()), 1) + "?timeout=6s";
+    let error = tenure::connect(url).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Denied, "{error}");
 }
 
 /// Aurora does not allow querying the position in the write-ahead log.

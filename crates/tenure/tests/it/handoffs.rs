@@ -240,3 +240,22 @@ async fn a_pause_during_the_extension_is_not_blamed_on_the_store() {
         assert_eq!(scene.waiter.await.unwrap().unwrap().owner(), owner, "{wait:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_overdue_waiter_whose_handoff_is_gone_waits_for_no_further_holder() {
+    for pause in [Duration::ZERO, 10 * SECOND] {
+        let waiter =
+            |tenure: Tenure| tokio::spawn(tenure.with_full_handoffs().mutex("k").acquire_within(ms(500)));
+        let mut scene = Scene::with_waiter(waiter).await;
+        (0..2).for_each(|_| scene.engine.next(Call::Renew, Fault::Distance(ms(400))));
+        sleep(ms(200)).await;
+        scene.hand_off().await;
+        force_release(&scene.other, "k").await;
+        let rival = scene.other.mutex("k").acquire().await.unwrap();
+        sleep(ms(310)).await;
+        pause_process(pause);
+        sleep(SECOND).await;
+        let _ = rival.release().await.unwrap();
+        assert_eq!(scene.waiter.await.unwrap().unwrap_err().kind(), ErrorKind::TimedOut, "{pause:?}");
+    }
+}

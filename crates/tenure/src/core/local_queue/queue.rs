@@ -380,6 +380,16 @@ impl LocalQueue {
         }
     }
 
+    /// Returns since when an overdue task has been waiting only for the store, because the lock was handed off to it.
+    /// Such a task becomes a single attempt, so that it waits for no further holder if the handoff is gone.
+    pub(super) fn limit_to_handoff(&self, id: u64) -> Option<Moment> {
+        let mut state = self.lock();
+        let handed_off_at = state.progress.handed_off_at?;
+        state.waiting.front_mut().filter(|first| first.id == id)?.wait_mode = WaitMode::TryOnce;
+        state.may_have_single_attempts = true;
+        Some(handed_off_at)
+    }
+
     pub(super) fn fail_all(&self, error: &Error) {
         self.dismiss(self.lock(), |_| true, || Err(error.clone()));
     }

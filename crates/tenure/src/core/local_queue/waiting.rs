@@ -10,7 +10,6 @@ use super::queue::Reply;
 use super::timeout::{MIN_STALL, blame_extension};
 use crate::base::error::{Error, ErrorKind};
 use crate::base::process::has_own_pid;
-use crate::base::time::Moment;
 
 /// How long after a handoff its extension may outlast a wait. The store keeps a handoff for this long at most.
 const EXTENSION_ALLOWANCE: Duration = Duration::from_secs(3);
@@ -33,23 +32,27 @@ impl Waiting<'_> {
     pub(crate) async fn turn_within(&mut self, timeout: Duration) -> Reply {
         let OperationPoller { core, queue, .. } = self.poller;
         let began = core.background.now();
-        if let Some(reply) = self.turn_despite_stall(timeout).await {
-            return reply;
-        }
+        let mut reply = self.turn_despite_stall(timeout).await;
         // A client that extends every handoff would otherwise give up locks that it has got in time.
-        if core.extends_every_handoff.load(Ordering::Relaxed)
-            && let Some(handed_off_at) = self.handed_off_at()
+        if reply.is_none()
+            && core.extends_every_handoff.load(Ordering::Relaxed)
+            && let Some(handed_off_at) = queue.limit_to_handoff(self.id)
         {
             let allowance = (handed_off_at + EXTENSION_ALLOWANCE).since(core.background.now());
-            if let Some(reply) = self.turn_despite_stall(allowance).await {
-                return reply;
+            reply = self.turn_despite_stall(allowance).await;
+        }
+        match reply {
+            // The handoff was gone, and the lock has another holder.
+            Some(Ok(None)) => Err(self.timeout_error(timeout)),
+            Some(reply) => reply,
+            None => {
+                let requests = queue.lock().progress.requests;
+                Err(requests
+                    .blame_store(core, began, timeout)
+                    .or_else(|| blame_extension(core, queue.limit_to_handoff(self.id)?, timeout))
+                    .unwrap_or_else(|| self.timeout_error(timeout)))
             }
         }
-        let requests = queue.lock().progress.requests;
-        Err(requests
-            .blame_store(core, began, timeout)
-            .or_else(|| blame_extension(core, self.handed_off_at()?, timeout))
-            .unwrap_or_else(|| self.timeout_error(timeout)))
     }
 
     /// Waits `timeout` for this task's turn, and up to as long again if its runtime has stalled during a request.
@@ -63,17 +66,10 @@ impl Waiting<'_> {
         // store gets that time back.
         let stall = core.background.now().since(deadline);
         let is_unanswered = queue.lock().progress.requests.unanswered_since.is_some();
-        if stall < MIN_STALL || !(is_unanswered || self.handed_off_at().is_some()) {
+        if stall < MIN_STALL || !(queue.limit_to_handoff(self.id).is_some() || is_unanswered) {
             return None;
         }
         tokio::time::timeout(stall.min(timeout), self.turn()).await.ok()
-    }
-
-    /// Returns since when this task has been waiting only for the store. A handoff is for the first waiter.
-    fn handed_off_at(&self) -> Option<Moment> {
-        let state = self.poller.queue.lock();
-        let is_first = state.waiting.front().is_some_and(|first| first.id == self.id);
-        state.progress.handed_off_at.filter(|_| is_first)
     }
 
     /// Returns the error for a wait that a holder has outlasted.

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use tenure::{ErrorKind, Tenure};
 use tenure_testkit::patience::{HANG, until};
+use tenure_testkit::proxy::{Direction, Opaque, Proxy};
 use tenure_testkit::server::{Data, ZookeeperEnsemble, ZookeeperOptions, ZookeeperServer};
 
 use crate::support::*;
@@ -113,6 +114,25 @@ async fn r22_slow_commits_cost_no_lease() {
 #[tokio::test(flavor = "multi_thread")]
 async fn r22_slow_commits_cost_no_lease_with_local_sessions() {
     slow_commits_cost_no_lease(true).await;
+}
+
+/// The slow server answers each step of a login in time, but the lease would end before its first renewal there.
+#[tokio::test(flavor = "multi_thread")]
+async fn r22_a_fast_server_overtakes_a_slow_login() {
+    let server = ZookeeperServer::start(ZookeeperOptions { tls: true, ..Default::default() }).unwrap();
+    let proxies = [(); 2].map(|()| Proxy::start(server.tls_address().unwrap(), Opaque).unwrap());
+    let [first, second] = &proxies;
+    let hosts = format!("{},{}", first.address(), second.address());
+    let tenure = connect(format!("zks://{hosts}/locks?ca={}", server.certificate().display())).await;
+    let ttl = Duration::from_secs(6);
+    let lease = tenure.mutex("a").ttl(ttl).acquire().await.unwrap();
+    tokio::time::sleep(ttl / 6).await;
+    let (current, next) = if first.open() > 0 { (first, second) } else { (second, first) };
+    next.delay(Direction::Reply, Duration::from_millis(1800));
+    current.cut();
+    tokio::time::sleep(ttl).await;
+    assert!(next.connections() > 0);
+    assert!(lease.is_held(), "{:?}", lease.renewal_error());
 }
 
 /// The server's tick determines the minimum TTL.

@@ -11,12 +11,33 @@ use std::time::Duration;
 
 use tokio::io::AsyncWriteExt as _;
 
+use crate::base::error::Result;
 use crate::engine::zookeeper::client::proto::{Decoder, Encoder, SessionParams, Write, code};
 use crate::engine::zookeeper::client::{Connection, Connector, Handshake, framing};
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The timeout of the probe's session. It matters only if the probe is dropped before it has closed that session.
 const SESSION_TIMEOUT_MS: i32 = 4000;
+
+/// Resumes a session on the server of `turn`, or on another one if the probe overtakes a slow login. Two such logins
+/// must not race, because the slower one would take the session from the other.
+pub(super) async fn resume(
+    connector: &Arc<Connector>,
+    turn: usize,
+    params: &SessionParams,
+) -> Result<Handshake> {
+    let timeout = connector.reply_timeout(params);
+    let probe = async {
+        tokio::time::sleep(timeout).await;
+        find_responsive_host(connector.clone(), turn, timeout).await
+    };
+    let faster_turn = tokio::select! {
+        biased;
+        outcome = connector.connect_to(turn, params, timeout) => return outcome,
+        faster_turn = probe => faster_turn,
+    };
+    connector.connect_to(faster_turn, params, timeout).await
+}
 
 /// Tries the servers after `turn`, and returns the turn of the first that opens a session and commits a transaction,
 /// each within `timeout`.

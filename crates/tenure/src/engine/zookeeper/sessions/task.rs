@@ -40,7 +40,7 @@ use futures_util::future::{Fuse, FusedFuture as _};
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{mpsc, oneshot};
 
-use super::probe::find_responsive_host;
+use super::probe::{find_responsive_host, resume};
 use super::{Dispatch, LOG_TARGET, Outcome, Step, StepResult};
 use crate::base::background::log_off_renewal_thread;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -587,7 +587,7 @@ impl SessionTask {
                 if delay.is_zero() { earliest } else { earliest + background.jitter(Duration::ZERO..delay) };
             let attempt = async {
                 background.sleep_until(start).await;
-                connector.connect_to(turn, &params, connector.reply_timeout(&params)).await
+                resume(&connector, turn, &params).await
             };
             match self.queue_requests_during(attempt, &last_error).await? {
                 Ok(Handshake::Established(connection, params)) => return Some((connection, params)),

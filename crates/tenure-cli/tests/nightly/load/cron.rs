@@ -82,7 +82,8 @@ fn no_time_runs_twice_or_is_lost_in_silence_under_faults() {
     }
 
     // The replica with the fast clock is killed while the jobs run. Then the file is edited.
-    sleep_until(minute(1) + 3);
+    sleep_until(minute(1));
+    until("all jobs have started", || setup.read("starts").matches(&display(minute(1))).count() >= 20);
     log += &replicas.remove(0).end_by(Signal::KILL).err;
     replicas.push(start(180));
     sleep_until(minute(1) + 45);

@@ -116,18 +116,36 @@ async fn r22_slow_commits_cost_no_lease_with_local_sessions() {
     slow_commits_cost_no_lease(true).await;
 }
 
-/// The slow server answers each step of a login in time, but the lease would end before its first renewal there.
-#[tokio::test(flavor = "multi_thread")]
-async fn r22_a_fast_server_overtakes_a_slow_login() {
+/// Starts a server with TLS behind two proxies, and returns a URL that lists both.
+fn two_hosts_with_tls() -> (ZookeeperServer, [Proxy; 2], String) {
     let server = ZookeeperServer::start(ZookeeperOptions { tls: true, ..Default::default() }).unwrap();
     let proxies = [(); 2].map(|()| Proxy::start(server.tls_address().unwrap(), Opaque).unwrap());
-    let [first, second] = &proxies;
-    let hosts = format!("{},{}", first.address(), second.address());
-    let tenure = connect(format!("zks://{hosts}/locks?ca={}", server.certificate().display())).await;
+    let [first, second] = proxies.each_ref().map(Proxy::address);
+    let url = format!("zks://{first},{second}/locks?ca={}", server.certificate().display());
+    (server, proxies, url)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn r22_a_new_client_leaves_a_slow_server() {
+    let (_server, [slow, _fast], url) = two_hosts_with_tls();
+    slow.delay(Direction::Reply, Duration::from_millis(1800));
+    // A client begins with a random host.
+    while slow.connections() == 0 {
+        let lease = connect(url.clone()).await.mutex("a").acquire().await.unwrap();
+        until("it has left the slow server", Duration::from_secs(10), async || slow.open() == 0).await;
+        let _ = lease.release().await.unwrap();
+    }
+}
+
+/// The slow server answers each step of a login in time, but the lease would end before its first renewal there.
+#[tokio::test(flavor = "multi_thread")]
+async fn r22_a_session_is_resumed_on_the_faster_server() {
+    let (_server, [first, second], url) = two_hosts_with_tls();
+    let tenure = connect(url).await;
     let ttl = Duration::from_secs(6);
     let lease = tenure.mutex("a").ttl(ttl).acquire().await.unwrap();
     tokio::time::sleep(ttl / 6).await;
-    let (current, next) = if first.open() > 0 { (first, second) } else { (second, first) };
+    let (current, next) = if first.open() > 0 { (&first, &second) } else { (&second, &first) };
     next.delay(Direction::Reply, Duration::from_millis(1800));
     current.cut();
     tokio::time::sleep(ttl).await;

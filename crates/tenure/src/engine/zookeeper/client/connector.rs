@@ -15,7 +15,7 @@ use crate::base::callback::catch_tls_panic;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine::zookeeper::Options;
 use crate::engine_common::credentials::Credentials;
-use crate::engine_common::dial::speaks_tls;
+use crate::engine_common::dial::{race, speaks_tls};
 use crate::engine_common::login::while_answered;
 use crate::engine_common::members::Turn;
 use crate::engine_common::tls;
@@ -67,17 +67,18 @@ impl Connector {
             .advice(TRY_AGAIN))
     }
 
-    /// Tries each server once. The session owns no nodes yet, so each attempt can use the full request timeout.
+    /// Tries each server once, and the next one alongside a slow login. The session owns no nodes yet, so each attempt
+    /// can use the full request timeout.
     async fn connect_to_any(&self, params: &SessionParams) -> Result<Handshake> {
         let first = self.preferred_turn.load(Ordering::Relaxed);
-        let last = first + self.options.hosts.len() - 1;
-        for turn in first..last {
+        let attempts = (first..first + self.options.hosts.len()).map(|turn| async move {
             match self.connect_to_host(turn, params).await {
-                Err(error) if error.is_unavailable() => {}
-                outcome => return outcome,
+                Err(error) if error.is_unavailable() => Err(error),
+                outcome => Ok(outcome),
             }
-        }
-        self.connect_to_host(last, params).await
+        });
+        let outcome = race(attempts.collect(), self.options.timeout).await;
+        outcome.ok_or_else(|| unavailable("the URL names no host".to_owned()))??
     }
 
     /// Tries the addresses of one host in turn. If none is available, this returns the first error.

@@ -20,7 +20,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 const SESSION_TIMEOUT_MS: i32 = 4000;
 
 /// Resumes a session on the server of `turn`, or on another one if the probe overtakes a slow login. Two such logins
-/// must not race, because the slower one would take the session from the other.
+/// do not race, because the slower one could take the session from the other while a lease depends on it.
 pub(super) async fn resume(
     connector: &Arc<Connector>,
     turn: usize,

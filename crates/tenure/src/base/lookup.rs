@@ -4,14 +4,14 @@
 //!
 //! | State of a name | Lasts | An attempt to connect |
 //! | --- | --- | --- |
-//! | In flight | Until the system answers, or for [`MAX_FLIGHT_TIME`] | Waits for that lookup |
+//! | In flight | Until the system answers, or for [`MAX_FLIGHT_TIME`] | Waits for that lookup, and repeats its query each time its age has doubled |
 //! | Answered slowly | Until an attempt uses the answer, or for [`KEEP_UNUSED`] | Uses the answer |
 //! | Used, or answered quickly | [`REUSE_FACTOR`] times as long as the lookup took | Uses the answer |
 //! | Unknown | Until the next attempt | Starts a lookup |
 //!
 //! # Threads and lock order
 //!
-//! Each lookup has a thread that nobody joins, because a runtime would wait for a blocking task when it shuts down.
+//! Each query has a thread that nobody joins, because a runtime would wait for a blocking task when it shuts down.
 //! The mutex of [`LOOKUPS`] comes before that of a [`Lookup`]. Neither is held across an `await`.
 //!
 //! # Cancellation
@@ -68,6 +68,9 @@ struct Lookup {
 struct State {
     /// When the name needs another lookup.
     expires: Moment,
+    /// When an attempt may send the next query. It is `None` once the lookup has its answer.
+    next_query: Option<Moment>,
+    /// How long the query took that was answered first.
     took: Duration,
     /// The threads on which an attempt has asked for the answer, until one has got it.
     asked_on: Vec<ThreadId>,
@@ -107,39 +110,52 @@ fn join_or_start(
     let mut lookups = LOOKUPS.lock();
     let now = Moment::now();
     lookups.retain(|_, lookup| now < lookup.state.lock().expires);
-    let lookup = match lookups.get(host) {
-        Some(lookup) => lookup.clone(),
-        None => Lookup::start(host.to_owned(), system)?,
-    };
-    lookups.insert(host.to_owned(), lookup.clone());
-    let this_thread = thread::current().id();
+    let lookup = lookups.get(host).cloned().unwrap_or_else(|| Lookup::new(now));
     let mut state = lookup.state.lock();
+    // A query may have been lost, and the system's resolver repeats it too late for a short lease.
+    if state.next_query.is_some_and(|due| due <= now) {
+        lookup.query(host.to_owned(), system)?;
+        state.next_query = Some(now + now.since(lookup.began).max(SLOW_LOOKUP));
+    }
+    let this_thread = thread::current().id();
     if !state.asked_on.contains(&this_thread) {
         state.asked_on.push(this_thread);
     }
     drop(state);
+    lookups.insert(host.to_owned(), lookup.clone());
     Ok(lookup)
 }
 
 impl Lookup {
-    fn start(
-        host: String,
-        system: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
-    ) -> io::Result<Arc<Lookup>> {
-        let began = Moment::now();
-        let state = State { expires: began + MAX_FLIGHT_TIME, took: Duration::ZERO, asked_on: Vec::new() };
-        let lookup = Arc::new(Lookup { began, answer: watch::Sender::new(None), state: Mutex::new(state) });
-        let running = lookup.clone();
-        thread::Builder::new()
-            .name("tenure-lookup".to_owned())
-            .spawn(move || running.finish(system(&host)))?;
-        Ok(lookup)
+    fn new(began: Moment) -> Arc<Lookup> {
+        let state = State {
+            expires: began + MAX_FLIGHT_TIME,
+            next_query: Some(began),
+            took: Duration::ZERO,
+            asked_on: Vec::new(),
+        };
+        Arc::new(Lookup { began, answer: watch::Sender::new(None), state: Mutex::new(state) })
     }
 
-    fn finish(&self, answer: io::Result<Vec<SocketAddr>>) {
+    fn query(
+        self: &Arc<Self>,
+        host: String,
+        system: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
+    ) -> io::Result<()> {
+        let lookup = self.clone();
+        let sent = Moment::now();
+        let query = move || lookup.finish(sent, system(&host));
+        thread::Builder::new().name("tenure-lookup".to_owned()).spawn(query).map(drop)
+    }
+
+    /// Keeps the answer to a query, unless another one was answered first.
+    fn finish(&self, sent: Moment, answer: io::Result<Vec<SocketAddr>>) {
         let now = Moment::now();
         let mut state = self.state.lock();
-        state.took = now.since(self.began);
+        if state.next_query.take().is_none() {
+            return;
+        }
+        state.took = now.since(sent);
         state.expires = match answer {
             Ok(_) if state.took >= SLOW_LOOKUP => now + KEEP_UNUSED,
             Ok(_) => now + state.took * REUSE_FACTOR,
@@ -250,13 +266,19 @@ mod tests {
     #[tokio::test]
     async fn later_attempts_use_the_lookup_of_one_that_gave_up() {
         let answer = give_up_on("late.test");
-        let mut joined = Box::pin(resolve_with("late.test", |_| Ok(address(2))));
-        assert!((&mut joined).now_or_never().is_none());
-        drop(joined);
+        let _repeated = give_up_on("late.test");
         tokio::time::sleep(SLOW_LOOKUP).await;
         answer.send(Ok(address(1))).unwrap();
         tokio::time::sleep(SLOW_LOOKUP * (REUSE_FACTOR + 1)).await;
         assert_eq!(resolve_with("late.test", |_| Ok(address(3))).await.unwrap(), address(1));
+    }
+
+    #[tokio::test]
+    async fn a_later_attempt_repeats_a_lost_query() {
+        let _lost = give_up_on("lost.test");
+        tokio::time::sleep(SLOW_LOOKUP).await;
+        let repeated = tokio::time::timeout(MAX_LOOKUP_TIME, resolve_with("lost.test", |_| Ok(address(2))));
+        assert_eq!(repeated.await.unwrap().unwrap(), address(2));
     }
 
     #[tokio::test]
@@ -275,7 +297,9 @@ mod tests {
         let lookup = LOOKUPS.lock()["silent.test"].clone();
         let error = first_answer(vec![lookup]).await.unwrap_err();
         assert_eq!(error.to_string(), "the host name was not resolved within 15s");
-        let mut later = Box::pin(resolve_with("silent.test", |_| Ok(address(2))));
+        let (_unanswered, repeated) = mpsc::channel();
+        let mut later =
+            Box::pin(resolve_with("silent.test", move |_| repeated.recv().unwrap_or(Ok(address(2)))));
         assert!((&mut later).now_or_never().is_none());
         answer.send(Ok(address(1))).unwrap();
         assert_eq!(later.await.unwrap(), address(1));

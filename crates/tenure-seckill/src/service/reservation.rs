@@ -19,8 +19,8 @@ use super::{Refusal, Service};
 use crate::books::{Barriers, Bought};
 use crate::cache::{Cache, CacheError, Decision, Open, Taken};
 use crate::crash_points::reached;
-use crate::millis;
 use crate::sale::{Line, Shortage, Wish};
+use crate::{millis, now_ms};
 
 /// How long a reservation outlives its `Retry-After`.
 const RETRY_MARGIN: Duration = Duration::from_secs(3);
@@ -115,6 +115,10 @@ impl Reservation<'_> {
     /// Repeats a write that the database has rejected as `closed`, if the sale is about to open there. The units would
     /// otherwise go to a later buyer, while those in between were told `sold-out`.
     async fn write_after_opening(&self, closed: Rejection) -> Outcome {
+        // At the end of a sale, a query for each rejected order would only overload the database.
+        if now_ms() + millis(MAX_WAIT_FOR_OPENING) >= self.offer.sale.closes_at {
+            return Err(closed);
+        }
         let service = self.service;
         let wait = service.with_buyer_connection(service.books().time_until_opening(&self.wish.sale)).await;
         let wait = wait.map_err(|refusal| Layer::Database.rejects(refusal))?;

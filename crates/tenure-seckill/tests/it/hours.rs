@@ -4,19 +4,21 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use tenure_seckill::books::{Books, Guard};
 use tenure_seckill::reconcile;
 use tenure_seckill::sale::{Sale, Terms};
 use tenure_seckill::service::{Layers, Refusal, Service};
 use tenure_seckill::turns::Locks;
 use tenure_testkit::patience::HANG;
-use tenure_testkit::proxy::{Kind, Verdict};
+use tenure_testkit::proxy::{Direction, Kind, Verdict};
 use tokio::time::sleep;
 
 use crate::support::retries::{PROPAGATION, eventual_order, final_answer};
 use crate::support::served::{Served, items};
 use crate::support::shop::{Shop, with_each_cache, with_redis};
 use crate::support::{
-    Database, HOUR, LOCALHOST, basket, buy, name, open, redis, redis_url, sale, tea, until,
+    Database, HOUR, LOCALHOST, basket, buy, name, on_redis, open, redis, redis_url, sale, tea, until,
+    with_cache, with_long_timeout,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -149,4 +151,25 @@ async fn a_reserved_order_waits_up_to_a_second_for_the_opening_in_the_database()
         assert!(now() >= opens_at, "{shop}");
     })
     .await;
+}
+
+/// A query for each rejected order would overload a slow database, and replace `closed` with a request to retry.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_order_that_misses_the_close_does_not_ask_for_the_opening() {
+    let (database, cache) = (Database::postgres(), redis());
+    let (proxy, url) = database.proxy();
+    let books = Books::open(&with_long_timeout(url), Guard::Decrement, 6).await.unwrap();
+    let node = open(with_cache(books, on_redis(&cache).await), 2).await;
+    let closes_at = tenure_seckill::now_ms() + 2000;
+    node.change(&name("s"), &Terms { closes_at: Some(closes_at), ..Terms::default() }).await.unwrap();
+    // This makes the node read the new hours.
+    let _ = buy(&node, "warm").await;
+
+    proxy.rule(|message| if message.holds("select opens_at -") { Verdict::Cut } else { Verdict::Pass });
+    proxy.hold(Direction::Request, true);
+    let close = async {
+        until("the sale has closed", async || tenure_seckill::now_ms() > closes_at).await;
+        proxy.hold(Direction::Request, false);
+    };
+    assert_eq!(tokio::join!(buy(&node, "late"), close).0, Err(Refusal::Closed));
 }

@@ -231,8 +231,13 @@ async fn a_host_that_fails_later_does_not_hide_a_rejected_login() {
         (Direction::Reply, _) => Verdict::Mute,
     });
     let url = server.url().replacen(":x@", &format!(":wrong@{},", failing.address()), 1) + "?timeout=6s";
-    let error = tenure::connect(url).await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Denied, "{error}");
+    // The clones share the order of the hosts, as the connections of one client do.
+    let options = tenure::engine::postgres::Postgres::options(&url).unwrap();
+    let background = tenure::Background::threads().unwrap();
+    for _ in 0..2 {
+        let error = options.clone().connect(&background).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Denied, "{error}");
+    }
 }
 
 /// Aurora does not allow querying the position in the write-ahead log.

@@ -95,27 +95,34 @@ pub(super) async fn dial(options: &Options) -> Result<Connection> {
     // A request must have time for another host after a silent one. A slow host gets the same head start, and its login
     // continues in case no other host is faster.
     let timeout = if servers.len() > 1 { options.timeout / 2 } else { options.timeout };
-    // The last host's error is reported, although a silent host fails later. A connection limit takes precedence,
-    // because the other hosts may be replicas.
-    let cause = OnceLock::new();
+    // The other hosts may be replicas, whose errors would hide this cause.
+    let limit_error = OnceLock::new();
+    // A silent host fails last, and would hide the error of the host after it.
+    let last_host_error = OnceLock::new();
     let last_host = servers.last().map(|(index, _)| *index);
     let mut attempts = Vec::new();
     for (index, (host, port)) in &servers {
         attempts.push(async {
             let connected = try_host(options, &config, *index, host, *port, timeout).await;
             options.first_host.store(*index + usize::from(connected.is_err()), Ordering::Relaxed);
-            if let Err(error) = &connected
-                && (error.is_at_connection_limit() || last_host == Some(*index))
-            {
-                cause.get_or_init(|| error.clone());
+            if let Err(error) = &connected {
+                if error.is_at_connection_limit() {
+                    limit_error.get_or_init(|| error.clone());
+                } else if last_host == Some(*index) {
+                    last_host_error.get_or_init(|| error.clone());
+                }
             }
             connected
         });
     }
     let connected =
         race(attempts, timeout).await.unwrap_or_else(|| Err(unavailable("the URL names no host")));
-    connected
-        .map_err(|error| cause.into_inner().unwrap_or(error).prefixed(&format!("{}: ", options.address())))
+    connected.map_err(|error| {
+        // All hosts have failed, so the next attempt keeps their order and reports the same error.
+        options.first_host.store(first_host, Ordering::Relaxed);
+        let cause = limit_error.into_inner().or(last_host_error.into_inner()).unwrap_or(error);
+        cause.prefixed(&format!("{}: ", options.address()))
+    })
 }
 
 /// Logs in to the URL's host at `index`, for as long as each step is answered within `timeout`.

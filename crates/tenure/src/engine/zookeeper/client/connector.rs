@@ -15,7 +15,7 @@ use crate::base::callback::catch_tls_panic;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine::zookeeper::Options;
 use crate::engine_common::credentials::Credentials;
-use crate::engine_common::dial::{race, speaks_tls};
+use crate::engine_common::dial::{HEAD_START, race, speaks_tls};
 use crate::engine_common::login::while_answered;
 use crate::engine_common::members::Turn;
 use crate::engine_common::tls;
@@ -77,7 +77,8 @@ impl Connector {
                 outcome => Ok(outcome),
             }
         });
-        let outcome = race(attempts.collect(), self.options.timeout).await;
+        // A silent server must fail within its head start. Otherwise the next two logins would begin together.
+        let outcome = race(attempts.collect(), self.options.timeout + HEAD_START).await;
         outcome.ok_or_else(|| unavailable("the URL names no host".to_owned()))??
     }
 

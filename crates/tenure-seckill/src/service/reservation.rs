@@ -115,11 +115,12 @@ impl Reservation<'_> {
     /// Repeats a write that the database has rejected as `closed`, if the sale is about to open there. The units would
     /// otherwise go to a later buyer, while those in between were told `sold-out`.
     async fn write_after_opening(&self, closed: Rejection) -> Outcome {
-        // At the end of a sale, a query for each rejected order would only overload the database.
-        if now_ms() + millis(MAX_WAIT_FOR_OPENING) >= self.offer.sale.closes_at {
+        let service = self.service;
+        // The orders that miss the close share this query. A query for each of them would overload the database.
+        let current = service.current_offer(&self.wish.sale, Duration::ZERO).await;
+        if current.is_ok_and(|offer| now_ms() + millis(MAX_WAIT_FOR_OPENING) >= offer.sale.closes_at) {
             return Err(closed);
         }
-        let service = self.service;
         let wait = service.with_buyer_connection(service.books().time_until_opening(&self.wish.sale)).await;
         let wait = wait.map_err(|refusal| Layer::Database.rejects(refusal))?;
         // The clock has whole milliseconds.

@@ -138,6 +138,17 @@ fn only_retry_failed_repeats_a_failure() {
 }
 
 #[test]
+fn a_stopped_runner_reports_a_time_for_which_it_knows_of_no_run() {
+    let setup = Setup::new();
+    setup.write("crontab", due("blocked", "echo > ran"));
+    let _holder = setup.holder(&["blocked"]);
+    let runner = start(&setup, &setup.url());
+    runner.until_stderr_has("\"blocked\" has to wait");
+    runner.end_by(Signal::TERM).exits(0).says("\"blocked\" has no known run for 20");
+    assert_eq!(setup.read("ran"), "");
+}
+
+#[test]
 fn sighup_reloads_the_file_unless_it_is_invalid() {
     let setup = Setup::new();
     let first = due("first", &format!("{WAITS}; echo > finished"));

@@ -291,8 +291,9 @@ impl Running {
         self.stderr().contains(part)
     }
 
-    fn stderr(&self) -> String {
-        let mut text = [0; 8192];
+    /// Returns what the command has written to standard error so far.
+    pub(crate) fn stderr(&self) -> String {
+        let mut text = vec![0; self.err.metadata().unwrap().len().try_into().unwrap()];
         // No seek: the file offset is shared with the command, which writes there next.
         let length = std::os::unix::fs::FileExt::read_at(&self.err, &mut text, 0).unwrap();
         String::from_utf8_lossy(&text[..length]).into_owned()

@@ -59,13 +59,29 @@ fn crontab(jobs: usize, schedule: &str, options: &str, work: &str) -> String {
     (0..jobs).map(job).collect()
 }
 
+/// Waits until each replica has started each job or has read its run record, which only `--verbose` logs. A replica
+/// that loses the race for a lock reads the record at its retry. If it is stopped earlier, it reports the time.
+fn until_each_knows_the_next_runs(replicas: &[Running], jobs: usize) {
+    let offsets: Vec<_> = replicas.iter().map(|replica| replica.stderr().len()).collect();
+    for (replica, offset) in replicas.iter().zip(offsets) {
+        until("the replica knows the run of each job", || {
+            let log = replica.stderr().split_off(offset);
+            (0..jobs).all(|job| {
+                ["started for", "is not due"]
+                    .iter()
+                    .any(|event| log.contains(&format!("\"job{job}\" {event}")))
+            })
+        });
+    }
+}
+
 #[test]
 fn no_time_runs_twice_or_is_lost_in_silence_under_faults() {
     const SKEWS: [i64; 3] = [-180, 0, 180];
     let setup = Setup::new();
     let server = postgres();
     let url = server.url();
-    let jobs = |count| crontab(count, "* * * * *", "--ttl 6s --catch-up 40s", "sleep 5");
+    let jobs = |count| crontab(count, "* * * * *", "--ttl 6s --catch-up 40s --verbose", "sleep 5");
     setup.write("crontab", jobs(20));
     let first = (now() + 15) / 60 * 60 + 60;
     let minute = |number: u64| first + 60 * number;
@@ -74,7 +90,8 @@ fn no_time_runs_twice_or_is_lost_in_silence_under_faults() {
     let mut log = String::new();
 
     // A rolling restart begins while the jobs run, and changes which replica has which clock.
-    sleep_until(minute(0) + 2);
+    sleep_until(minute(0) - 1);
+    until_each_knows_the_next_runs(&replicas, 20);
     for skew in SKEWS.into_iter().rev() {
         log += &replicas.remove(0).end_by(Signal::TERM).exits(0).err;
         replicas.push(start(skew));

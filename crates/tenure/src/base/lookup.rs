@@ -5,9 +5,10 @@
 //! | State of a name | Lasts | An attempt to connect |
 //! | --- | --- | --- |
 //! | In flight | Until the system answers, or for [`MAX_FLIGHT_TIME`] | Waits for that lookup, and repeats its query each time its age has doubled |
-//! | Answered slowly | Until an attempt uses the answer, or for [`KEEP_UNUSED`] | Uses the answer |
-//! | Used, or answered quickly | [`REUSE_FACTOR`] times as long as the lookup took | Uses the answer |
+//! | Answered | [`REUSE_FACTOR`] times as long as the lookup took | Uses the answer |
 //! | Unknown | Until the next attempt | Starts a lookup |
+//!
+//! A slow answer also remains as a [`Fallback`] for the next lookup, if that fails or is slow too.
 //!
 //! # Threads and lock order
 //!
@@ -44,9 +45,9 @@ use super::unpoisoned::Mutex;
 const MAX_LOOKUP_TIME: Duration = Duration::from_secs(15);
 /// A lookup that takes this long is stuck, and is replaced.
 const MAX_FLIGHT_TIME: Duration = Duration::from_secs(120);
-/// An attempt can repeat a quicker lookup.
+/// An attempt waits this long for a lookup before it repeats the query, uses a fallback or blames the name servers.
 const SLOW_LOOKUP: Duration = Duration::from_millis(250);
-/// How long a slow answer waits for the next attempt. A program that locks rarely would otherwise never reconnect.
+/// How long a fallback waits for its first use. A program that locks rarely would otherwise never reconnect.
 const KEEP_UNUSED: Duration = Duration::from_secs(3600);
 /// A client opens several connections, which must not each wait for a slow name server. The answer of a fast one
 /// expires almost immediately, so a name that moves is followed.
@@ -70,10 +71,18 @@ struct State {
     expires: Moment,
     /// When an attempt may send the next query. It is `None` once the lookup has its answer.
     next_query: Option<Moment>,
-    /// How long the query took that was answered first.
-    took: Duration,
+    fallback: Option<Fallback>,
     /// The threads on which an attempt has asked for the answer, until one has got it.
     asked_on: Vec<ThreadId>,
+}
+
+/// A slow answer, which may be outdated.
+#[derive(Clone)]
+struct Fallback {
+    addresses: Vec<SocketAddr>,
+    expires: Moment,
+    /// How long it remains after its first use.
+    reuse_time: Duration,
 }
 
 /// Returns the addresses of a host. The caller applies its timeout.
@@ -96,9 +105,15 @@ async fn resolve_with(
     system: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
 ) -> io::Result<Vec<SocketAddr>> {
     let lookup = join_or_start(host, system)?;
+    let patience = (lookup.began + SLOW_LOOKUP).since(Moment::now());
+    let is_answered = matches!(tokio::time::timeout(patience, lookup.wait()).await, Ok(Ok(_)));
+    if !is_answered && let Some(addresses) = lookup.state.lock().use_fallback() {
+        return Ok(addresses);
+    }
     let addresses = lookup.wait().await?;
     let mut state = lookup.state.lock();
-    state.expires = state.expires.min(Moment::now() + state.took * REUSE_FACTOR);
+    // A slow answer is its own fallback, and this is a use of it.
+    state.use_fallback();
     state.asked_on.clear();
     Ok(addresses)
 }
@@ -109,8 +124,12 @@ fn join_or_start(
 ) -> io::Result<Arc<Lookup>> {
     let mut lookups = LOOKUPS.lock();
     let now = Moment::now();
-    lookups.retain(|_, lookup| now < lookup.state.lock().expires);
-    let lookup = lookups.get(host).cloned().unwrap_or_else(|| Lookup::new(now));
+    lookups.retain(|_, lookup| lookup.state.lock().is_useful(now));
+    let lookup = match lookups.get(host) {
+        Some(current) if now < current.state.lock().expires => current.clone(),
+        Some(expired) => Lookup::new(now, expired.state.lock().fallback.clone()),
+        None => Lookup::new(now, None),
+    };
     let mut state = lookup.state.lock();
     // A query may have been lost, and the system's resolver repeats it too late for a short lease.
     if state.next_query.is_some_and(|due| due <= now) {
@@ -126,12 +145,25 @@ fn join_or_start(
     Ok(lookup)
 }
 
+impl State {
+    fn is_useful(&self, now: Moment) -> bool {
+        now < self.expires || self.fallback.as_ref().is_some_and(|fallback| now < fallback.expires)
+    }
+
+    fn use_fallback(&mut self) -> Option<Vec<SocketAddr>> {
+        let now = Moment::now();
+        let fallback = self.fallback.as_mut().filter(|fallback| now < fallback.expires)?;
+        fallback.expires = fallback.expires.min(now + fallback.reuse_time);
+        Some(fallback.addresses.clone())
+    }
+}
+
 impl Lookup {
-    fn new(began: Moment) -> Arc<Lookup> {
+    fn new(began: Moment, fallback: Option<Fallback>) -> Arc<Lookup> {
         let state = State {
             expires: began + MAX_FLIGHT_TIME,
             next_query: Some(began),
-            took: Duration::ZERO,
+            fallback,
             asked_on: Vec::new(),
         };
         Arc::new(Lookup { began, answer: watch::Sender::new(None), state: Mutex::new(state) })
@@ -155,12 +187,15 @@ impl Lookup {
         if state.next_query.take().is_none() {
             return;
         }
-        state.took = now.since(sent);
-        state.expires = match answer {
-            Ok(_) if state.took >= SLOW_LOOKUP => now + KEEP_UNUSED,
-            Ok(_) => now + state.took * REUSE_FACTOR,
-            Err(_) => now,
-        };
+        state.expires = now;
+        if let Ok(addresses) = &answer {
+            let took = now.since(sent);
+            let reuse_time = took * REUSE_FACTOR;
+            state.expires = now + reuse_time;
+            let fallback =
+                || Fallback { addresses: addresses.clone(), expires: now + KEEP_UNUSED, reuse_time };
+            state.fallback = (took >= SLOW_LOOKUP).then(fallback);
+        }
         drop(state);
         self.answer.send_replace(Some(answer.map_err(Arc::new)));
     }
@@ -259,6 +294,21 @@ mod tests {
         answer
     }
 
+    fn silent(_: &str) -> io::Result<Vec<SocketAddr>> {
+        thread::sleep(MAX_LOOKUP_TIME);
+        Err(io::Error::other("no reply"))
+    }
+
+    /// Lets a lookup return the address 1 slowly, and waits until that answer is no longer current.
+    async fn leave_old_answer(host: &str) {
+        let answer = give_up_on(host);
+        tokio::time::sleep(SLOW_LOOKUP).await;
+        answer.send(Ok(address(1))).unwrap();
+        let lookup = LOOKUPS.lock()[host].clone();
+        lookup.wait().await.unwrap();
+        tokio::time::sleep(Moment::now().since(lookup.began) * REUSE_FACTOR).await;
+    }
+
     fn no_reply() -> Error {
         Error::new(ErrorKind::Unavailable, "no reply").advice("check the port")
     }
@@ -267,10 +317,37 @@ mod tests {
     async fn later_attempts_use_the_lookup_of_one_that_gave_up() {
         let answer = give_up_on("late.test");
         let _repeated = give_up_on("late.test");
-        tokio::time::sleep(SLOW_LOOKUP).await;
+        tokio::time::sleep(SLOW_LOOKUP * 4).await;
         answer.send(Ok(address(1))).unwrap();
-        tokio::time::sleep(SLOW_LOOKUP * (REUSE_FACTOR + 1)).await;
-        assert_eq!(resolve_with("late.test", |_| Ok(address(3))).await.unwrap(), address(1));
+        assert_eq!(resolve_with("late.test", silent).await.unwrap(), address(1));
+    }
+
+    #[tokio::test]
+    async fn an_old_answer_is_not_used_if_the_name_server_has_recovered() {
+        leave_old_answer("moved.test").await;
+        assert_eq!(resolve_with("moved.test", |_| Ok(address(3))).await.unwrap(), address(3));
+        let failed = || resolve_with("moved.test", |_| Err(io::Error::other("no such name")));
+        while let Ok(addresses) = failed().await {
+            assert_eq!(addresses, address(3), "the old answer has outlived a newer one");
+        }
+    }
+
+    #[tokio::test]
+    async fn an_old_answer_is_used_if_the_new_query_is_slow_or_fails() {
+        leave_old_answer("slow.test").await;
+        let began = Moment::now();
+        assert_eq!(resolve_with("slow.test", silent).await.unwrap(), address(1));
+        assert!(Moment::now().since(began) >= SLOW_LOOKUP / 2, "the new query had no chance");
+
+        leave_old_answer("failing.test").await;
+        let failed = || resolve_with("failing.test", |_| Err(io::Error::other("no such name")));
+        assert_eq!(failed().await.unwrap(), address(1));
+        let expired = async {
+            while failed().await.is_ok() {
+                tokio::time::sleep(SLOW_LOOKUP).await;
+            }
+        };
+        tokio::time::timeout(MAX_FLIGHT_TIME, expired).await.expect("a used fallback expires");
     }
 
     #[tokio::test]

@@ -282,6 +282,16 @@ impl Error {
         })
     }
 
+    /// Appends the description of `cause`, and takes its advice. The advice stays apart from the description, so that
+    /// later remarks do not follow it.
+    #[cfg(feature = "redis-plain")]
+    pub(crate) fn because_of(self, cause: &Error) -> Error {
+        self.with(|inner| {
+            inner.what = format!("{}: {}", inner.what, cause.what());
+            inner.advice.clone_from(&cause.0.advice);
+        })
+    }
+
     /// Adds advice after any that the error already has.
     pub(crate) fn more_advice(self, more: &str) -> Error {
         let advice =

@@ -227,10 +227,14 @@ fn unfinished(client: &Background) -> Vec<Arc<Lookup>> {
     LOOKUPS.lock().values().filter(is_unfinished).cloned().collect()
 }
 
-/// Adds to the error of an outage that the client is waiting for a lookup, if it is. The message omits the name, which
-/// may be a piece of a password.
+/// Adds to the error of an outage that the client is waiting for a slow lookup, if it is. A lookup that has just begun
+/// is no cause, because a timeout itself starts a reconnection. The message omits the name, which may be a piece of a
+/// password.
 pub(crate) fn explained(error: Error, client: &Background) -> Error {
-    if !error.is_outage() || unfinished(client).iter().all(|lookup| lookup.answer.borrow().is_some()) {
+    let is_slow = |lookup: &Arc<Lookup>| {
+        lookup.answer.borrow().is_none() && Moment::now().since(lookup.began) >= SLOW_LOOKUP
+    };
+    if !error.is_outage() || !unfinished(client).iter().any(is_slow) {
         return error;
     }
     error.suffixed(", while the lookup of a host name was still in progress").advice(ADVICE)
@@ -383,9 +387,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_error_names_only_the_lookups_of_its_client() {
+    async fn an_error_names_only_the_slow_lookups_of_its_client() {
         let [client, other] = [Background::threads().unwrap(), Background::threads().unwrap()];
+        let began = Moment::now();
         let _answer = client.requests().spawn(async { give_up_on("blamed.test") }).await.unwrap();
+        let early = explained(no_reply(), &client).to_string();
+        assert!(early == "no reply; check the port" || Moment::now().since(began) >= SLOW_LOOKUP, "{early}");
+        tokio::time::sleep(SLOW_LOOKUP).await;
         assert_eq!(
             explained(no_reply(), &client).to_string(),
             "no reply, while the lookup of a host name was still in progress; check the name servers"

@@ -425,12 +425,10 @@ impl Pipeline {
         while self.queued.front().is_some_and(|front| front.deadline.is_none_or(|deadline| deadline <= now)) {
             let Some(Request { reply_to: Some(reply_to), .. }) = self.queued.pop_front() else { continue };
             let what = format!("the request could not be sent within {:?}", self.timeout);
-            let error = match last_error {
-                Some(cause) => {
-                    Error::new(ErrorKind::Unavailable, format!("{what}: {cause}")).source_error(cause.clone())
-                }
-                None => Error::new(ErrorKind::Unavailable, what),
-            };
+            let mut error = Error::new(ErrorKind::Unavailable, what);
+            if let Some(cause) = last_error {
+                error = error.because_of(cause).source_error(cause.clone());
+            }
             expired.push((reply_to, Err(error)));
         }
         expired

@@ -111,9 +111,10 @@ impl<T: Send + 'static> Drop for Answers<T> {
 }
 
 pub(super) fn no_majority(answered: usize, last_error: Option<Error>) -> Error {
-    let cause = last_error.map_or_else(String::new, |error| format!("; one of the others: {error}"));
-    Error::new(
-        ErrorKind::Unavailable,
-        format!("only {answered} of the servers replied, which is not a majority{cause}"),
-    )
+    let what = format!("only {answered} of the servers replied, which is not a majority");
+    let error = Error::new(ErrorKind::Unavailable, what);
+    match last_error {
+        Some(cause) => error.suffixed("; one of the others").because_of(&cause),
+        None => error,
+    }
 }

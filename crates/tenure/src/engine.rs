@@ -66,4 +66,5 @@ pub use crate::{
     base::lookup::{after_lookups, resolve},
     base::url::parse::Url,
     engine_common::dial::dial,
+    engine_common::host_errors::HostErrors,
 };

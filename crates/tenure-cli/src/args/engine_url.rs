@@ -6,13 +6,14 @@ use std::fmt;
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use tenure::engine::{Url, sqlite};
 use tenure::{Tenure, redact};
 
-use crate::args::heading;
+use crate::args::{duration, heading};
 use crate::cloud;
 use crate::exit::{Exit, Failure};
 use crate::output::log;
@@ -56,6 +57,8 @@ impl UrlArgs {
 /// Likely guesses at the name of `TENURE_URL`.
 const MISTAKEN_VARIABLES: [&str; 6] =
     ["TENURE_BACKEND", "TENURE_DSN", "TENURE_ENGINE_URL", "TENURE_STORE", "TENURE_STORE_URL", "TENURE_URI"];
+
+const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The source of a URL that was passed as an argument.
 pub(crate) const OPTION: &str = "--engine";
@@ -113,6 +116,15 @@ impl EngineArgs {
     pub(crate) fn in_environment() -> Option<&'static str> {
         ["TENURE_URL", "TENURE_URL_FILE"].into_iter().find(|name| env::var_os(name).is_some())
     }
+}
+
+/// The `timeout` of a URL, or the library's default. The engine rejects an invalid value.
+pub(crate) fn request_timeout(url: &str) -> Duration {
+    let text = match cloud::name_of(url) {
+        Some(_) => cloud::parameter(url, "timeout"),
+        None => Url::read(url).ok().and_then(|url| url.parameter("timeout").map(str::to_owned)),
+    };
+    text.and_then(|text| duration::positive(&text).ok()).unwrap_or(DEFAULT_REQUEST_TIMEOUT)
 }
 
 /// Rejects or reports the local default if a variable that selects nothing names another store.

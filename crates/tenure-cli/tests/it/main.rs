@@ -13,6 +13,7 @@ mod fence;
 mod first;
 mod hold;
 mod holding;
+mod hosts;
 mod input;
 mod jobs;
 mod lost;

@@ -1,6 +1,5 @@
 //! Connecting to each store with self-made certificates, and through host names that have an unreachable address.
 
-use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -11,7 +10,7 @@ use tenure_testkit::server::{
     RedisOptions, ZookeeperOptions, ZookeeperServer, free_port,
 };
 
-use crate::support::{Launch, Setup, tenure};
+use crate::support::{Launch, Setup, silent_listener, tenure};
 
 /// `own` is made by the recipe of PostgreSQL's manual; `client` is signed by it, and `stranger` is self-signed.
 const MAKE: &str = r"set -e
@@ -182,14 +181,4 @@ fn the_addresses_of_an_unresponsive_postgres_host_share_half_of_the_timeout() {
     command.env("TENURE_URL", url).exits(0);
     assert!(start.elapsed() >= Duration::from_secs(6), "only one address was tried");
     check_bound(start.elapsed(), Duration::from_secs(8));
-}
-
-/// Returns a listener that answers no connection attempt, and the connections that fill its backlog.
-fn silent_listener(address: (&str, u16)) -> (TcpListener, Vec<TcpStream>) {
-    let listener = TcpListener::bind(address).unwrap();
-    rustix::net::listen(&listener, 0).unwrap();
-    let fill =
-        || TcpStream::connect_timeout(&listener.local_addr().unwrap(), Duration::from_millis(300)).ok();
-    let backlog = std::iter::from_fn(fill).collect();
-    (listener, backlog)
 }

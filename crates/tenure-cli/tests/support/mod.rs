@@ -7,6 +7,7 @@ pub(crate) mod http;
 
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
+use std::net::{TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::OnceLock;
@@ -221,6 +222,16 @@ pub(crate) fn init(url: &str) {
 pub(crate) fn redis(extra: &[&str]) -> RedisServer {
     let extra = extra.iter().map(|word| (*word).to_owned()).collect();
     RedisServer::start(RedisOptions { extra, ..RedisOptions::default() }).unwrap()
+}
+
+/// Returns a listener that answers no connection attempt, and the connections that fill its backlog.
+pub(crate) fn silent_listener(address: (&str, u16)) -> (TcpListener, Vec<TcpStream>) {
+    let listener = TcpListener::bind(address).unwrap();
+    rustix::net::listen(&listener, 0).unwrap();
+    let fill =
+        || TcpStream::connect_timeout(&listener.local_addr().unwrap(), Duration::from_millis(300)).ok();
+    let backlog = std::iter::from_fn(fill).collect();
+    (listener, backlog)
 }
 
 /// Runs a command without input, and keeps its output.

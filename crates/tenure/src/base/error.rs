@@ -274,6 +274,12 @@ impl Error {
         self.with(|inner| inner.what.push_str(words))
     }
 
+    /// Replaces the description.
+    #[cfg(feature = "_servers")]
+    pub(crate) fn described_as(self, what: String) -> Error {
+        self.with(|inner| inner.what = what)
+    }
+
     /// Applies `change` to the description and to the advice.
     pub(crate) fn reworded(self, change: impl Fn(&str) -> String) -> Error {
         self.with(|inner| {

@@ -19,7 +19,7 @@ const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 /// Connects to whichever address of a host responds first.
 ///
 /// # Errors
-/// The error of the name lookup, or of the last attempt to fail.
+/// The error of the name lookup, or of an attempt.
 pub async fn dial(host: &str, port: u16) -> io::Result<TcpStream> {
     any_address(host, port, HEAD_START, |_| {}, dial_address).await
 }
@@ -30,17 +30,24 @@ pub(crate) async fn dial_address(address: SocketAddr) -> io::Result<TcpStream> {
 }
 
 /// Resolves a host name, and races attempts to connect to its addresses. `arrange` may reorder the addresses first.
-pub(crate) async fn any_address<T, E: From<io::Error>, A: Future<Output = Result<T, E>>>(
+pub(crate) async fn any_address<T, A: Future<Output = io::Result<T>>>(
     host: &str,
     port: u16,
     head_start: Duration,
     arrange: impl FnOnce(&mut [SocketAddr]),
     attempt: impl FnMut(SocketAddr) -> A,
-) -> Result<T, E> {
+) -> io::Result<T> {
     let mut addresses = resolve(host, port).await?;
     arrange(&mut addresses);
-    let connected = race(addresses.into_iter().map(attempt).collect(), head_start).await;
-    connected.unwrap_or_else(|| Err(io::Error::other("the host name resolves to no address").into()))
+    race(addresses.into_iter().map(attempt).collect(), head_start).await.map_err(address_error)
+}
+
+/// Returns the error of the address that has failed last. A refused connection says more than the system's other
+/// errors, because many machines have no route to one of a name's addresses.
+pub(crate) fn address_error(mut errors: Vec<io::Error>) -> io::Error {
+    let Some(last) = errors.pop() else { return io::Error::other("the host name resolves to no address") };
+    let refusal = errors.into_iter().find(|error| error.kind() == io::ErrorKind::ConnectionRefused);
+    refusal.filter(|_| last.raw_os_error().is_some()).unwrap_or(last)
 }
 
 /// Connects to one address. Keepalive probes begin when the stream has been idle for `idle`.
@@ -76,22 +83,22 @@ pub(crate) async fn speaks_tls(host: &str, port: u16) -> bool {
 }
 
 /// Returns the first attempt that succeeds, and drops the others. Each attempt starts when an earlier one fails, or
-/// when the previous one has had its head start. Returns `None` if there are no attempts.
+/// when the previous one has had its head start. If all fail, this returns their errors in the order of the failures.
 pub(crate) async fn race<T, E>(
     attempts: Vec<impl Future<Output = Result<T, E>>>,
     head_start: Duration,
-) -> Option<Result<T, E>> {
+) -> Result<T, Vec<E>> {
     let mut attempts = attempts.into_iter();
     let mut running = FuturesUnordered::new();
-    let mut last_failure = None;
+    let mut errors = Vec::new();
     loop {
         running.extend(attempts.next());
         tokio::select! {
             biased;
             connected = running.next() => match connected {
-                Some(Ok(_)) => return connected,
-                Some(Err(_)) => last_failure = connected,
-                None => return last_failure,
+                Some(Ok(connected)) => return Ok(connected),
+                Some(Err(error)) => errors.push(error),
+                None => return Err(errors),
             },
             () = tokio::time::sleep(head_start), if attempts.len() > 0 => {}
         }
@@ -123,7 +130,7 @@ mod tests {
         }
         let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addresses = [address, server.local_addr().unwrap()];
-        let stream = race(addresses.map(TcpStream::connect).into(), HEAD_START).await.unwrap().unwrap();
+        let stream = race(addresses.map(TcpStream::connect).into(), HEAD_START).await.unwrap();
         assert_eq!(stream.peer_addr().unwrap(), addresses[1]);
     }
 

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 
 use tokio::net::TcpStream;
 
-use super::dial::{HEAD_START, dial_address, race};
+use super::dial::{HEAD_START, address_error, dial_address, race};
 use crate::base::lookup::resolve;
 
 /// A position among the hosts of a URL and their addresses.
@@ -62,7 +62,7 @@ impl Turn {
         self.remaining = 0;
         let attempt = |(turn, address)| async move { io::Result::Ok((turn, dial_address(address).await?)) };
         let attempts = self.addresses(host, port).await?.into_iter().map(attempt).collect();
-        let (turn, stream) = race(attempts, HEAD_START).await.ok_or(io::ErrorKind::AddrNotAvailable)??;
+        let (turn, stream) = race(attempts, HEAD_START).await.map_err(address_error)?;
         *self = turn;
         Ok(stream)
     }

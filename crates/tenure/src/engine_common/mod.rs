@@ -11,6 +11,8 @@ pub(crate) mod credentials;
 #[cfg(feature = "_servers")]
 pub(crate) mod dial;
 pub(crate) mod driver;
+#[cfg(feature = "_servers")]
+pub(crate) mod host_errors;
 pub(crate) mod local_wakeup;
 #[cfg(any(
     feature = "etcd",

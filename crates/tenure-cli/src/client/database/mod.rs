@@ -15,13 +15,15 @@ use tenure::engine::{KeyScope, MissingKeys, Url, tls_refused};
 use tenure::fence::sql::{Dialect, Fence, Shown, script};
 use tenure::{Error, ErrorKind, Result};
 
-use crate::args::engine_url::sqlite_path;
+use crate::args::engine_url::{request_timeout, sqlite_path};
 
 mod postgres;
 mod tunnel;
 
-/// The timeout for connecting, and for each query.
+/// The timeout for each query, and the shortest one for connecting.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// Connecting may take this many request timeouts, because a login has several steps.
+const LOGIN_STEPS: u32 = 5;
 
 /// A database, parsed from its URL. No connection is made until it is opened.
 pub(crate) enum Database {
@@ -29,8 +31,12 @@ pub(crate) enum Database {
     Postgres {
         servers: postgres::Servers,
         schema: Option<String>,
+        connect_timeout: Duration,
     },
-    Mysql(Box<mysql::Options>),
+    Mysql {
+        options: Box<mysql::Options>,
+        connect_timeout: Duration,
+    },
     Sqlite(Box<SqliteConnectOptions>),
 }
 
@@ -53,6 +59,7 @@ impl Database {
             "postgres" | "postgresql" => Ok(Database::Postgres {
                 servers: postgres::Servers::of(url)?,
                 schema: parameter(url, "schema"),
+                connect_timeout: connect_timeout(url),
             }),
             "mysql" => mysql(url),
             "sqlite" => match sqlite_path(url) {
@@ -70,7 +77,7 @@ impl Database {
     pub(crate) fn script(&self) -> Result<String> {
         match self {
             Database::Postgres { schema, .. } => script(Dialect::Postgres, schema.as_deref()),
-            Database::Mysql(_) => script(Dialect::MySql, None),
+            Database::Mysql { .. } => script(Dialect::MySql, None),
             Database::Sqlite(_) => script(Dialect::Sqlite, None),
         }
     }
@@ -78,21 +85,22 @@ impl Database {
     pub(crate) async fn open(&self) -> Result<DatabaseConnection> {
         let open = || async {
             Ok::<_, Error>(match self {
-                Database::Postgres { servers, schema } => {
+                Database::Postgres { servers, schema, connect_timeout } => {
                     let schema = schema.clone().unwrap_or_else(|| "tenure".to_owned());
                     let fence = Fence::postgres().in_schema(&schema)?;
-                    DatabaseConnection::Postgres(servers.primary().await?, schema, fence)
+                    DatabaseConnection::Postgres(servers.primary(*connect_timeout).await?, schema, fence)
                 }
-                Database::Mysql(options) => {
-                    DatabaseConnection::Mysql(mysql::open_session(options).await?, Fence::mysql())
+                Database::Mysql { options, connect_timeout } => {
+                    let connection = within(*connect_timeout, mysql::open_session(options)).await?;
+                    DatabaseConnection::Mysql(connection, Fence::mysql())
                 }
                 Database::Sqlite(options) => DatabaseConnection::Sqlite(
-                    options.connect().await.map_err(connect_error)?,
+                    with_timeout(options.connect().map_err(connect_error)).await?,
                     Fence::sqlite(),
                 ),
             })
         };
-        tenure::engine::after_lookups(&tenure::Background::on_this_runtime(0), || with_timeout(open())).await
+        tenure::engine::after_lookups(&tenure::Background::on_this_runtime(0), open).await
     }
 }
 
@@ -103,7 +111,11 @@ fn mysql(url: &str) -> Result<Database> {
     let renamed =
         query.split('&').map(|part| if part == "tls=require" { "verify=no&sslmode=require" } else { part });
     let url = format!("{address}?{}", renamed.collect::<Vec<_>>().join("&"));
-    Ok(Database::Mysql(Box::new(Mysql::options(&url)?)))
+    Ok(Database::Mysql { options: Box::new(Mysql::options(&url)?), connect_timeout: connect_timeout(&url) })
+}
+
+fn connect_timeout(url: &str) -> Duration {
+    request_timeout(url).saturating_mul(LOGIN_STEPS).max(TIMEOUT)
 }
 
 /// Deletes the database rows of all keys with this prefix. Does nothing for engines that have no schema.
@@ -261,11 +273,18 @@ impl DatabaseConnection {
 }
 
 async fn with_timeout<T>(work: impl Future<Output = std::result::Result<T, impl Into<Error>>>) -> Result<T> {
+    within(TIMEOUT, work).await
+}
+
+async fn within<T>(
+    timeout: Duration,
+    work: impl Future<Output = std::result::Result<T, impl Into<Error>>>,
+) -> Result<T> {
     let timed_out = |_| {
-        let reason = format!("the database did not respond within {} s", TIMEOUT.as_secs());
+        let reason = format!("the database did not respond within {} s", timeout.as_secs());
         Error::new(ErrorKind::Unavailable, reason)
     };
-    tokio::time::timeout(TIMEOUT, work).await.map_err(timed_out)?.map_err(Into::into)
+    tokio::time::timeout(timeout, work).await.map_err(timed_out)?.map_err(Into::into)
 }
 
 fn catalog_error(error: sqlx::Error) -> Error {
@@ -366,7 +385,7 @@ mod tests {
             Ok(Database::Postgres { servers, .. }) => {
                 format!("{:?}", servers.servers[0].login.get_ssl_mode())
             }
-            Ok(Database::Mysql(login)) => format!("{:?}", login.login().get_ssl_mode()),
+            Ok(Database::Mysql { options, .. }) => format!("{:?}", options.login().get_ssl_mode()),
             _ => panic!("{url}"),
         };
         assert_eq!(mode("postgres://127.0.0.1/d"), "Disable");

@@ -1,15 +1,16 @@
 //! Finds the primary among the servers of a PostgreSQL URL, and logs in as the engine would.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{PgConnection, Row as _};
 use tenure::engine::postgres::Postgres;
-use tenure::engine::{Url, tls_settings};
+use tenure::engine::{HostErrors, Url, tls_settings};
 use tenure::{Error, ErrorKind, Result};
 use tokio_rustls::TlsConnector;
 
-use super::{TIMEOUT, connect_error_at, invalid, tunnel};
+use super::{connect_error_at, invalid, tunnel};
 
 /// The servers of a URL, in its order.
 pub(crate) struct Servers {
@@ -47,39 +48,50 @@ impl Servers {
     }
 
     /// Connects to the first server that accepts writes. If none does, returns the connection to the last one that
-    /// responded.
-    pub(super) async fn primary(&self) -> Result<PgConnection> {
+    /// responded. The servers share `timeout`.
+    pub(super) async fn primary(&self, timeout: Duration) -> Result<PgConnection> {
         if self.depends_on_channel_binding {
             return Err(invalid("this subcommand cannot use channel binding to authenticate the server")
                 .advice("use sslmode=verify-full and ca=PATH, without verify=no"));
         }
-        let mut reached = Err(invalid("the URL must name a host"));
-        let timeout_per_server = TIMEOUT / u32::try_from(self.servers.len().max(1)).unwrap_or(1);
-        for server in &self.servers {
+        let mut reached = None;
+        let mut first_error = None;
+        let mut errors = HostErrors::default();
+        let timeout_per_server = timeout / u32::try_from(self.servers.len().max(1)).unwrap_or(1);
+        for (position, server) in self.servers.iter().enumerate() {
             let connecting = tunnel::connect(server, self.tls.as_ref());
-            let connected = tokio::time::timeout(timeout_per_server, connecting).await;
-            match connected.unwrap_or_else(|late| Err(std::io::Error::from(late).into())) {
+            match within(timeout_per_server, connecting).await {
                 Ok(mut connection) => {
-                    let in_recovery =
-                        sqlx::raw_sql("select pg_is_in_recovery()").fetch_one(&mut connection).await;
-                    let is_replica = in_recovery.and_then(|row| row.try_get(0));
-                    reached = Ok(connection);
-                    if matches!(is_replica, Ok(false)) {
-                        break;
+                    let asking = sqlx::raw_sql("select pg_is_in_recovery()").fetch_one(&mut connection);
+                    match within(timeout_per_server, asking).await.and_then(|row| row.try_get(0)) {
+                        Ok(false) => return Ok(connection),
+                        Ok(true) | Err(_) => reached = Some(connection),
                     }
                 }
-                Err(error) if reached.is_err() => reached = Err(server.explain(&error)),
-                Err(_) => {}
+                Err(error) => {
+                    let error = server.explain(&error);
+                    errors.insert(position, &server.name(), &error);
+                    first_error.get_or_insert(error);
+                }
             }
         }
-        reached
+        reached.ok_or_else(|| {
+            errors.describe(first_error.unwrap_or_else(|| invalid("the URL must name a host")))
+        })
     }
 }
 
+async fn within<T>(timeout: Duration, work: impl Future<Output = sqlx::Result<T>>) -> sqlx::Result<T> {
+    tokio::time::timeout(timeout, work).await.map_err(std::io::Error::from)?
+}
+
 impl Server {
+    fn name(&self) -> String {
+        format!("{}:{}", self.login.get_host(), self.login.get_port())
+    }
+
     fn explain(&self, error: &sqlx::Error) -> Error {
-        let error =
-            connect_error_at(&format!(" at {}:{}", self.login.get_host(), self.login.get_port()), error);
+        let error = connect_error_at(&format!(" at {}", self.name()), error);
         match &self.password_source {
             Some(source) if error.kind() == ErrorKind::Denied => error.advice(format!(
                 "check the user and password, and whether the server requires TLS; {source}"

@@ -3,8 +3,8 @@
 use std::io;
 use std::net::IpAddr;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -24,7 +24,9 @@ use super::options::{Hold, KEEPALIVE, Options, TCP_USER_TIMEOUT};
 use crate::base::callback::catch_tls_panic;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::platform::{self, Host};
+use crate::base::unpoisoned::Mutex;
 use crate::engine_common::dial::{any_address, connect, race};
+use crate::engine_common::host_errors::HostErrors;
 use crate::engine_common::login::while_answered;
 use crate::engine_common::simulated_network;
 use crate::engine_common::sql::errors::{connect_timed_out, connection_failed, unavailable};
@@ -94,64 +96,94 @@ pub(super) async fn dial(options: &Options) -> Result<Connection> {
     shuffle_if_balanced(&config, &mut servers);
     // A request must have time for another host after a silent one. A slow host gets the same head start, and its login
     // continues in case no other host is faster.
-    let timeout = if servers.len() > 1 { options.timeout / 2 } else { options.timeout };
-    // The other hosts may be replicas, whose errors would hide this cause.
-    let limit_error = OnceLock::new();
-    // A silent host fails last, and would hide the error of the host after it.
-    let last_host_error = OnceLock::new();
-    let last_host = servers.last().map(|(index, _)| *index);
+    let head_start = options.timeout / 2;
     let mut attempts = Vec::new();
-    for (index, (host, port)) in &servers {
+    for (index, server) in &servers {
         attempts.push(async {
-            let connected = try_host(options, &config, *index, host, *port, timeout).await;
+            let connected = try_host(options, &config, *index, &server.0, server.1).await;
             options.first_host.store(*index + usize::from(connected.is_err()), Ordering::Relaxed);
-            if let Err(error) = &connected {
-                if error.is_at_connection_limit() {
-                    limit_error.get_or_init(|| error.clone());
-                } else if last_host == Some(*index) {
-                    last_host_error.get_or_init(|| error.clone());
-                }
-            }
-            connected
+            connected.map_err(|error| (*index, options.address_of(server), error))
         });
     }
-    let connected =
-        race(attempts, timeout).await.unwrap_or_else(|| Err(unavailable("the URL names no host")));
-    connected.map_err(|error| {
+    race(attempts, head_start).await.map_err(|failures| {
         // All hosts have failed, so the next attempt keeps their order and reports the same error.
         options.first_host.store(first_host, Ordering::Relaxed);
-        let cause = limit_error.into_inner().or(last_host_error.into_inner()).unwrap_or(error);
-        cause.prefixed(&format!("{}: ", options.address()))
+        let last_host = servers.last().map(|(index, _)| *index);
+        let mut errors = HostErrors::default();
+        let mut decisive = unavailable("the URL names no host");
+        for (index, address, error) in failures {
+            errors.insert(index, &address, &error);
+            // Callers wait for a server at its connection limit, and the other hosts may be its replicas.
+            if !decisive.is_at_connection_limit()
+                && (error.is_at_connection_limit() || last_host == Some(index))
+            {
+                decisive = error;
+            }
+        }
+        errors.describe(decisive)
     })
 }
 
-/// Logs in to the URL's host at `index`, for as long as each step is answered within `timeout`.
+/// Logs in to the URL's host at `index`, for as long as each step is answered within the request timeout.
 async fn try_host(
     options: &Options,
     config: &Config,
     index: usize,
     host: &Host,
     port: u16,
-    timeout: Duration,
 ) -> Result<Connection> {
     let mut config = config.clone();
     let password_source = options.add_stored_password(&mut config, host, port);
+    let rejection = Rejection::default();
     let logging_in = async {
-        let connected =
-            connect_to_host(options, &config, host, config.get_hostaddrs().get(index), port).await;
+        let hostaddr = config.get_hostaddrs().get(index);
+        let connected = connect_to_host(options, &config, host, hostaddr, port, &rejection).await;
         // No request has been sent yet, so nothing can have taken effect.
         let failed = |error: io::Error| error.downcast().unwrap_or_else(|io| connection_failed(&io)).surely();
         let mut connection = connected.map_err(failed)?;
+        rejection.clear();
         if !seeks_primary(&config) {
             drive_while(&mut connection.messages, check_server(&connection.client, options.hold)).await?;
         }
         Ok(connection)
     };
-    let connected = while_answered(timeout, logging_in, || connect_timed_out(timeout)).await;
+    let connected = while_answered(options.timeout, logging_in, || connect_timed_out(options.timeout)).await;
+    let connected = connected.map_err(|error| rejection.explain(error, &config));
     connected.map_err(|error| match password_source {
         Some(source) if error.kind() == ErrorKind::Denied => error.more_advice(&source),
         _ => error,
     })
+}
+
+/// The last failed login at an address of one host, or the first that has met the connection limit.
+#[derive(Default)]
+struct Rejection(Mutex<Option<Error>>);
+
+impl Rejection {
+    fn record(&self, error: &Error) {
+        let mut recorded = self.0.lock();
+        if !recorded.as_ref().is_some_and(Error::is_at_connection_limit) {
+            *recorded = Some(error.clone().surely());
+        }
+    }
+
+    fn clear(&self) {
+        *self.0.lock() = None;
+    }
+
+    /// Prefers a server's answer to `last`, which may come from an address that is unreachable or silent.
+    fn explain(&self, last: Error, config: &Config) -> Error {
+        let Some(answer) = self.0.lock().take() else { return last };
+        if !seeks_primary(config) || answer.is_at_connection_limit() || answer.what() == last.what() {
+            return answer;
+        }
+        // The answer may be a standby's, and the other address that of a primary which will return.
+        let both = last.prefixed(&format!("{}, and at another address: ", answer.what()));
+        match answer.get_advice() {
+            Some(advice) => both.more_advice(advice),
+            None => both,
+        }
+    }
 }
 
 /// Shuffles hosts or addresses if the configuration enables `load_balance_hosts`.
@@ -179,6 +211,7 @@ async fn connect_to_host(
     host: &Host,
     hostaddr: Option<&IpAddr>,
     port: u16,
+    rejection: &Rejection,
 ) -> io::Result<Connection> {
     let name = match host {
         Host::Tcp(name) => name.as_str(),
@@ -207,7 +240,8 @@ async fn connect_to_host(
         if options.hold == Hold::Rows {
             platform::limit_retransmission(&stream, TCP_USER_TIMEOUT)?;
         }
-        log_in(options, config, stream, name).await.map_err(io::Error::other)
+        let logged_in = log_in(options, config, stream, name).await;
+        logged_in.inspect_err(|error| rejection.record(error)).map_err(io::Error::other)
     };
     let target = hostaddr.map_or_else(|| name.to_owned(), IpAddr::to_string);
     any_address(&target, port, head_start, |addresses| shuffle_if_balanced(config, addresses), attempt).await

@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use tokio_postgres::Config;
-use tokio_postgres::config::{ChannelBinding, SslMode};
+use tokio_postgres::config::{ChannelBinding, SslMode, TargetSessionAttrs};
 
 use super::passfile::{StoredPasswords, Target, process_user};
 use super::schema::quoted;
@@ -310,11 +310,15 @@ impl Options {
 
     /// Returns the servers' addresses for error messages.
     pub(super) fn address(&self) -> String {
-        let address = |(host, port)| match host {
+        self.servers().iter().map(|server| self.address_of(server)).collect::<Vec<_>>().join(",")
+    }
+
+    /// Returns one server's address for error messages.
+    pub(super) fn address_of(&self, (host, port): &(Host, u16)) -> String {
+        self.redactor.text(&match host {
             Host::Tcp(name) => format!("{name}:{port}"),
             Host::Unix(path) => path.display().to_string(),
-        };
-        self.redactor.text(&self.servers().into_iter().map(address).collect::<Vec<_>>().join(","))
+        })
     }
 }
 
@@ -350,8 +354,15 @@ fn config_of(url: &Url) -> Result<Config> {
         ("require", ChannelBinding::Require),
     ];
     config.channel_binding(url.one_of("channel_binding", &bindings)?);
-    url.one_of("target_session_attrs", &[("any", ()), ("primary", ()), ("read-write", ())])
-        .map_err(|error| error.advice("locks require a server that accepts writes"))?;
+    let targets = [
+        ("any", TargetSessionAttrs::Any),
+        ("primary", TargetSessionAttrs::ReadWrite),
+        ("read-write", TargetSessionAttrs::ReadWrite),
+    ];
+    let target = url.one_of("target_session_attrs", &targets);
+    config.target_session_attrs(
+        target.map_err(|error| error.advice("locks require a server that accepts writes"))?,
+    );
     Ok(config)
 }
 

@@ -9,11 +9,11 @@
 //! [`ConnectionGroup`]. It holds only a weak reference to the group, and exits after the group is dropped.
 
 use std::error::Error as _;
+use std::fmt;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use std::{fmt, io};
 
-use futures_util::future::join_all;
+use futures_util::future::{TryFutureExt as _, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::timeout;
 
@@ -27,6 +27,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::unpoisoned::Mutex;
 use crate::base::url::parse::Url;
 use crate::engine_common::credentials::{Credentials, Source};
+use crate::engine_common::host_errors::HostErrors;
 use crate::engine_common::login::while_answered;
 
 /// The interval at which a quiet Sentinel is polled, because a notification can be lost with its socket.
@@ -142,16 +143,23 @@ impl Sentinels {
     /// `step_timeout`. Once a Sentinel has named a primary, the others get half of that time, because one may be down.
     pub(super) async fn primary(&self, options: &Options, step_timeout: Duration) -> Result<Primary> {
         let sentinels = self.options_for_each(options);
-        let mut queries: FuturesUnordered<_> =
-            sentinels.iter().map(|sentinel| self.connect_and_query(sentinel, step_timeout)).collect();
+        let query = |position: usize| {
+            let asking = self.connect_and_query(&sentinels[position], step_timeout);
+            asking.map_err(move |error| (position, error))
+        };
+        let mut queries: FuturesUnordered<_> = (0..sentinels.len()).map(query).collect();
         let mut named = Vec::new();
         let mut errors = Vec::new();
+        let mut host_errors = HostErrors::default();
         while named.is_empty()
             && let Some(answer) = queries.next().await
         {
             match answer {
                 Ok(primary) => named.push(primary),
-                Err(error) => errors.push(error),
+                Err((position, error)) => {
+                    host_errors.insert(position, &sentinels[position].address(), &error);
+                    errors.push(error);
+                }
             }
         }
         let others = async {
@@ -163,27 +171,26 @@ impl Sentinels {
         };
         // Without a majority, the answers so far decide.
         let _ = timeout(step_timeout / 2, others).await;
-        newest(&named).cloned().ok_or_else(|| self.no_primary(&errors))
+        newest(&named).cloned().ok_or_else(|| self.no_primary(&errors, &host_errors))
     }
 
-    fn no_primary(&self, errors: &[Error]) -> Error {
+    fn no_primary(&self, errors: &[Error], host_errors: &HostErrors) -> Error {
         let is_temporary = |error: &&Error| error.kind() == ErrorKind::Unavailable;
         let kind = match errors.iter().find(is_temporary).or(errors.first()) {
             Some(error) => error.kind(),
             None => ErrorKind::Unavailable,
         };
-        let mut messages: Vec<&str> = errors.iter().map(Error::what).collect();
-        // The order of the replies must not turn one fault into different errors.
-        messages.sort_unstable();
-        let what = format!("no Sentinel reports the primary \"{}\": {}", self.master, messages.join(", "));
+        let describe = |decisive| {
+            host_errors
+                .describe(decisive)
+                .prefixed(&format!("no Sentinel reports the primary \"{}\": ", self.master))
+        };
         if let Some(untrusted) =
             errors.first().filter(|first| first.is_server_untrusted() && first.kind() == kind)
         {
-            return untrusted
-                .clone()
-                .prefixed(&format!("no Sentinel reports the primary \"{}\": ", self.master));
+            return describe(untrusted.clone());
         }
-        Error::new(kind, what).advice(match kind {
+        describe(Error::new(kind, "none has answered")).advice(match kind {
             ErrorKind::Invalid if errors.iter().any(is_caused_by::<NotResp>) => {
                 "check the hosts and ports, and whether the Sentinels use TLS"
             }
@@ -198,14 +205,7 @@ impl Sentinels {
 
     async fn connect_and_query(&self, sentinel: &Options, step_timeout: Duration) -> Result<Primary> {
         let asking = async { self.query(&mut Dialog::open(sentinel).await?).await };
-        while_answered(step_timeout, asking, || no_reply(step_timeout)).await.map_err(|error| {
-            // Socket and protocol errors already name their server.
-            if is_caused_by::<io::Error>(&error) || is_caused_by::<NotResp>(&error) {
-                error
-            } else {
-                error.prefixed(&format!("{}: ", sentinel.address()))
-            }
-        })
+        while_answered(step_timeout, asking, || no_reply(step_timeout)).await
     }
 
     /// Asks one Sentinel for the primary. The epoch is read first, because an address that is newer than its epoch is

@@ -1,5 +1,6 @@
 //! Opens a channel to whichever member answers first.
 
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -15,13 +16,17 @@ use crate::base::callback::catch_tls_panic;
 use crate::base::error::{Error, ErrorKind};
 use crate::base::unpoisoned::Mutex;
 use crate::engine::etcd::options::{Member, Options};
-use crate::engine_common::dial::{HEAD_START, dial, dial_address, race, speaks_tls};
+use crate::engine_common::dial::{HEAD_START, address_error, dial, dial_address, race, speaks_tls};
+use crate::engine_common::host_errors::HostErrors;
 use crate::engine_common::login::Steps;
 use crate::engine_common::members::Turn;
 use crate::engine_common::tls;
 
 /// The members' head starts add up to the timeout, but each is at least this long.
 const MIN_HEAD_START: Duration = Duration::from_millis(100);
+
+/// Why a member has failed. It is known as soon as one of its addresses has answered.
+type MemberFailure = Mutex<Option<Failure>>;
 
 /// Connects to the members in turn. Clones share their turns.
 #[derive(Clone)]
@@ -42,42 +47,69 @@ impl Connector {
         let Options { members, timeout, .. } = &self.options;
         let steps = &Steps::new();
         let first = self.next_turn.fetch_add(1, Ordering::Relaxed);
-        let attempt = |number| async move {
+        let failures: &Vec<MemberFailure> = &members.iter().map(|_| MemberFailure::default()).collect();
+        let attempt = |number| {
             let turn = Turn::new(number, members.len());
-            let member = &members[turn.host()];
-            self.connect_to(member, turn, steps).await.map_err(|failure| failure.with_context(member))
+            self.connect_to(&members[turn.host()], turn, steps, &failures[turn.host()])
         };
         let attempts = (first..first + members.len()).map(attempt).collect();
         let attempts = async { Ok(race(attempts, self.head_start()).await) };
-        let no_reply = || {
-            let members: Vec<String> = members.iter().map(Member::to_string).collect();
-            Error::new(
-                ErrorKind::Unavailable,
-                format!("{} did not answer within {timeout:?}", members.join(", ")),
-            )
+        let no_reply =
+            || Error::new(ErrorKind::Unavailable, format!("the member did not answer within {timeout:?}"));
+        let last = match steps.limit(*timeout, attempts, no_reply).await {
+            Ok(Ok(channel)) => return Ok(channel),
+            Ok(Err(mut failed)) => {
+                failed.pop().unwrap_or_else(|| Failure::unsent("the URL must list at least one member"))
+            }
+            Err(error) => Failure::unsent(error.what()),
         };
-        let connected = steps.limit(*timeout, attempts, no_reply).await;
-        let connected = connected.map_err(|error| Failure::unsent(error.what()))?;
-        connected.unwrap_or_else(|| Err(Failure::unsent("the URL must list at least one member")))
+        Err(self.describe(last, failures))
+    }
+
+    /// Names each member with its own failure. `last` is that of the last member to fail, or the timeout of the members
+    /// that have none.
+    fn describe(&self, last: Failure, failures: &[MemberFailure]) -> Failure {
+        let failures: Vec<Failure> =
+            failures.iter().map(|failure| failure.lock().take().unwrap_or_else(|| last.clone())).collect();
+        let mut errors = HostErrors::default();
+        for (position, (member, failure)) in self.options.members.iter().zip(&failures).enumerate() {
+            errors.insert(position, &member.to_string(), &failure.clone().into());
+        }
+        // With one host, a server's answer also takes precedence over an address that is silent.
+        let decisive = if let [only] = &failures[..] { only.clone() } else { last };
+        decisive.reworded(|error| errors.describe(error))
     }
 
     /// Connects to whichever address of a host answers first.
-    async fn connect_to(&self, member: &Member, turn: Turn, steps: &Steps) -> Result<Channel, Failure> {
-        let unreachable = |error: std::io::Error| Failure::unsent(error.to_string());
-        // A failed handshake says more than an address at which nothing listens.
-        let failed_handshake = &Mutex::new(None);
+    async fn connect_to(
+        &self,
+        member: &Member,
+        turn: Turn,
+        steps: &Steps,
+        failure: &MemberFailure,
+    ) -> Result<Channel, Failure> {
         let attempt = |(turn, address): (Turn, _)| async move {
-            let socket = dial_address(address).await.map_err(unreachable)?;
+            let socket = dial_address(address).await?;
             // The kernel of a frozen member accepts connections too, so only its replies count as progress.
-            let channel = steps.observe(self.handshake(member, socket)).await;
-            let channel = channel.inspect_err(|failure| *failed_handshake.lock() = Some(failure.clone()))?;
-            self.next_turn.store(turn.number() + 1, Ordering::Relaxed);
-            Ok(channel)
+            match steps.observe(self.handshake(member, socket)).await {
+                Ok(channel) => {
+                    self.next_turn.store(turn.number() + 1, Ordering::Relaxed);
+                    Ok(channel)
+                }
+                Err(failed) => {
+                    *failure.lock() = Some(failed);
+                    Err(io::Error::other("the handshake failed"))
+                }
+            }
         };
-        let addresses = turn.addresses(&member.host, member.port).await.map_err(unreachable)?;
-        let connected = race(addresses.into_iter().map(attempt).collect(), HEAD_START).await;
-        let connected = connected.unwrap_or_else(|| Err(Failure::unsent("the host name has no address")));
-        connected.map_err(|failure| failed_handshake.lock().take().unwrap_or(failure))
+        let connecting = async {
+            let addresses = turn.addresses(&member.host, member.port).await?;
+            race(addresses.into_iter().map(attempt).collect(), HEAD_START).await.map_err(address_error)
+        };
+        // A failed handshake says more than an address at which nothing listens.
+        let connected = connecting.await;
+        connected
+            .map_err(|error| failure.lock().get_or_insert_with(|| Failure::unsent(error.to_string())).clone())
     }
 
     fn head_start(&self) -> Duration {
@@ -112,6 +144,6 @@ impl Connector {
             async { connector.connect(name, dial(&member.host, member.port).await?).await?.read_u8().await };
         let alert = tokio::time::timeout(self.options.timeout / 4, catch_tls_panic(read_alert)).await;
         let alert = alert.ok().and_then(Result::err);
-        Err(alert.and_then(|alert: std::io::Error| tls::refusal(&alert)).map_or(failure, Failure::tls))
+        Err(alert.and_then(|alert: io::Error| tls::refusal(&alert)).map_or(failure, Failure::tls))
     }
 }

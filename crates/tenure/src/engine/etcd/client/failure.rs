@@ -63,8 +63,8 @@ enum Cause {
     Tls(Error),
     /// The server closed the connection during the TLS handshake.
     TlsHangUp,
-    /// The credentials provider failed.
-    NoCredentials(Error),
+    /// The request was not sent, because the credentials provider or every member failed with this error.
+    Described(Error),
     LoginExpired,
     LoginMissing,
     /// Authentication is disabled on the server.
@@ -125,7 +125,7 @@ impl Failure {
     /// The credentials provider failed, so the request was not sent.
     pub(crate) fn no_credentials(error: Error) -> Failure {
         let message = error.what().to_owned();
-        Failure { cause: Cause::NoCredentials(error), ..Failure::unsent(message) }
+        Failure { cause: Cause::Described(error), ..Failure::unsent(message) }
     }
 
     pub(crate) fn from_tls_handshake(error: &io::Error) -> Failure {
@@ -173,6 +173,13 @@ impl Failure {
     /// Prepends `context` to the message.
     pub(crate) fn with_context(self, context: impl Display) -> Failure {
         Failure { message: format!("{context}: {}", self.message), ..self }
+    }
+
+    /// Rewords the error of an attempt to connect.
+    pub(crate) fn reworded(self, change: impl FnOnce(Error) -> Error) -> Failure {
+        let cause = if self.is_tls() { Cause::Tls } else { Cause::Described };
+        let error = change(self.clone().into());
+        Failure { message: error.what().to_owned(), cause: cause(error), ..self }
     }
 
     /// Marks the failure of a preparatory step, after which the caller's request was not sent.
@@ -266,7 +273,7 @@ impl Failure {
 
 impl From<Failure> for Error {
     fn from(failure: Failure) -> Error {
-        let error = if let Cause::Tls(error) | Cause::NoCredentials(error) = failure.cause {
+        let error = if let Cause::Tls(error) | Cause::Described(error) = failure.cause {
             error
         } else {
             let (kind, advice) = failure.kind_and_advice();

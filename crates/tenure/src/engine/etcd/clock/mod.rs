@@ -25,6 +25,7 @@ use super::Options;
 use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::time::Moment;
+use crate::engine_common::host_errors::HostErrors;
 use crate::engine_common::members::Turn;
 
 /// The resolution of the `Date` header.
@@ -106,25 +107,29 @@ impl Clock {
     async fn check(&self, state: &mut State, accuracy: Accuracy) -> Result<()> {
         let members = &self.options.members;
         let mut errors = Vec::new();
+        let mut host_errors = HostErrors::default();
         let share = (self.options.timeout / u32::try_from(members.len()).unwrap_or(1)).max(MIN_TIMEOUT);
         for remaining in (0..members.len()).rev() {
             // If no other member has answered in its share of the timeout, the whole cluster may be slow.
             let timeout = if remaining == 0 { share.max(self.options.timeout) } else { share };
-            match self.ask_host(Turn::new(state.turn, members.len()), timeout, state.estimate, accuracy).await
-            {
+            let first = Turn::new(state.turn, members.len());
+            match self.ask_host(first, timeout, state.estimate, accuracy).await {
                 Ok((turn, estimate)) => {
                     state.turn = turn.number();
                     state.estimate = Some(estimate);
                     state.last_check = Some((self.background.now(), Ok(())));
                     return Ok(());
                 }
-                Err(error) => errors.push(error),
+                Err(error) => {
+                    host_errors.insert(first.host(), &members[first.host()].to_string(), &error);
+                    errors.push(error);
+                }
             }
             state.turn += 1;
         }
         // A member that could not be reached may have a clock, so the rejection is final only if no member has one.
         errors.sort_by_key(|error| error.kind() != ErrorKind::Unsupported);
-        let checked = errors.pop().map_or(Ok(()), Err);
+        let checked = errors.pop().map_or(Ok(()), |decisive| Err(host_errors.describe(decisive)));
         state.last_check = Some((self.background.now(), checked.clone()));
         checked
     }

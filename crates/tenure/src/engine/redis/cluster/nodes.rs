@@ -48,6 +48,7 @@ use crate::engine::redis::lock::names::{self, Names};
 use crate::engine::redis::lock::requests;
 use crate::engine::redis::options::Options;
 use crate::engine::redis::server_error::RetryHint;
+use crate::engine_common::host_errors::HostErrors;
 use crate::engine_common::mailboxes::{self, Mailboxes};
 
 /// The bounds of the exponential backoff between retries.
@@ -331,26 +332,35 @@ impl Nodes {
         let mut addresses = self.addresses();
         let others: Vec<Address> =
             self.seeds.iter().filter(|seed| !addresses.contains(seed)).cloned().collect();
-        let first = self.next_first_node.fetch_add(1, Ordering::Relaxed) % addresses.len().max(1);
-        addresses.rotate_left(first);
+        let known = addresses.len();
+        let first = self.next_first_node.fetch_add(1, Ordering::Relaxed) % known.max(1);
         addresses.extend(others);
+        let mut positions: Vec<usize> = (0..addresses.len()).collect();
+        positions[..known].rotate_left(first);
+        let addresses = &addresses;
         let mut asked: FuturesUnordered<_> = (0..)
-            .zip(addresses)
-            .map(|(number, address)| async move {
+            .zip(positions)
+            .map(|(number, position)| async move {
                 self.sleep(NEXT_NODE_DELAY * number).await;
-                self.at(&address).map().await
+                let node = self.at(&addresses[position]);
+                node.map().await.map_err(|error| (position, node.redis.options.address(), error))
             })
             .collect();
-        let mut last_error: Option<Error> = None;
+        let mut errors = HostErrors::default();
+        let mut decisive = None;
         while let Some(answer) = asked.next().await {
-            match answer {
+            let (position, address, error) = match answer {
                 Ok(map) => return Ok(map),
-                // A wrong password is more informative than an unreachable node.
-                Err(error) if error.kind() != ErrorKind::Unavailable => last_error = Some(error),
-                Err(error) => last_error = last_error.or(Some(error)),
+                Err(failure) => failure,
+            };
+            errors.insert(position, &address, &error);
+            // A wrong password is more informative than an unreachable node.
+            if decisive.is_none() || !error.is_unavailable() {
+                decisive = Some(error);
             }
         }
-        Err(last_error.unwrap_or_else(|| Error::new(ErrorKind::Unavailable, "no node is known")))
+        Err(errors
+            .describe(decisive.unwrap_or_else(|| Error::new(ErrorKind::Unavailable, "no node is known"))))
     }
 
     /// Replaces the cached map, unless a recent one has a higher epoch. Closes the nodes that are no longer in it.

@@ -32,6 +32,7 @@ use crate::engine::redis::lock::value::{self, describe, holder_of};
 use crate::engine::redis::options::{Deployment, Options};
 use crate::engine::redis::resp::{Encoder, Value, command, decimal, field};
 use crate::engine::redis::server_error::unexpected;
+use crate::engine_common::host_errors::HostErrors;
 use crate::engine_common::renewal_check::RenewalCheck;
 use crate::engine_common::renewal_connections::RenewalConnections;
 
@@ -105,7 +106,7 @@ impl Server {
         });
         let mut answered = Vec::new();
         let mut clocks = Vec::new();
-        let mut last_error = None;
+        let mut errors = HostErrors::default();
         let ballots = Ballots::new(servers.len());
         for (voter, (server, run_id, at)) in join_all(connecting).await.into_iter().enumerate() {
             match run_id {
@@ -118,7 +119,7 @@ impl Server {
                 }
                 // Any other kind of error is permanent, and indicates a wrong configuration.
                 Err(error) if error.kind() != ErrorKind::Unavailable => return Err(error),
-                Err(error) => last_error = Some(error),
+                Err(error) => errors.insert(voter, &server.address, &error),
             }
         }
         if let (Some(first), Some(last)) = (clocks.iter().min(), clocks.iter().max())
@@ -139,8 +140,8 @@ impl Server {
             return Err(Error::new(ErrorKind::Invalid, what).advice("use independent servers"));
         }
         if answered.len() <= servers.len() / 2 {
-            return Err(no_majority(answered.len(), last_error)
-                .advice("check the hosts, and that the servers are running"));
+            let causes = errors.describe(Error::new(ErrorKind::Unavailable, "the URL names no server"));
+            return Err(no_majority(answered.len(), None).because_of(&causes));
         }
         Ok((servers.into_iter().map(|server| Arc::new(server) as Arc<dyn Voter>).collect(), ballots))
     }

@@ -16,6 +16,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine::zookeeper::Options;
 use crate::engine_common::credentials::Credentials;
 use crate::engine_common::dial::{HEAD_START, race, speaks_tls};
+use crate::engine_common::host_errors::HostErrors;
 use crate::engine_common::login::while_answered;
 use crate::engine_common::members::Turn;
 use crate::engine_common::tls;
@@ -71,15 +72,24 @@ impl Connector {
     /// can use the full request timeout.
     async fn connect_to_any(&self, params: &SessionParams) -> Result<Handshake> {
         let first = self.preferred_turn.load(Ordering::Relaxed);
-        let attempts = (first..first + self.options.hosts.len()).map(|turn| async move {
+        let hosts = &self.options.hosts;
+        let attempts = (first..first + hosts.len()).map(|turn| async move {
             match self.connect_to_host(turn, params).await {
-                Err(error) if error.is_unavailable() => Err(error),
+                Err(error) if error.is_unavailable() => Err((Turn::new(turn, hosts.len()).host(), error)),
                 outcome => Ok(outcome),
             }
         });
         // A silent server must fail within its head start. Otherwise the next two logins would begin together.
-        let outcome = race(attempts.collect(), self.options.timeout + HEAD_START).await;
-        outcome.ok_or_else(|| unavailable("the URL names no host".to_owned()))??
+        race(attempts.collect(), self.options.timeout + HEAD_START).await.map_err(|failures| {
+            let mut errors = HostErrors::default();
+            let mut last = unavailable("the URL names no host".to_owned());
+            for (position, error) in failures {
+                let (host, port) = &hosts[position];
+                errors.insert(position, &format!("{host}:{port}"), &error);
+                last = error;
+            }
+            errors.describe(last)
+        })?
     }
 
     /// Tries the addresses of one host in turn. If none is available, this returns the first error.

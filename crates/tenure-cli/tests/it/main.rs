@@ -11,6 +11,7 @@ mod elect;
 mod examined;
 mod fence;
 mod first;
+mod first_connection;
 mod hold;
 mod holding;
 mod hosts;

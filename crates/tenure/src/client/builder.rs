@@ -58,6 +58,8 @@ pub struct Builder {
     settings: Settings,
     retry: Option<Retry>,
     is_lazy: bool,
+    /// The error of an attempt that the program has made, which replaces the first attempt of a lazy client.
+    earlier_failure: Option<Error>,
     background: fn() -> Result<Background>,
 }
 
@@ -87,6 +89,7 @@ impl Default for Builder {
             settings: Settings::default(),
             retry: None,
             is_lazy: false,
+            earlier_failure: None,
             background: Background::threads,
         }
     }
@@ -206,6 +209,13 @@ impl Builder {
         self
     }
 
+    /// Like [`lazy`](Builder::lazy), for a program whose own attempt has just failed with `error`. Connecting then
+    /// continues only in the background.
+    #[doc(hidden)]
+    pub fn lazy_after(self, error: Error) -> Builder {
+        Builder { earlier_failure: Some(error), ..self.lazy() }
+    }
+
     /// Runs requests on the Tokio runtime that calls [`connect`](Builder::connect), which needs I/O and time enabled.
     /// Renewals keep their dedicated thread.
     ///
@@ -323,7 +333,11 @@ impl Builder {
             // A lazy client must start without delay, and its later attempts use the lookups.
             if self.is_lazy { open().await } else { after_lookups(&background, open).await }
         };
-        let engine = match self.retrying(&url, &background, attempt).await {
+        let opened = match &self.earlier_failure {
+            Some(error) => Err(error.clone()),
+            None => self.retrying(&url, &background, attempt).await,
+        };
+        let engine = match opened {
             Err(error) if self.is_lazy && (error.is_unavailable() || error.is_schema_missing()) => {
                 tracing::warn!(%error, "the client has started without its store, and keeps connecting");
                 Lazy::open(&url, settings.clone(), &background, error)?

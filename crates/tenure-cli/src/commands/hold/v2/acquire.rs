@@ -1,19 +1,19 @@
 //! The requests `acquire`, `campaign`, `once` and `next_run`, until their key is granted.
 
 use std::convert::Infallible;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use tenure::engine::Mode;
 use tenure::{Begun, Key, LastRun, Lock, LockSet, Moment, Once, Tenure, testing};
 
 use super::Server;
+use super::connector::Patience;
 use super::event::{Event, Problem};
 use super::grant::Grant;
 use super::lease::GrantedRequest;
 use super::reply::{Commands, Reply, interruption};
 use super::request::{Acquire, JobFields, LockFields, Primitive, ProgramFields, Schedule};
-use super::store::IfUnavailable;
 use crate::args::grace::grace_period;
 use crate::args::lock::check_ancestors;
 use crate::args::wait::check_takeover;
@@ -44,10 +44,12 @@ pub(super) async fn serve(
     let acquiring = async {
         // A wrong key is reported even while the store is unavailable.
         Key::new(&request.key)?;
-        let tenure = server.store.client(client, request.if_unavailable()).await?;
+        let reconnecting_since = server.store.is_reconnecting().then(Instant::now);
+        let tenure = server.store.client(client, request.patience()).await?;
+        let wait = request.remaining_wait(reconnecting_since.map_or(Duration::ZERO, |since| since.elapsed()));
         let ttl = request.ttl.unwrap_or(tenure.default_ttl());
         let program = request.program.as_ref().map(|fields| open_program(fields, ttl)).transpose()?;
-        let attempt = Attempt { server, tenure: &tenure, request, ttl, reply: &reply };
+        let attempt = Attempt { server, tenure: &tenure, request, ttl, wait, reply: &reply };
         Ok::<_, Problem>((attempt.acquire().await?, ttl, program))
     };
     let outcome = tokio::select! {
@@ -100,15 +102,20 @@ async fn prepare_for_delivery(
 }
 
 impl Acquire {
-    fn if_unavailable(&self) -> IfUnavailable {
+    fn patience(&self) -> Patience {
         match &self.primitive {
             Primitive::Lock(LockFields { retry: None, policy: None, .. }) | Primitive::Job(_) => {
-                IfUnavailable::Fail
+                Patience::Fail(self.wait)
             }
             Primitive::Lock(_) | Primitive::Election { .. } | Primitive::NextRun(_) => {
-                IfUnavailable::Continue
+                Patience::Continue(self.wait)
             }
         }
+    }
+
+    /// If nothing remains, the request still makes a single attempt.
+    fn remaining_wait(&self, elapsed: Duration) -> Option<Duration> {
+        self.wait.map(|wait| wait.saturating_sub(elapsed))
     }
 
     fn keys(&self) -> impl Iterator<Item = &String> {
@@ -145,6 +152,8 @@ struct Attempt<'a> {
     tenure: &'a Tenure,
     request: &'a Acquire,
     ttl: Duration,
+    /// What connecting has left of the request's wait.
+    wait: Option<Duration>,
     reply: &'a Reply,
 }
 
@@ -165,7 +174,7 @@ impl Attempt<'_> {
             Primitive::Election { value, policy } => {
                 let election = tenure.election(&request.key).ttl(ttl).class(CLASS);
                 let election = policy.map_or(election.clone(), |policy| election.policy(policy));
-                let leadership = match request.wait {
+                let leadership = match self.wait {
                     Some(wait) => Box::pin(election.campaign_within(value, wait)).await?,
                     None => Box::pin(election.campaign(value)).await?,
                 };
@@ -207,7 +216,7 @@ impl Attempt<'_> {
     }
 
     async fn lock(&self, fields: &LockFields, locks: &Locks) -> tenure::Result<Grant> {
-        let wait = self.request.wait;
+        let wait = self.wait;
         let attempt = |remaining| async move {
             match (locks, &fields.retry, wait) {
                 (Locks::One(lock), Some(retry), _) => {
@@ -260,7 +269,7 @@ impl Attempt<'_> {
     }
 
     async fn begin(&self, fields: &JobFields) -> tenure::Result<Begun> {
-        match self.request.wait {
+        match self.wait {
             Some(wait) => self.job(fields).begin_within(wait).await,
             None => self.job(fields).begin().await,
         }

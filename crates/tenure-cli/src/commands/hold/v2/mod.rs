@@ -15,6 +15,7 @@
 //! The mutexes of the table of requests and of the output are never held together.
 
 mod acquire;
+mod connector;
 mod event;
 mod fields;
 mod grant;

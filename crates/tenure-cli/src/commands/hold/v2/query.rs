@@ -1,21 +1,22 @@
 //! The requests that hold nothing: inspection, forced release, observation and the controls of the test store.
 
 use std::pin::pin;
+use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use tenure::{Key, Moment, Tenure};
 
 use super::Server;
+use super::connector::Patience;
 use super::event::{Event, Outcome, Problem};
 use super::reply::{Commands, Reply, interruption};
 use super::request::Query;
-use super::store::IfUnavailable;
 use crate::commands::hold::boot_millis;
 use crate::commands::who::row::{HolderRow, Row};
 
 /// Serves a query. Only `observe` and `prune` can be cancelled, because the others end by themselves.
 pub(super) async fn serve(server: &Server, client: u32, query: Query, reply: Reply, mut commands: Commands) {
-    let tenure = || server.store.client(client, IfUnavailable::Fail);
+    let tenure = || server.store.client(client, Patience::Fail(Some(Duration::ZERO)));
     let outcome = match query {
         Query::Ping => Ok(Outcome::Clock { boot_ms: boot_millis(Moment::now()) }),
         Query::Inspect { key } => async { inspect(&tenure().await?, &key).await }.await,
@@ -82,7 +83,7 @@ async fn take_away(server: &Server, key: &str) -> Result<Outcome<'static>, Probl
 
 /// Reports the leader and each change, until an error occurs that retrying cannot fix.
 async fn observe(server: &Server, client: u32, key: &str, reply: &Reply) -> Problem {
-    let tenure = match server.store.client(client, IfUnavailable::Continue).await {
+    let tenure = match server.store.client(client, Patience::Continue(None)).await {
         Ok(tenure) => tenure,
         Err(problem) => return problem,
     };

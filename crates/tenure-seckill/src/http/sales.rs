@@ -2,9 +2,9 @@
 
 use axum::Json;
 use axum::extract::{Path, State};
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::auth::Operator;
@@ -26,6 +26,9 @@ pub(super) struct NewSale {
     most_per_order: u32,
     pay_within_ms: i64,
     stock: Vec<Line>,
+    /// Lets a client copy a sale that it has read. `IgnoredAny` would be reported as an unused field.
+    #[serde(rename = "now")]
+    _now: Option<Value>,
 }
 
 pub(super) async fn create(State(context): State<Shared>, _: Operator, body: Body<NewSale>) -> Response {
@@ -35,7 +38,7 @@ pub(super) async fn create(State(context): State<Shared>, _: Operator, body: Bod
 }
 
 async fn create_sale(service: &Service, new: NewSale, notes: &mut Notes) -> Answer<(StatusCode, Sale)> {
-    let NewSale { id, opens_at, closes_at, most_per_order, pay_within_ms, stock } = new;
+    let NewSale { id, opens_at, closes_at, most_per_order, pay_within_ms, stock, .. } = new;
     let sale = Sale { id, opens_at, closes_at, most_per_order, pay_within_ms };
     sale.validate().map_err(Problem::invalid)?;
     let stock = Basket::initial_stock(stock).map_err(|error| Problem::invalid(format!("stock: {error}")))?;
@@ -72,19 +75,29 @@ pub(super) async fn list(
     Ok(Json(json!({ "sales": sales, "next": next, "now": crate::now_ms() })))
 }
 
+/// A sale with the node's time, by which a countdown corrects the clock of its device.
+#[derive(Serialize)]
+struct TimedSale {
+    #[serde(flatten)]
+    sale: Sale,
+    now: i64,
+}
+
 /// The operator reads the database. Everybody else reads the node's copy, because countdowns poll this route.
 pub(super) async fn show(
     State(context): State<Shared>,
     reader: Reader,
     Path(sale): Path<Name>,
-) -> Answer<Json<Sale>> {
-    Ok(Json(match reader {
+) -> Answer<Response> {
+    let sale = match reader {
         Reader::Operator => context.service.books().sale(&sale).await?,
         Reader::Public => context.service.recent_terms(&sale).await?,
-    }))
+    };
+    // A cached response would set the client's clock back by its age.
+    Ok(([(header::CACHE_CONTROL, "no-store")], Json(TimedSale { sale, now: now_ms() })).into_response())
 }
 
-/// [`Terms`], and the id, so that a client can send back the sale that it has read.
+/// [`Terms`], with the id and the time, so that a client can send back the sale that it has read.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct SalePatch {
@@ -93,6 +106,8 @@ pub(super) struct SalePatch {
     closes_at: Option<i64>,
     most_per_order: Option<u32>,
     pay_within_ms: Option<i64>,
+    #[serde(rename = "now")]
+    _now: Option<Value>,
 }
 
 pub(super) async fn change(
@@ -101,7 +116,7 @@ pub(super) async fn change(
     Path(sale): Path<Name>,
     body: Body<SalePatch>,
 ) -> Answer<Response> {
-    let Body { value: SalePatch { id, opens_at, closes_at, most_per_order, pay_within_ms }, mut notes } =
+    let Body { value: SalePatch { id, opens_at, closes_at, most_per_order, pay_within_ms, .. }, mut notes } =
         body;
     if let Some(id) = id.filter(|id| *id != sale) {
         return Err(Problem::invalid(format!("id is \"{id}\", but the sale \"{sale}\" cannot be renamed")));

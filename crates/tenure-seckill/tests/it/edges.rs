@@ -194,7 +194,7 @@ fn a_body_that_would_change_a_call_is_rejected_and_changes_nothing() {
     node.open(5);
     let order = node.buy_of("s", &[("tea", 2)], "x-buyer: ann").unwrap().1;
     let path = format!("/orders/{}", order["number"].as_str().unwrap());
-    let sale = node.get("/sales/s");
+    let sale = node.terms("s");
     for (method, path, body, cause) in [
         ("DELETE", path.as_str(), r#"[{"item": "tea", "quantity": 1}]"#, "item"),
         ("DELETE", &path, r#"["tea"]"#, "list"),
@@ -214,7 +214,7 @@ fn a_body_that_would_change_a_call_is_rejected_and_changes_nothing() {
         let (status, problem) = node.send(method, path, &[], body);
         assert!(status == 400 && problem["detail"].as_str().unwrap().contains(cause), "{body}: {problem}");
     }
-    assert_eq!((node.get(&path).1, node.get("/sales/s")), (order, sale));
+    assert_eq!((node.get(&path).1, node.terms("s")), (order, sale));
 }
 
 #[test]

@@ -220,9 +220,23 @@ fn a_sale_says_when_it_is_open_and_stays_editable_after_an_early_close() {
         assert_rejected(&late.json(), 403, &["closed at"]);
         closed["most_per_order"] = json!(7);
         assert_eq!(node.operate("PATCH", "/sales/s", &closed), (200, closed.clone()));
-        assert_eq!(node.get("/sales/s").1, closed);
+        assert_eq!(node.terms("s"), closed);
         assert_rejected(&node.operate("PATCH", "/sales/s", &json!({ "id": "t" })), 400, &["renamed"]);
     });
+}
+
+#[test]
+fn everybody_reads_the_time_with_a_sale() {
+    let database = Database::sqlite();
+    let node = Served::with_auth(&database.url(), &[]);
+    node.open(5);
+    for headers in [&[][..], &[buyer_header("ann").as_str()], &[OPERATOR]] {
+        let before = tenure_seckill::now_ms();
+        let answer = node.answer("GET", "/sales/s", headers, "").unwrap();
+        assert_eq!(answer.header("cache-control"), "no-store");
+        let sale = answer.json().1;
+        assert!((before..=tenure_seckill::now_ms()).contains(&sale["now"].as_i64().unwrap()), "{sale}");
+    }
 }
 
 #[test]
@@ -236,7 +250,7 @@ fn sales_are_listed_in_pages() {
         let before = tenure_seckill::now_ms();
         let last = node.get("/sales?after=b").1;
         assert!((before..=tenure_seckill::now_ms()).contains(&last["now"].as_i64().unwrap()), "{last}");
-        assert_eq!(last, json!({ "sales": [node.get("/sales/c").1], "next": null, "now": last["now"] }));
+        assert_eq!(last, json!({ "sales": [node.terms("c")], "next": null, "now": last["now"] }));
         assert_eq!(node.get("/sales?after=a%00").0, 400);
     });
 }

@@ -85,3 +85,19 @@ fn by_default_unused_input_is_accepted_and_logged_at_a_bounded_rate() {
     }
     assert!((1..100).contains(&log.text().matches("flood").count()), "{}", log.text());
 }
+
+#[test]
+fn a_sale_that_was_read_can_be_sent_back_and_copied_without_a_remark() {
+    for options in [&[][..], &["--strict"]] {
+        let database = Database::sqlite();
+        let (node, _, log) = selling(&database, options);
+        let mut terms = node.terms("s");
+        let mut read = node.get("/sales/s").1;
+        assert_eq!(node.send("PATCH", "/sales/s", &[], &read.to_string()), (200, terms.clone()));
+        read["id"] = json!("t");
+        read["stock"] = json!([{ "item": "tea", "quantity": 1 }]);
+        terms["id"] = json!("t");
+        assert_eq!(node.send("POST", "/sales", &[], &read.to_string()), (201, terms));
+        assert!(!log.text().contains("unused"), "{}", log.text());
+    }
+}

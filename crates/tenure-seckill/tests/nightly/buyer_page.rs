@@ -4,12 +4,13 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
+use tenure_seckill::http::signed;
 use tenure_seckill::now_ms;
 use tenure_testkit::patience::check_bound;
 use tenure_testkit::proxy::{Kind, Opaque, Proxy};
 
 use crate::browser::{Browser, shows};
-use crate::support::served::{FAR_FUTURE, Served, new_sale, serve, wait_until};
+use crate::support::served::{FAR_FUTURE, OPERATOR, Served, new_sale, serve, wait_until};
 use crate::support::{Database, HOUR};
 
 /// Opens the page on a phone's screen.
@@ -104,6 +105,43 @@ fn an_early_click_is_sent_at_the_opening() {
     assert_eq!(*outcomes, json!({ "accepted": 1 }));
     let ordered_at = database.count("select at from seckill_ledger where kind = 'DEDUCT'");
     check_bound(Duration::from_millis(ordered_at.abs_diff(opens_at)), Duration::from_millis(200));
+}
+
+/// Opens the page as a real shop serves it: from the node's origin, and with a signed name.
+fn visit_real_shop(node: &Served, sale: &str, clock_error_ms: i64) -> Browser {
+    let proof = json!({ "authorization": signed("hush", "ann", now_ms() / 1000 + 3600) });
+    let script = include_str!("../../src/http/buyer_page/client.js")
+        .replace(r#"{ "x-buyer": buyer }"#, &proof.to_string());
+    let wrong_clock = format!("{{ const now = Date.now; Date.now = () => now() + {clock_error_ms}; }}");
+    let html = include_str!("../../src/http/buyer_page/page.html")
+        .replace("{{style}}", "")
+        .replace("{{script}}", &format!("{wrong_clock}\n{script}"));
+    let mut browser = visit(&format!("{}/health#{sale}", node.url));
+    browser.until("the origin is the node's", &shows("ok"));
+    let frame = browser.call("Page.getFrameTree", json!({}))["frameTree"]["frame"]["id"].clone();
+    browser.call("Page.setDocumentContent", json!({ "frameId": frame, "html": html }));
+    browser
+}
+
+#[test]
+fn a_real_shop_opens_on_time_on_a_device_whose_clock_is_wrong() {
+    let database = Database::sqlite();
+    let node = Served::with_auth(&database.url(), &[]);
+    for (sale, clock_error_ms) in [("slow", -10_000), ("fast", 10_000)] {
+        let new = new_sale(sale, (now_ms() + HOUR, FAR_FUTURE), &[("tea", 1)]);
+        assert_eq!(node.send("POST", "/sales", &[OPERATOR], &new.to_string()).0, 201);
+        let mut browser = visit_real_shop(&node, sale, clock_error_ms);
+        browser.until("the countdown runs", &shows("Opens in"));
+        let opens_at = now_ms() + 4000;
+        let change = json!({ "opens_at": opens_at }).to_string();
+        assert_eq!(node.send("PATCH", &format!("/sales/{sale}"), &[OPERATOR], &change).0, 200);
+        browser.until("the sale is shown as open", &shows("Open now"));
+        let delay_ms = now_ms() - opens_at;
+        assert!((0..5000).contains(&delay_ms), "{sale}: the page opened after {delay_ms} ms");
+        browser.click("buy");
+        browser.until("the order is shown", &shows("for ann"));
+        assert_eq!(browser.errors, [""; 0]);
+    }
 }
 
 #[test]

@@ -179,6 +179,14 @@ impl Served {
         self.send("GET", path, &[], "")
     }
 
+    /// Reads a sale without the node's time, which differs in each response.
+    #[track_caller]
+    pub(crate) fn terms(&self, sale: &str) -> Value {
+        let (status, mut terms) = self.get(&format!("/sales/{sale}"));
+        assert!(status == 200 && terms.as_object_mut().unwrap().remove("now").is_some(), "{terms}");
+        terms
+    }
+
     /// Opens the sale named `s`, with `units` units of tea.
     pub(crate) fn open(&self, units: u32) {
         let new = new_sale("s", (0, FAR_FUTURE), &[("tea", units)]).to_string();

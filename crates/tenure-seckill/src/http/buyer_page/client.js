@@ -60,13 +60,16 @@ const stored = JSON.parse(sessionStorage.getItem(location.pathname)) ?? {
 };
 const store = changes => sessionStorage.setItem(location.pathname, JSON.stringify(Object.assign(stored, changes)));
 
+let mayListSales = true;
 let sales = [];
+let terms;
 let stock = {};
 // The problem with which the last request has ended, if any.
 let rejection;
 let clockOffset = 0;
 
 const serverTime = () => Date.now() + clockOffset;
+// A real shop sends the signed name from its login service instead, as `authorization`.
 const buyerHeaders = buyer => ({ "x-buyer": buyer });
 const orderKey = () => `${currentSale()?.id} ${stored.buyer}`;
 const currentOrder = () => stored.orders[orderKey()];
@@ -85,7 +88,7 @@ async function send({ method = "GET", path, headers, body }) {
     const isTransient = response.status === 408 || response.status === 429 || response.status >= 500;
     const retryAfterMs = Number(response.headers.get("retry-after")) * 1000;
     if (answer.code === "closed" && retryAfterMs) return { problem: answer, retryMs: retryMsUntilOpening(answer) };
-    return { problem: answer, retryMs: retryAfterMs || (isTransient ? defaultRetryMs : undefined) };
+    return { problem: answer, status: response.status, retryMs: retryAfterMs || (isTransient ? defaultRetryMs : undefined) };
   } catch {
     return { problem: {}, retryMs: defaultRetryMs };
   }
@@ -142,21 +145,31 @@ async function refreshOrder() {
   if (stored.orders[key] === before) storeOrder(key, answer.value);
 }
 
-// Returns the sale that the address names, and otherwise the one that is or will be open for longest.
-const currentSale = () =>
-  sales.find(sale => `#${sale.id}` === location.hash) ?? sales.toSorted((a, b) => b.closes_at - a.closes_at)[0];
+// Returns the sale that the address names, once it has been read.
+const currentSale = () => `#${terms?.id}` === location.hash ? terms : undefined;
 
-// Reads the sales, the stock and the order. Returns the answer that has failed, if one has.
-async function refresh() {
-  // Only the operator can list the sales. A real shop knows its sale, and reads `sales/ID`.
+// Unless the address names a listed sale, chooses the one that is or will be open for longest. Only the operator can
+// list the sales. A real shop knows its sale, and omits this step.
+async function chooseSale() {
   const list = await send({ path: "sales?limit=1000" });
-  if (!list.value) return list;
+  mayListSales = list.status !== 401 && list.status !== 403;
+  if (!list.value) return mayListSales ? list : undefined;
   sales = list.value.sales;
-  byId("empty").hidden = sales.length > 0;
-  const sale = currentSale();
-  if (!sale) return;
+  const sale = sales.find(({ id }) => `#${id}` === location.hash) ?? sales.toSorted((a, b) => b.closes_at - a.closes_at)[0];
   // From now on, a new sale does not replace the one that the buyer is looking at.
-  history.replaceState(null, "", `#${sale.id}`);
+  if (sale) history.replaceState(null, "", `#${sale.id}`);
+}
+
+// Reads the sale with the server's time, the stock and the order. Returns the answer that has failed, if one has.
+async function refresh() {
+  const failure = mayListSales && await chooseSale();
+  if (failure) return failure;
+  const id = location.hash.slice(1);
+  const answer = id ? await send({ path: `sales/${encodeURIComponent(id)}` }) : {};
+  if (answer.retryMs !== undefined) return answer;
+  const sale = terms = answer.value;
+  byId("empty").hidden = sale !== undefined;
+  if (!sale) return;
   const units = await send({ path: `sales/${sale.id}/stock` });
   if (!units.value) return units;
   stock = units.value;

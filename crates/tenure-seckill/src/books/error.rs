@@ -47,14 +47,16 @@ pub enum BooksError {
 }
 
 impl BooksError {
-    /// Whether the error is transient: the database is unreachable, starting, stopping or out of connections, or
-    /// another transaction holds a lock.
+    /// Whether the error is transient: the database is unreachable, starting, stopping or out of connections, it has
+    /// blocked this host, or another transaction holds a lock.
     #[must_use]
     pub fn is_away(&self) -> bool {
         let (BooksError::Unopened { error, .. } | BooksError::Failed(error)) = self else { return false };
         let code = error.as_database_error().and_then(|error| error.code());
         matches!(error, sqlx::Error::Io(_) | sqlx::Error::PoolTimedOut)
             || matches!(code.as_deref(), Some("57P01" | "57P03" | "53300" | "08004"))
+            // MySQL rejects a blocked host in place of its greeting, without a SQLSTATE.
+            || mysql_number(error) == Some(1129)
             || is_lock_timeout(error)
     }
 

@@ -1,10 +1,13 @@
 //! `/ready` tests what an order needs, and not only that the stores reply.
 
+use std::io::Write as _;
+use std::net::TcpListener;
+
 use serde_json::json;
 use tenure_testkit::proxy::Kind;
 use tenure_testkit::server::{PostgresOptions, PostgresServer};
 
-use crate::support::served::{FAR_FUTURE, Served, free_port, items, new_sale, wait_until};
+use crate::support::served::{FAR_FUTURE, Log, Served, free_port, items, new_sale, serve, wait_until};
 use crate::support::{Database, HOUR, redis, redis_url, with_long_timeout};
 
 fn selling(database: &Database, cache: &str) -> Served {
@@ -194,4 +197,24 @@ fn a_node_with_a_database_number_starts_while_its_cache_runs_a_long_script() {
     std::thread::spawn(move || drop(script.demand(&["EVAL", "while true do end", "0"])));
     wait_until("the server is busy", || operator.demand(&["PING"]).is_err());
     selling(&Database::sqlite(), &format!("redis://{}/3?timeout=60s", cache.address()));
+}
+
+#[test]
+fn a_node_waits_for_a_mysql_that_has_blocked_its_host() {
+    // MariaDB 10.11 sends this packet in place of its greeting.
+    const BLOCKED: &[u8] = b"j\0\0\0\xffi\x04Host '127.0.0.2' is blocked because of many connection errors; \
+        unblock with 'mariadb-admin flush-hosts'";
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let mut command = serve(&format!("mysql://app@{}/shop", listener.local_addr().unwrap()), "memory");
+    let log = Log::of(command.arg("--dev"));
+    let node = Served::spawn(&mut command, free_port());
+    wait_until("the node reports the block", || {
+        if let Ok((mut client, _)) = listener.accept() {
+            client.write_all(BLOCKED).unwrap();
+        }
+        log.text().contains("flush-hosts")
+    });
+    assert!(log.text().contains("until the database is available"), "{}", log.text());
+    wait_until("the node runs", || node.answer("GET", "/health", &[], "").is_some());
 }

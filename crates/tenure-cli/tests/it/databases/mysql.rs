@@ -1,6 +1,11 @@
 //! Certificates and replicas of MySQL and MariaDB.
 
+use std::net::SocketAddr;
+
+use tenure_testkit::patience::{self, HANG};
 use tenure_testkit::server::{MariadbOptions, MariadbServer};
+use tokio::io::{AsyncReadExt as _, copy_bidirectional};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use super::superuser_url;
 use crate::examined::{assert_levels, examined};
@@ -30,6 +35,48 @@ fn only_the_named_authority_is_trusted() {
             command.exits(69).says("no trusted authority");
         }
     }
+}
+
+/// The server never blocks 127.0.0.1.
+async fn connect_from_another_host(server: SocketAddr) -> TcpStream {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind(SocketAddr::from(([127, 0, 0, 2], 0))).unwrap();
+    socket.connect(server).await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_blocked_host_is_an_outage_until_the_host_cache_is_flushed() {
+    let extra = ["skip-name-resolve=OFF", "max-connect-errors=2"].map(str::to_owned).to_vec();
+    let server = MariadbServer::start(MariadbOptions { tls: true, extra, ..Default::default() }).unwrap();
+    server.spoil();
+    server.sql(&format!("create user remote; grant all on {}.* to remote", server.database()));
+    let address = server.address();
+    let relay = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("mysql://remote@{}/{}?timeout=60s", relay.local_addr().unwrap(), server.database());
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = relay.accept().await {
+            let mut server = connect_from_another_host(address).await;
+            tokio::spawn(async move { copy_bidirectional(&mut client, &mut server).await });
+        }
+    });
+    let abandon_login = async || {
+        let mut start = [0; 7];
+        connect_from_another_host(address).await.read_exact(&mut start).await.unwrap();
+        start[4..] == [0xff, 0x69, 0x04]
+    };
+    patience::until("the server sends error 1129", HANG, abandon_login).await;
+
+    // With `ca=`, the login passes through the tunnel.
+    let tunnelled = format!("{url}&sslmode=verify-full&ca={}", server.certificate().display());
+    for url in [&format!("{url}&sslmode=disable"), &format!("{url}&sslmode=require&verify=no"), &tunnelled] {
+        for words in [&["init", url][..], &["run", "--no-wait", "--engine", url, "k", "--", "true"]] {
+            let end = tenure(words).exits(69);
+            end.says("(1129)").says("flush the host cache").says("max_connect_errors");
+            assert!(!end.err.contains("may have taken effect"), "{end:?}");
+        }
+    }
+    server.sql("flush hosts");
+    init(&tunnelled);
 }
 
 #[test]

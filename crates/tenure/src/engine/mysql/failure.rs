@@ -18,6 +18,8 @@ const GRANT_ADVICE: &str = "ask the database's owner to run: GRANT EXECUTE ON <d
     tenure init also needs the permissions CREATE, CREATE VIEW, CREATE ROUTINE, ALTER ROUTINE, DROP, SELECT, INSERT, \
     UPDATE and DELETE";
 const INIT_ADVICE: &str = "run: tenure init URL";
+const BLOCKED_HOST_ADVICE: &str = "ask the server's administrator to flush the host cache (mysqladmin flush-hosts) \
+    and to raise max_connect_errors";
 const FULL_DISK_ADVICE: &str = "the server's disk is full or failing: check the server's log";
 
 /// Returns the number of an error that the server sent.
@@ -160,6 +162,8 @@ fn diagnose(number: u16) -> Diagnosis {
         1040 | 1203 | 1226 => {
             definite(Unavailable, "the server is at its connection limit: check max_connections")
         }
+        // The server sends this in place of its greeting. Logins that time out during a stall count as errors.
+        1129 => definite(Unavailable, BLOCKED_HOST_ADVICE),
         1037 | 1038 | 1041 => definite(Unavailable, "the server is out of memory"),
         // The server ended the connection, possibly after the commit.
         1053 | 1077 | 1927 | 1317 | 4031 | 1152 | 1159 | 1161 => uncertain(Unavailable, "try again shortly"),
@@ -184,6 +188,7 @@ mod tests {
             (1305, ErrorKind::Unsupported, false),
             (1213, ErrorKind::Unavailable, false),
             (1290, ErrorKind::Unavailable, false),
+            (1129, ErrorKind::Unavailable, false),
             (1927, ErrorKind::Unavailable, true),
             (1047, ErrorKind::Unavailable, true),
             (3032, ErrorKind::Unavailable, true),

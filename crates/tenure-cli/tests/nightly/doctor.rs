@@ -1,9 +1,11 @@
 //! What `tenure doctor` finds on all kinds of servers.
 
+use serde_json::json;
 use tenure_testkit::harness::{EtcdHarness, ZookeeperHarness};
+use tenure_testkit::patience::{HANG, until};
 use tenure_testkit::server::{
     EtcdServer, MariadbOptions, MariadbServer, PgBouncer, PostgresOptions, PostgresServer, RedisCluster,
-    WatchedRedis, ZookeeperOptions, ZookeeperServer,
+    WatchedRedis, ZookeeperOptions, ZookeeperServer, free_port,
 };
 
 use crate::examined::{assert_levels, examined, levels};
@@ -85,4 +87,31 @@ fn standalone_etcd_and_zookeeper_are_reported() {
     let (json, code) = examined(&[&dressed.url()]);
     assert_levels(&json, &[("line", "ok"), ("version", "ok"), ("sessions", "ok"), ("numbers", "ok")]);
     assert_eq!(code, 0, "{json:#}");
+}
+
+#[tokio::test]
+async fn an_etcd_learner_neither_hides_the_cluster_nor_counts_as_a_voter() {
+    let voter = EtcdServer::start(Default::default()).unwrap();
+    let [peer, client] = [(); 2].map(|()| format!("127.0.0.1:{}", free_port().unwrap()));
+    let members = || voter.ask("/v3/cluster/member/list", &json!({}))["members"].clone();
+    let first = &members()[0];
+    let [name, voter_peer] = [&first["name"], &first["peerURLs"][0]].map(|text| text.as_str().unwrap());
+    voter
+        .ask("/v3/cluster/member/add", &json!({ "peerURLs": [format!("http://{peer}")], "isLearner": true }));
+    let data = tempfile::tempdir().unwrap();
+    let mut learner = tokio::process::Command::new(EtcdServer::program());
+    learner.args(["--name=learner", "--initial-cluster-state=existing", "--data-dir"]).arg(data.path());
+    learner.arg(format!("--initial-cluster={name}={voter_peer},learner=http://{peer}"));
+    learner.args(["listen", "initial-advertise"].map(|kind| format!("--{kind}-peer-urls=http://{peer}")));
+    learner.args(["listen", "advertise"].map(|kind| format!("--{kind}-client-urls=http://{client}")));
+    let _learner = learner.stderr(std::process::Stdio::null()).kill_on_drop(true).spawn().unwrap();
+    let has_joined =
+        async || members().as_array().unwrap().iter().all(|member| member["clientURLs"].is_array());
+    until("the learner has joined", HANG, has_joined).await;
+
+    for list in [format!("{client},{}", voter.address()), format!("{},{client}", voter.address())] {
+        let (json, code) = examined(&[&format!("etcd://{list}?timeout=60s")]);
+        assert_levels(&json, &[("members", "warning"), ("alarms", "ok"), ("leases", "ok")]);
+        assert_eq!((levels(&json, "version").len(), code), (2, 0), "{json:#}");
+    }
 }

@@ -72,8 +72,16 @@ fn examine_members(url: &str) -> Result<Vec<Finding>> {
             Err(error) => findings.push(Finding::unreachable(format!("{server}: {error}"))),
         }
     }
-    if let Some((_, member)) = reachable.first() {
-        findings.extend(check_cluster(member)?);
+    // A learner rejects all requests about the cluster.
+    if let Some((_, voter)) = reachable.iter().find(|(status, _)| !is_learner(status)) {
+        findings.extend(check_cluster(voter)?);
+    } else if !reachable.is_empty() {
+        findings.push(Level::Note.finding(
+            Check::Members,
+            "only learners have answered",
+            "The number of members, the alarms and the minimum TTL were not checked.",
+            "List the address of a voting member in the URL.",
+        ));
     }
     let clocks: Vec<ClockSample> = reachable.iter().filter_map(|(_, member)| member.clock().ok()).collect();
     findings.extend(check_clocks(&clocks));
@@ -137,9 +145,16 @@ fn parse_reply(reply: &Reply) -> Result<Value> {
     }
 }
 
+/// Reads a member's status, or its entry in the list of members.
+fn is_learner(member: &Value) -> bool {
+    member["isLearner"] == true
+}
+
 fn check_cluster(member: &Member<'_>) -> Result<Vec<Finding>> {
     let reply = member.post("cluster/member/list", &json!({}))?;
-    let count = reply["members"].as_array().map_or(0, Vec::len);
+    // A learner does not vote, so it adds no fault tolerance.
+    let count =
+        reply["members"].as_array().into_iter().flatten().filter(|member| !is_learner(member)).count();
     let members = match count {
         1 => Level::Warning.finding(
             Check::Members,

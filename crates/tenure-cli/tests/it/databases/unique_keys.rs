@@ -289,6 +289,26 @@ async fn an_empty_meta_table_counts_as_missing_and_gets_no_row_without_its_key()
     assert!(mariadb.sql("select 1 from tenure_meta").is_empty());
 }
 
+#[tokio::test]
+async fn an_empty_meta_table_names_row_level_security_only_on_postgres() {
+    let (postgres, url) = postgres();
+    let client = connect(&url).await;
+    postgres.sql("alter table tenure.meta enable row level security");
+    assert_missing(cycle(&client, "new").await, "row-level security");
+    for words in
+        [&["run", "--engine", &url, "k", "--", "true"][..], &["who", "--engine", &url], &["doctor", &url]]
+    {
+        tenure(words).exits(64).says("is empty").says("row-level security").says("tenure init");
+    }
+    postgres.sql("alter table tenure.meta disable row level security");
+    assert!(cycle(&client, "new").await.is_none());
+
+    let (mariadb, url) = mariadb();
+    mariadb.sql("delete from tenure_meta");
+    let end = tenure(&["who", "--engine", &url]).exits(64);
+    assert!(end.err.contains("is empty") && !end.err.contains("row-level"), "{end:?}");
+}
+
 /// Checks that a key with two rows is neither granted nor renewed. `lock_one` locks one of the rows of `free`.
 async fn duplicates_are_not_held(url: &str, duplicate: impl FnOnce(), lock_one: impl AsyncFnOnce()) {
     let client = connect(url).await;

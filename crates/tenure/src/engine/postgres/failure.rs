@@ -21,6 +21,9 @@ const GRANT_ADVICE: &str = "ask the schema's owner for these permissions: GRANT 
     the schema is tenure by default, and tenure init needs CREATE on the database";
 const TLS_ADVICE: &str = "the server may require TLS: add sslmode=verify-full to the URL, and ca=PATH for a private certificate authority";
 const INIT_ADVICE: &str = "run: tenure init URL";
+/// Row-level security without a policy hides every row from all roles but the table's owner.
+pub(super) const EMPTY_META_ADVICE: &str = "if row-level security is enabled on Tenure's tables, disable it; \
+    otherwise wait until a running restore has ended, and then run: tenure init URL";
 /// The codes for a missing schema, table, function or column.
 const MISSING_OBJECT: [&str; 4] = ["3F000", "42P01", "42883", "42703"];
 /// The codes with which `on conflict` rejects columns whose unique key is missing or deferrable.
@@ -91,6 +94,8 @@ fn server_error(db_error: &DbError) -> Error {
         return Error::new(ErrorKind::Unsupported, what).advice(advice).schema_missing();
     }
     let diagnosis = match db_error.message() {
+        // The schema's functions raise this error.
+        "the table meta is empty" => definite(ErrorKind::Unsupported, EMPTY_META_ADVICE),
         text if text.contains("no encryption") => definite(ErrorKind::Denied, TLS_ADVICE),
         text if text.contains("client certificate") => {
             definite(ErrorKind::Denied, "add cert=PATH and key=PATH to the URL")

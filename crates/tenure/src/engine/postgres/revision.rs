@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio_postgres::Client;
 
 use super::connection::{dial, drive_while};
-use super::failure::failure;
+use super::failure::{EMPTY_META_ADVICE, failure};
 use super::options::Options;
 use super::schema::{self, VERSION};
 use crate::base::error::{Error, ErrorKind, Result};
@@ -51,7 +51,8 @@ async fn install(client: &Client, options: &Options) -> Result<()> {
 
 /// Rejects a schema whose table `meta` has a different version.
 pub(super) fn check_version(rows: &[impl Columns]) -> Result<()> {
-    let found = codec::version(rows)?;
+    let found = codec::version(rows)
+        .map_err(|error| if rows.is_empty() { error.advice(EMPTY_META_ADVICE) } else { error })?;
     if found == VERSION {
         return Ok(());
     }

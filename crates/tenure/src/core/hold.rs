@@ -48,6 +48,8 @@ pub enum LossCause {
     Expired,
     /// The client was closed.
     Closed,
+    /// The run of a job has reached its [time limit](crate::Once::max_hold). The lock ends with its validity.
+    MaxHold,
 }
 
 /// The user's settings for a lock. A hold is handed off locally only between equal settings.
@@ -288,7 +290,7 @@ impl Hold {
             let meters = &self.settings.meters;
             let counter = match cause {
                 LossCause::Taken => &meters.lost_taken,
-                LossCause::Expired => &meters.lost_expired,
+                LossCause::Expired | LossCause::MaxHold => &meters.lost_expired,
                 LossCause::Closed => &meters.lost_closed,
             };
             counter.increment(1);

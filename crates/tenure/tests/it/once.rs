@@ -4,6 +4,7 @@ mod callers;
 mod catch_up;
 mod faults;
 mod faulty_store;
+mod max_hold;
 mod model;
 mod next_run;
 mod records;

@@ -20,6 +20,7 @@ use super::{LOG_TARGET, Once};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::time::Moment;
 use crate::contract::Mode;
+use crate::core::hold::LossCause;
 use crate::core::local_queue::{LocalQueue, Place};
 use crate::core::{Core, renewer};
 use crate::primitives::lease::Lease;
@@ -42,6 +43,7 @@ const MAX_RESTARTS: u32 = 3;
 struct Caller<'a> {
     request: &'a Request,
     lock: &'a Lock,
+    max_hold: Option<Duration>,
     deadline: Option<Moment>,
     has_been_due: bool,
     /// Whether a fault has cost the caller its place in the queue, or its turn, since the job was due.
@@ -68,9 +70,10 @@ enum Wait {
 
 /// Returns the run that has begun, or else the reason to skip the job.
 pub(super) async fn begin(once: &Once, timeout: Option<Duration>) -> Result<Result<Run, Skip>> {
-    let Once { lock, request } = once;
+    let Once { lock, request, max_hold } = once;
     let deadline = timeout.map(|timeout| lock.tenure().core().background.now() + timeout);
-    let caller = Caller { request, lock, deadline, has_been_due: false, has_lost_place: false };
+    let caller =
+        Caller { request, lock, max_hold: *max_hold, deadline, has_been_due: false, has_lost_place: false };
     check(once)?;
     if deadline.is_none() && (request.retry_failed || request.force) {
         lock.warn_of_deadlock();
@@ -79,7 +82,7 @@ pub(super) async fn begin(once: &Once, timeout: Option<Duration>) -> Result<Resu
 }
 
 /// Rejects a job that no state of the store could make valid.
-pub(super) fn check(Once { lock, request }: &Once) -> Result<()> {
+pub(super) fn check(Once { lock, request, max_hold }: &Once) -> Result<()> {
     let invalid = |what: &str| Err(Error::new(ErrorKind::Invalid, what));
     lock.tenure().check_run_records()?;
     if lock.allows_degraded_lease() {
@@ -87,6 +90,9 @@ pub(super) fn check(Once { lock, request }: &Once) -> Result<()> {
     }
     if matches!(request.schedule.rule, Rule::Unset) && !request.force {
         return invalid("the job has no schedule: set a period or a tick");
+    }
+    if *max_hold == Some(Duration::ZERO) {
+        return invalid("max_hold must be greater than zero");
     }
     request.schedule.check()?;
     lock.validate()
@@ -316,6 +322,9 @@ impl Caller<'_> {
     }
 
     async fn attempt_under(&mut self, lease: Lease) -> Result<Attempt> {
+        if let Some(limit) = self.max_hold {
+            lose_after(&lease, limit);
+        }
         // No other caller can write the record now. If the lock is lost, the store rejects this caller's write.
         let (decision, previous) = self.read_and_decide(JobLock::HeldByReader).await?;
         let recorder = Recorder::new(lease);
@@ -374,6 +383,22 @@ impl Caller<'_> {
         };
         tracing::warn!(target: LOG_TARGET, %key, missed, "the job has missed {count} before this run");
     }
+}
+
+/// Marks a lease as lost after `limit`, which ends its renewals. The timer runs on the renewal thread, because the job
+/// may block the caller's.
+fn lose_after(lease: &Lease, limit: Duration) {
+    let background = lease.tenure().core().background.clone();
+    let deadline = background.now() + limit;
+    let hold = lease.turn().hold.clone();
+    let ended = lease.watch().ended();
+    background.renewals().clone().spawn(async move {
+        tokio::select! {
+            biased;
+            _ = ended => {}
+            () = background.sleep_until(deadline) => drop(hold.lose(LossCause::MaxHold)),
+        }
+    });
 }
 
 /// A caller that a fault has put behind a later tick must not skip its own in silence.

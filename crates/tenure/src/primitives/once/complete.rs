@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | Did not start, because the lease was lost | The previous one |
 //! | Returned, and was not asked to stop | Its result, if the store still has the lock |
-//! | Returned or was cancelled after `close` | A failure |
+//! | Returned or was cancelled after `close` or `max_hold` | A failure |
 //! | Returned or was cancelled after it was told of another loss | None, which also counts as a failure |
 
 use std::sync::{Arc, OnceLock};
@@ -94,7 +94,7 @@ impl Run {
         if let Some(cause) = loss {
             self.set_cause(&cause.to_string());
         }
-        if loss == Some(LossCause::Closed) {
+        if matches!(loss, Some(LossCause::Closed | LossCause::MaxHold)) {
             return self.write_end(RunState::Failed, operation).await;
         }
         // The store is probably unreachable or has no lock, so a write would only delay the error.

@@ -87,6 +87,7 @@ const LOG_TARGET: &str = "tenure::once";
 pub struct Once {
     lock: Lock,
     request: Request,
+    max_hold: Option<Duration>,
 }
 
 impl Tenure {
@@ -94,7 +95,7 @@ impl Tenure {
     /// [`tick`](Once::tick) or, with the feature `daily`, `daily_at` or `schedule`.
     #[must_use = "a job does nothing until it is run"]
     pub fn once(&self, job: impl AsRef<str>) -> Once {
-        Once { lock: self.mutex(job).for_job(), request: Request::default() }
+        Once { lock: self.mutex(job).for_job(), request: Request::default(), max_hold: None }
     }
 }
 
@@ -289,6 +290,18 @@ impl Once {
     #[must_use]
     pub fn ttl(self, ttl: Duration) -> Once {
         Once { lock: self.lock.ttl(ttl), ..self }
+    }
+
+    /// Limits how long a run may take, because a job that hangs would block all replicas. By default, there is no
+    /// limit.
+    ///
+    /// At the limit, the lease is [lost](crate::LossCause::MaxHold), so the job is cancelled and its run fails. The
+    /// lock is released when the job has stopped. If the job blocks its thread instead, the lock ends within one TTL,
+    /// and **the job may then overlap with the next run**.
+    #[doc(alias("timeout", "time_limit", "lock_at_most_for"))]
+    #[must_use]
+    pub fn max_hold(self, limit: Duration) -> Once {
+        Once { max_hold: Some(limit), ..self }
     }
 
     /// Sets the behavior during an outage of the store. See [`Lock::policy`]. By default, beginning a run fails.

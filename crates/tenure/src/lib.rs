@@ -34,7 +34,7 @@
 //! | Run a closure under it | [`Lock::run`] waits, [`run_within`](Lock::run_within) waits with a timeout, and [`try_run`](Lock::try_run) skips the work if the lock is held. |
 //! | Keep a lease instead | [`Lock::acquire`], [`acquire_within`](Lock::acquire_within) or [`try_acquire`](Lock::try_acquire), and [`Lease::release`] |
 //! | Work under a lease | [`Lease::token`] for a [`fence`], [`watch`](Lease::watch) for other tasks, and [`spawn_blocking`](Lease::spawn_blocking) with [`should_stop`](Lease::should_stop) for threads |
-//! | Run a job once | [`Tenure::once`] with [`every`](Once::every), `daily_at`, `schedule` or [`tick`](Once::tick), and [`next_run`](Once::next_run) in a service, or else [`run`](Once::run) |
+//! | Run a job once | [`Tenure::once`] with [`every`](Once::every), `daily_at`, `schedule` or [`tick`](Once::tick), and [`start`](Once::start) in a service, or else [`run`](Once::run) |
 //! | Share a rate limit | [`Tenure::rate_limit`], and [`take`](RateLimit::take) or [`try_take`](RateLimit::try_take) |
 //! | Handle errors | [`Error::kind`] |
 //!
@@ -133,7 +133,9 @@ pub use primitives::election::{Election, Leader, Leadership};
 pub use primitives::lease::Lease;
 pub use primitives::lock::{Lock, MAX_VALUE_BYTES};
 pub use primitives::lock_set::{LeaseSet, LockSet};
-pub use primitives::once::{Begun, JobOutcome, JobStatus, Jobs, LastRun, Once, Run, RunState, ScheduledTime};
+pub use primitives::once::{
+    Begun, JobHandle, JobOutcome, JobRun, JobStatus, Jobs, LastRun, Once, Run, RunState, ScheduledTime,
+};
 pub use primitives::rate_limit::{RateDecision, RateGrant, RateLimit};
 pub use primitives::rw_lock::RwLock;
 pub use primitives::semaphore::Semaphore;

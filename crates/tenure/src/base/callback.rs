@@ -11,17 +11,16 @@
 //! Dropping a call drops the callback's future at its next `await`. A callback that blocks keeps its thread until it
 //! returns.
 
-use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 
+use super::callback_text::panicked;
+
 /// The maximum number of unfinished calls of one callback. Further calls wait for one of them.
 const MAX_CALLS: usize = 256;
-/// The maximum number of characters that an error repeats of a callback's message.
-const MAX_MESSAGE_CHARS: usize = 500;
 
 /// The threads of one callback.
 #[derive(Clone)]
@@ -78,17 +77,4 @@ pub(crate) async fn catch_tls_panic<T>(
     outcome.unwrap_or_else(|payload| {
         Err(std::io::Error::other(format!("the TLS configuration {}", panicked(&*payload))))
     })
-}
-
-fn panicked(payload: &(dyn Any + Send)) -> String {
-    let formatted = payload.downcast_ref::<String>().map(String::as_str);
-    match formatted.or_else(|| payload.downcast_ref::<&str>().copied()) {
-        Some(message) => format!("panicked: {}", one_line(message)),
-        None => "panicked".to_owned(),
-    }
-}
-
-/// Shortens a callback's message and replaces its control characters, so that it fits on one log line.
-pub(crate) fn one_line(message: &str) -> String {
-    message.chars().take(MAX_MESSAGE_CHARS).map(|c| if c.is_control() { ' ' } else { c }).collect()
 }

@@ -3,6 +3,7 @@
 pub(crate) mod background;
 #[cfg(feature = "_servers")]
 pub(crate) mod callback;
+pub(crate) mod callback_text;
 #[doc(hidden)]
 pub mod duration;
 pub(crate) mod error;

@@ -10,7 +10,8 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 
 use super::url_file::UrlFile;
-use crate::base::callback::{Isolation, one_line};
+use crate::base::callback::Isolation;
+use crate::base::callback_text::one_line;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;

@@ -4,6 +4,7 @@ mod callers;
 mod catch_up;
 mod faults;
 mod faulty_store;
+mod job_loop;
 mod max_hold;
 mod model;
 mod next_run;

@@ -24,7 +24,7 @@ use object_store::client::{
 
 use super::pool::Pool;
 use super::reply::Reply;
-use crate::base::callback::one_line;
+use crate::base::callback_text::one_line;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine_common::tls::{TlsConfig, refusal};
 

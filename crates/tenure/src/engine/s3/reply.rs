@@ -6,7 +6,7 @@ use bytes::Bytes;
 use http::{Response, StatusCode};
 
 use super::config::is_region;
-use crate::base::callback::one_line;
+use crate::base::callback_text::one_line;
 use crate::base::error::{Error, ErrorKind, Result};
 
 /// The error codes with which a store rejects the credentials themselves.

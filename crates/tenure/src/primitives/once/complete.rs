@@ -31,6 +31,14 @@ impl OwnEnd {
     }
 }
 
+/// Why a job has failed.
+pub(super) struct Failure {
+    /// The text for the run record.
+    pub(super) cause: String,
+    /// The text for the log.
+    pub(super) message: String,
+}
+
 impl Run {
     /// Runs `job`, records its outcome and releases the lock.
     pub(super) async fn complete<T, E>(
@@ -43,6 +51,23 @@ impl Run {
         let work = Box::pin(async { end.note(lease, (*job)(lease).await) });
         let (result, _event) = guarded::run(std::slice::from_ref(lease), work).await;
         self.conclude("run", guard, end, result).await
+    }
+
+    /// Like [`complete`](Run::complete), for a job that names the cause of its failure. A failed outcome has the
+    /// message.
+    pub(super) async fn complete_with_cause(
+        self,
+        job: impl Future<Output = Result<(), Failure>>,
+    ) -> Result<JobOutcome<(), String>> {
+        let lease = self.lease();
+        let guard = lease.guard_work();
+        let end = OwnEnd::default();
+        let work = Box::pin(async {
+            let result = job.await.inspect_err(|failure| self.set_cause(&failure.cause));
+            end.note(lease, result.map_err(|failure| failure.message))
+        });
+        let (result, _event) = guarded::run(std::slice::from_ref(lease), work).await;
+        self.conclude("start", guard, end, result).await
     }
 
     /// Like [`complete`](Run::complete), for a job that runs on a blocking thread.

@@ -10,7 +10,7 @@
 //! | [`decision`], [`schedule`], [`tick`], `calendar`, [`overdue`], [`backoff`] | The rules, which perform no I/O |
 //! | [`record`] | The stored format |
 //! | [`begin`], [`run`], [`complete`], [`recorder`], [`withdrawal`] | A run, from the wait for its lock to its outcome |
-//! | [`next_run`] | The loop in which a service waits for its job |
+//! | [`next_run`], [`job_loop`] | The wait for the next run, and the loop in which a service runs its job |
 //! | [`status`], [`listing`] | What an operator sees |
 
 pub mod backoff;
@@ -21,6 +21,7 @@ mod complete;
 #[cfg(feature = "daily")]
 pub(crate) mod cron_schedule;
 mod decision;
+mod job_loop;
 mod listing;
 mod next_run;
 mod overdue;
@@ -33,6 +34,7 @@ mod status;
 mod tick;
 pub(crate) mod withdrawal;
 
+use std::fmt::Display;
 use std::time::Duration;
 
 #[cfg(feature = "daily")]
@@ -40,6 +42,7 @@ use self::calendar::Calendar;
 #[cfg(feature = "daily")]
 use self::decision::Purpose;
 use self::decision::Request;
+pub use self::job_loop::{JobHandle, JobRun};
 pub use self::listing::Jobs;
 pub use self::record::{LastRun, RunState};
 pub use self::run::{Begun, JobOutcome, Run};
@@ -61,7 +64,7 @@ const LOG_TARGET: &str = "tenure::once";
 /// also keeps a run record, which says which host ran the job, when, and with what outcome. The store's clock measures
 /// the record's age, so the machines' clocks may differ.
 ///
-/// A service waits for its job with [`next_run`](Once::next_run). A program that a scheduler has started calls
+/// A service passes its job to [`start`](Once::start). A program that a scheduler has started calls
 /// [`run`](Once::run), which skips a job that is not due.
 ///
 /// # Examples
@@ -320,8 +323,46 @@ impl Once {
         Once { lock: self.lock.class(class), ..self }
     }
 
-    /// Checks the job's key, schedule and settings as [`next_run`](Once::next_run) does, but without the store. A
-    /// service calls this before its loop, so that a misspelled schedule stops the deployment.
+    /// Runs `job` in a new task whenever it is due, until the handle [stops](JobHandle::stop) it or the client is
+    /// closed. Every replica of a service calls this once, and one of them gets each run.
+    /// [`next_run`](Once::next_run) says when a job is due.
+    ///
+    /// Each run calls a clone of `job`, so the closure may own a database pool. State that must outlast a run belongs
+    /// in an `Arc`. A loss of the lease or [`max_hold`](Once::max_hold) cancels the run.
+    ///
+    /// An error or a panic fails only its run. It is logged through `tracing`, and the run record gets only the error's
+    /// type, unless the job [sets a cause](JobRun::set_cause). Every failure of the store is logged and retried.
+    ///
+    /// # Examples
+    /// ```
+    /// # async fn delete_old_carts(_: &str, _: tenure::Token) -> std::io::Result<()> { Ok(()) }
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> tenure::Result<()> {
+    /// # let tenure = tenure::connect("memory:").await?;
+    /// # let database = String::new();
+    /// use std::time::Duration;
+    ///
+    /// let hourly = tenure.once("cleanup").every(Duration::from_secs(3600)).max_hold(Duration::from_secs(600));
+    /// let cleanup = hourly.start(async move |run| delete_old_carts(&database, run.token()).await)?;
+    ///
+    /// // At the shutdown:
+    /// cleanup.stop().await;
+    /// # tenure.close().await }
+    /// ```
+    ///
+    /// # Errors
+    /// As for [`validate_schedule`](Once::validate_schedule), without asking the store. `Invalid` also outside a Tokio
+    /// runtime, and `Closed` if the client is closed.
+    #[doc(alias("spawn", "scheduler", "serve"))]
+    pub fn start<F, Fut, E>(&self, job: F) -> Result<JobHandle>
+    where
+        F: FnOnce(JobRun) -> Fut + Clone + Send + 'static,
+        Fut: Future<Output = Result<(), E>> + Send + 'static,
+        E: Display + 'static,
+    {
+        job_loop::start(self, job).map_err(|error| self.lock.with_context("start", error))
+    }
+
+    /// Checks the job's key, schedule and settings as [`next_run`](Once::next_run) does, but without the store.
     ///
     /// # Errors
     /// `Invalid` if `next_run` could never succeed, and `Unsupported` if the engine keeps no run records.
@@ -329,8 +370,8 @@ impl Once {
         next_run::validate(self).map_err(|error| self.lock.with_context("validate_schedule", error))
     }
 
-    /// Waits until the job is due, and begins its run. Every replica of a service calls this in a loop, and one of them
-    /// gets each run.
+    /// Waits until the job is due, and begins its run. [`start`](Once::start) calls this in a loop, and
+    /// also handles the job's failures and the shutdown.
     ///
     /// No run starts early, whatever the [slack](Once::slack) is:
     ///
@@ -349,32 +390,6 @@ impl Once {
     /// **Give each job its own task, and select only against the shutdown.** A check takes several round trips, so a
     /// `select!` with a busy branch would cancel every one of them, and the job would never run.
     ///
-    /// # Examples
-    /// ```
-    /// # async fn clean_up() {}
-    /// # async fn example(tenure: tenure::Tenure, stop: impl Future<Output = ()>) -> tenure::Result<()> {
-    /// let job = tenure.once("cleanup").every(std::time::Duration::from_secs(3600));
-    /// job.validate_schedule()?;
-    /// let mut stop = std::pin::pin!(stop);
-    /// loop {
-    ///     let run = tokio::select! {
-    ///         biased;
-    ///         () = &mut stop => return Ok(()),
-    ///         run = job.next_run() => run,
-    ///     };
-    ///     let completed = async {
-    ///         let run = run?;
-    ///         run.run(clean_up()).await?;
-    ///         run.succeed().await
-    ///     };
-    ///     if let Err(error) = completed.await {
-    ///         eprintln!("the cleanup was not completed: {error}");
-    ///         tokio::time::sleep(std::time::Duration::from_secs(1)).await;
-    ///     }
-    /// }
-    /// # }
-    /// ```
-    ///
     /// # Cancel safety
     /// As for [`begin`](Once::begin). The next call starts its check from the beginning.
     ///
@@ -382,7 +397,7 @@ impl Once {
     /// `Invalid` for a [tick](Once::tick) and with [`force`](Once::force). Otherwise as for [`begin`](Once::begin), but
     /// never `Unavailable`, `TimedOut` or `Lost`. Others can pass too, even `Invalid`: a database may be missing during
     /// a restore, or another replica may have changed the time zone. A service should pause and call it again.
-    #[doc(alias("scheduler", "wait_until_due", "interval"))]
+    #[doc(alias("wait_until_due", "interval"))]
     pub fn next_run(&self) -> impl Future<Output = Result<Run>> + Send + use<> {
         let once = self.clone();
         async move {

@@ -21,10 +21,9 @@ use axum::routing::{get, post};
 use sqlx::PgPool;
 use tenure::fence::FenceError;
 use tenure::fence::sql::Fence;
-use tenure::{Builder, ErrorKind, Lease, Retry, Run, Tenure};
+use tenure::{Builder, Election, ErrorKind, JobRun, Lease, Retry, Tenure};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::watch;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -32,6 +31,8 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 const LOCK_WAIT: Duration = Duration::from_secs(1);
 /// How long after 02:00 a report that was missed or has failed is still written.
 const CATCH_UP: Duration = Duration::from_secs(6 * 3600);
+/// A report that hangs would block all replicas.
+const REPORT_LIMIT: Duration = Duration::from_secs(600);
 const ELECTION: &str = "shop/leader";
 
 #[derive(Clone)]
@@ -75,22 +76,20 @@ pub(crate) async fn serve(
     let app = App { tenure: locks.connect().await?, database };
     app.tenure.mutex("shop/migrate").run(async |_| create_tables(&app.database).await).await??;
 
-    let (stop_sender, stopping) = watch::channel(());
-    let report = app.tenure.once("shop/report").daily_at("02:00 UTC").catch_up(CATCH_UP).retry_failed(true);
-    report.validate_schedule()?;
-    let nightly = tokio::spawn(run_nightly_job(report, app.clone(), stopping.clone()));
-    let candidate = tokio::spawn(stand_for_election(app.tenure.clone(), name, stopping));
+    let nightly = app.tenure.once("shop/report").daily_at("02:00 UTC").catch_up(CATCH_UP).retry_failed(true);
+    let database = app.database.clone();
+    let reports =
+        nightly.max_hold(REPORT_LIMIT).start(async move |run| write_report(&database, &run).await)?;
+    tokio::spawn(stand_for_election(app.tenure.election(ELECTION), name));
     let router = Router::new()
         .route("/products/{id}/refresh", post(refresh_price))
         .route("/leader", get(show_leader))
         .with_state(app.clone());
 
-    // First finish the requests in progress, and then the background tasks. Close the client last, because closing ends
-    // every lease.
+    // First finish the requests in progress, and then the job. Close the client last, because closing ends every lease.
+    // It also resigns, so the next leader need not wait for the TTL.
     let served = axum::serve(listener, router).with_graceful_shutdown(stop).await;
-    drop(stop_sender);
-    candidate.await?;
-    nightly.await?;
+    reports.stop().await;
     app.tenure.close().await?;
     Ok(served?)
 }
@@ -142,22 +141,21 @@ async fn show_leader(State(app): State<App>) -> Result<String, Failure> {
     }
 }
 
-/// Leads whenever this replica is elected. After a loss or an outage, it stands again.
-async fn stand_for_election(tenure: Tenure, name: String, mut stopping: watch::Receiver<()>) {
-    let election = tenure.election(ELECTION);
-    let campaign = async {
-        loop {
-            let led = election.run(name.clone(), async |leadership| lead(leadership.token()).await).await;
-            if let Err(error) = led {
-                eprintln!("{name} is not the leader: {error}");
-            }
-            tokio::time::sleep(Duration::from_secs(1)).await;
+/// Leads whenever this replica is elected. After a loss, an outage or a panic, it stands again.
+async fn stand_for_election(election: Election, name: String) {
+    loop {
+        let (election, value) = (election.clone(), name.clone());
+        // A panic ends only this task.
+        let leading = tokio::spawn(async move {
+            election.run(value, async |leadership| lead(leadership.token()).await).await
+        });
+        match leading.await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) if error.kind() == ErrorKind::Closed => return,
+            Ok(Err(error)) => eprintln!("{name} is not the leader: {error}"),
+            Err(panic) => eprintln!("{name} has resigned: {panic}"),
         }
-    };
-    // Dropping the campaign resigns, so the next replica need not wait for the TTL.
-    tokio::select! {
-        _ = stopping.changed() => {}
-        _ = campaign => {}
+        tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
 
@@ -168,28 +166,13 @@ async fn lead(token: tenure::Token) {
     std::future::pending().await
 }
 
-/// Writes one report per night, on one of the replicas. A shutdown interrupts only the wait, so a running job finishes.
-/// The job has its own task, because further branches of the `select!` would keep cancelling its checks.
-async fn run_nightly_job(job: tenure::Once, app: App, mut stopping: watch::Receiver<()>) {
-    loop {
-        let run = tokio::select! {
-            _ = stopping.changed() => return,
-            run = job.next_run() => run,
-        };
-        if let Err(error) = async { write_report(&app.database, run?).await }.await {
-            eprintln!("the nightly report failed: {error}");
-            tokio::time::sleep(Duration::from_secs(1)).await;
-        }
-    }
-}
-
-/// A failed run is repeated, so the job is idempotent, and takes its date from the scheduled time.
-async fn write_report(database: &PgPool, run: Run) -> Result<(), BoxError> {
+/// Writes the nightly report. A failed run is repeated, so the job is idempotent, and takes its date from the scheduled
+/// time.
+async fn write_report(database: &PgPool, run: &JobRun) -> sqlx::Result<()> {
     let report = "insert into reports select $1::date, count(*) from prices on conflict (day) do nothing";
     let query = sqlx::query(report).bind(run.scheduled_at().map(ToString::to_string));
-    let written = run.run(query.execute(database)).await?;
-    if written.is_ok() { run.succeed().await } else { run.fail().await }?.or_lost()?;
-    Ok(written.map(drop)?)
+    query.execute(database).await.inspect_err(|error| eprintln!("the nightly report failed: {error}"))?;
+    Ok(())
 }
 
 /// The reply to a failed request. The details go to the log, and not to the HTTP client.

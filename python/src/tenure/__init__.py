@@ -21,6 +21,7 @@ from ._decorator import current_lease
 from ._election import Campaign, Election, Leadership
 from ._errors import Busy, Deadlock, Error, Full, Invalid, Lost, Stopped, Unavailable, Unsupported
 from ._inspection import Holder, KeyState, LastRun, Leader, Pruned, Waiting
+from ._jobs import JobHandle
 from ._lease import Lease
 from ._lock import Attempt, Lock, ReadWriteLock, Semaphore
 from ._once import NextRun, Once
@@ -38,6 +39,7 @@ __all__ = [
     "Full",
     "Holder",
     "Invalid",
+    "JobHandle",
     "Key",
     "KeyState",
     "LastRun",

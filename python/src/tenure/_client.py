@@ -9,7 +9,7 @@ import threading
 import weakref
 from typing import TYPE_CHECKING, Any, Callable, ClassVar, cast
 
-from . import _arguments, _closing, _supervision
+from . import _arguments, _closing, _jobs, _supervision
 from ._channel import working_directory
 from ._claim import Claim, Terms
 from ._connection import Connection, encode_fields
@@ -205,7 +205,7 @@ class Client:
         grace: Duration | None = None,
         max_hold: Duration | None = None,
     ) -> Once:
-        """Returns a job that only the first of its callers runs. A service waits for it with :meth:`Once.next_run`.
+        """Returns a job that only the first of its callers runs. A service runs it with :meth:`Once.start`.
 
         :param every: Run at most once per period, by the store's clock.
         :param daily_at: Run at most once a day. Each day begins at this time, such as ``"02:00"``.
@@ -287,6 +287,7 @@ class Client:
         """Releases all locks and waits for the helper process to exit. The next use reconnects.
 
         For a block that is still running, this is a loss. Its lock is kept for up to 5 s, so that it can end first.
+        The loops of the client's jobs end.
         """
         connection, holds = self._disconnect()
         try:
@@ -353,6 +354,7 @@ class Client:
 
     def _disconnect(self) -> tuple[Connection | None, list[Hold]]:
         """Returns the client's own connection, and its holds, including those in a test store."""
+        _jobs.stop_loops_of(self)
         _supervision.excuse(self)
         connection, self._connection = self._connection, None
         store = self._test_store()

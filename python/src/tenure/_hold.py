@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from ._channel import Event
     from ._claim import Claim
     from ._connection import Connection
+    from ._jobs import Stop
 
 _EXPLANATIONS = {
     "closed": "its client was closed",
@@ -55,8 +56,10 @@ class Hold(Request):
     renewal_error: str | None = None
     #: The type of the exception with which a job has failed. Its message is not recorded, because it may contain secrets.
     exception: type[BaseException] | None = None
+    #: What the job wants recorded in place of that type.
+    cause: str | None = None
     #: The event that ends the wait for a job.
-    stop: threading.Event | asyncio.Event | None = None
+    stop: threading.Event | asyncio.Event | Stop | None = None
 
     def __init__(self, connection: Connection, claim: Claim, wait: float | None) -> None:
         Request.__init__(self, connection.new_id())
@@ -241,6 +244,7 @@ class Hold(Request):
             return {"result": "not_started"}
         if succeeded and self.loss is None:
             return {"result": "succeeded"}
-        if self.exception is None or "cause" not in self.connection.features:
+        cause = self.cause or (None if self.exception is None else self.exception.__name__)
+        if cause is None or "cause" not in self.connection.features:
             return {"result": "failed"}
-        return {"result": "failed", "cause": self.exception.__name__}
+        return {"result": "failed", "cause": cause}

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from ._entry import Entry
     from ._hold import Hold
 
+_MAX_CAUSE_LENGTH = 200
+
 
 class Lease:
     """An acquired lock. It is renewed in the background until it is released or lost."""
@@ -144,6 +146,13 @@ class Lease:
         self._entry.callbacks.append(_arguments.callback("call", call))
         if self._entry.loss is not None:
             self._entry.run_callbacks()
+
+    def set_cause(self, text: str) -> None:
+        """Sets what a job's run record shows if this run fails, in place of the exception's type. It does not fail the run.
+
+        The record keeps 200 characters, and every user of the store can read them. Other locks record nothing.
+        """
+        self._hold.cause = _arguments.text("text", text)[:_MAX_CAUSE_LENGTH]
 
     def release(self) -> bool:
         """Releases exactly this lease, from any thread or task, and waits for the result. A second call does nothing.

@@ -10,12 +10,13 @@ from typing import TYPE_CHECKING, Any, Callable, TypeVar, overload
 from . import _arguments
 from ._errors import Invalid, Stopped, quoted
 from ._hold import STOPPED
+from ._jobs import JobHandle, Stop, TaskLoop, ThreadLoop, check_function
 from ._lease import Lease
 from ._lock import Attempt
 from ._section import Section
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine
+    from collections.abc import Awaitable, Coroutine
 
     from typing_extensions import ParamSpec
 
@@ -93,7 +94,7 @@ def _tick(given: object) -> str:
 class NextRun(Section[Lease]):
     """A block that is entered when its job is due. Create it with :meth:`Once.next_run`."""
 
-    def __init__(self, claim: Claim, stop: threading.Event | asyncio.Event | None) -> None:
+    def __init__(self, claim: Claim, stop: threading.Event | asyncio.Event | Stop | None) -> None:
         super().__init__(claim, None)
         self._stop = stop
 
@@ -105,6 +106,8 @@ class NextRun(Section[Lease]):
             raise self._stopped()
         hold, error_if_busy = super()._request(entry, wait, loop)
         hold.stop = self._stop
+        if isinstance(self._stop, Stop):
+            self._stop.watch(hold)
         return hold, error_if_busy
 
     def _admit(self, entry: Entry, hold: Hold, is_optional: bool, error_if_busy: Deadlock | None) -> Lease | None:
@@ -112,6 +115,9 @@ class NextRun(Section[Lease]):
         hold.refuse_if_stopped()
         if hold.refusal is STOPPED:
             raise self._stopped()
+        if hold.grant is not None and hold.refusal is None:
+            # The caller may have been blocked since the grant, and another replica may have repeated the run.
+            entry.raise_if_lost()
         return super()._admit(entry, hold, is_optional, error_if_busy)
 
     def _stopped(self) -> Stopped:
@@ -148,21 +154,53 @@ class Once:
         """Returns a block that is entered with the run's lease, or with ``None`` if the job is not due."""
         return Attempt(self._claim, self._claim.terms.wait)
 
+    def start(self, function: Callable[[Lease], object]) -> JobHandle:
+        """Starts a thread that calls ``function`` with the lease of each run that this process gets.
+
+        Any exception fails only that run. It is logged, as is a failure of the store, and the loop continues until it is stopped
+        or the client is closed. A thread cannot be cancelled, so the job must call :meth:`Lease.check` between its steps.
+
+        When the main thread ends, the loop stops, and Python waits until a running job has ended or lost its lock.
+
+        :raises Invalid: If the key, the schedule or the function is wrong. This does not use the store.
+        """
+        check_function(function, can_await=False)
+        self.validate_schedule()
+        stop = Stop()
+        return ThreadLoop(self._next_run(stop), stop).start(function)
+
+    async def start_async(self, function: Callable[[Lease], Awaitable[object]]) -> JobHandle:
+        """Like :meth:`start`, but awaits ``function`` in a task of the running event loop. A loss or ``max_hold`` cancels it.
+
+        Await :meth:`JobHandle.stop_async` before the event loop ends, which would cancel a running job.
+        """
+        check_function(function, can_await=True)
+        await self._claim.client._call_async(self._validation())
+        stop = Stop()
+        return TaskLoop(self._next_run(stop), stop).start(function)
+
     def next_run(self, *, stop: threading.Event | asyncio.Event | None = None) -> NextRun:
         """Returns a block that waits until the job is due, and is entered with the run's lease.
 
-        Every replica of a service enters it in a loop, and one of them gets each run. It waits through outages, and starts no
-        run early, so ``slack`` and ``wait`` do not apply. ``catch_up`` defaults to five minutes. Cancelling a task ends its wait.
+        :meth:`start` enters it in a loop, and one replica gets each run. It waits through outages, and starts no run early, so
+        ``slack`` and ``wait`` do not apply. ``catch_up`` defaults to five minutes. Cancelling a task ends its wait. If the lock
+        is already known to be lost, it raises :class:`Lost` without entering the block.
 
         :param stop: Setting this event ends the wait with :class:`Stopped`, but lets a running job finish.
         """
         if stop is not None and not isinstance(stop, (threading.Event, asyncio.Event)):
             raise _arguments.wrong_type("stop", "a threading.Event or an asyncio.Event", stop)
+        return self._next_run(stop)
+
+    def _next_run(self, stop: threading.Event | asyncio.Event | Stop | None) -> NextRun:
         return NextRun(self._claim.with_fields(op="next_run"), stop)
 
     def validate_schedule(self) -> None:
         """Raises :class:`Invalid` if the key or the schedule is wrong for :meth:`next_run`. This does not use the store."""
-        self._claim.client._call({**self._claim.fields(), "op": "validate_schedule", "key": self._claim.keys[0]})
+        self._claim.client._call(self._validation())
+
+    def _validation(self) -> dict[str, Any]:
+        return {**self._claim.fields(), "op": "validate_schedule", "key": self._claim.keys[0]}
 
     def last_run(self) -> LastRun | None:
         """Returns the last run, or ``None`` if the job has never run."""

@@ -120,13 +120,13 @@ class Loop:
 
     def stop_and_poll(self, timeout: Duration | None, event_loop: asyncio.AbstractEventLoop | None) -> Iterator[float]:
         """Yields for as long as the caller should wait. ``event_loop`` is the one that keeps running meanwhile."""
-        limit = None if timeout is None or timeout == math.inf else _arguments.milliseconds("timeout", timeout)
+        limit = math.inf if timeout is None or timeout == math.inf else _arguments.milliseconds("timeout", timeout) / 1000
         self.stop.set()
         if self._is_blocked_by_caller(event_loop):
             return
         # A job does not wait once its own loop is stopping. That also covers two jobs that stop each other.
         caller = _enclosing.get()
-        for pause in _pauses(math.inf if limit is None else limit / 1000, self.has_ended):
+        for pause in _pauses(limit, self.has_ended):
             if caller is not None and caller.lease is not None and caller.stop.is_set():
                 return
             yield pause
@@ -179,6 +179,9 @@ class ThreadLoop(Loop):
                         time.sleep(pause)
         finally:
             self._end()
+        if self.stop.is_inherited() and self._thread not in threading.enumerate():
+            # The child's threading module has forgotten this greenlet, and would print a KeyError at its end.
+            threading.Event().wait()
 
     def _run(self, function: Callable[[Lease], object]) -> bool:
         """Waits for one run, and returns whether it has succeeded."""
@@ -336,4 +339,13 @@ class _Exit:
                 time.sleep(pause)
 
 
+def _after_fork_in_child() -> None:
+    """Wakes the loops that are greenlets, and have therefore survived the fork, so that they stop reading the parent's pipe."""
+    for loop in list(_loops):
+        hold = loop.stop.hold
+        if isinstance(loop, ThreadLoop) and hold is not None and hold.grant is None and hold.connection.pid == os.getppid():
+            hold.refuse_if_stopped()
+
+
 _exit = _Exit()
+os.register_at_fork(after_in_child=_after_fork_in_child)

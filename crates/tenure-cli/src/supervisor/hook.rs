@@ -88,6 +88,7 @@ impl Hook<'_> {
             grace: job.grace,
             on_lost: OnLost::Terminate,
             release_at_exit: true,
+            nohup_detaches: true,
         };
         let argv = ["/bin/sh", "-c", self.script].map(OsString::from);
         let started = File::open("/dev/null").and_then(|input| {

@@ -15,6 +15,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use clap::Args;
@@ -41,6 +42,7 @@ use crate::output::stderr;
 
 /// How long recording the result of a run may take before the wait is reported.
 const REPORT_SLOW_RECORD_AFTER: Duration = Duration::from_secs(5);
+const LOCK_LOST: &str = "the lock was lost";
 
 /// The command, and the options that `run` and `elect` share for it.
 #[derive(Args)]
@@ -97,6 +99,8 @@ pub(crate) struct Job<'a> {
     pub(crate) before: Option<Hook<'a>>,
     /// The hook that runs after the command, regardless of how it exited.
     pub(crate) after: Option<Hook<'a>>,
+    /// Why the command has failed or was stopped. It stays empty if the command was never started.
+    pub(crate) failure_cause: OnceLock<String>,
 }
 
 /// The outcome of a job.
@@ -132,6 +136,7 @@ impl<'a> Job<'a> {
             output: None,
             before: None,
             after: None,
+            failure_cause: OnceLock::new(),
         })
     }
 
@@ -159,6 +164,7 @@ impl<'a> Job<'a> {
             grace: self.grace,
             on_lost: self.on_lost,
             release_at_exit: self.args.release_at_exit,
+            nohup_detaches: true,
         };
         let started = supervisor
             .and_then(|supervisor| self.supervise(supervisor, session, &held, setup, io::stdin().as_fd()));
@@ -272,22 +278,30 @@ impl<'a> Job<'a> {
             Outcome::Exited(status) => self.after_exit(held, status, acquired_at, session).await,
             // If the lock is still held, the drop releases it in the background, and `Session::close` waits for that.
             Outcome::Stopped { reason: StopReason::Lost, stop_signal } => {
+                self.note_failure(LOCK_LOST);
                 return stop_signal.map_or(End::Lost, End::LostAndInterrupted);
             }
             Outcome::Stopped { reason: StopReason::MaxHold, .. } => {
-                held.describe_end(None, Some("--max-hold was reached"));
+                held.describe_end(None, Some(self.note_failure("--max-hold was reached")));
                 self.release(held, RunResult::Failed).await;
                 Exit::Lost
             }
             Outcome::SupervisorDied => {
-                held.describe_end(None, Some("the supervisor was killed"));
+                held.describe_end(None, Some(self.note_failure("the supervisor was killed")));
                 self.release(held, RunResult::Failed).await;
                 log::explain(Exit::Internal, "the supervisor was killed, so the command was killed too")
             }
             Outcome::KillTimedOut => {
+                self.note_failure(LOCK_LOST);
                 log::explain(Exit::Lost, "the command was sent SIGKILL but has not exited yet")
             }
         })
+    }
+
+    /// Keeps the first cause of a failure, and returns `cause`.
+    fn note_failure<'c>(&self, cause: &'c str) -> &'c str {
+        self.failure_cause.get_or_init(|| cause.to_owned());
+        cause
     }
 
     /// Releases the leases after the command has exited on its own and `--hold-at-least` has passed.
@@ -302,6 +316,9 @@ impl<'a> Job<'a> {
         let result = if status.success() { RunResult::Succeeded } else { RunResult::Failed };
         let cause = status.signal().map(|signal| format!("terminated by signal {signal}"));
         held.describe_end(Some(exit.code()), cause.as_deref());
+        if !status.success() {
+            self.note_failure(&cause.unwrap_or_else(|| format!("exit status {}", exit.code())));
+        }
         let remaining_hold = || (acquired_at + self.at_least).since(Moment::now());
         let was_interrupted = [Signal::INT, Signal::QUIT, Signal::TERM]
             .iter()
@@ -326,6 +343,7 @@ impl<'a> Job<'a> {
         }
         match self.release_interruptibly(held, result, session).await {
             Some(Released::WasLost) => {
+                self.note_failure(LOCK_LOST);
                 let key = quoted(self.key);
                 let code = exit.code();
                 let reason =

@@ -17,6 +17,7 @@
 //! | --- | --- | --- |
 //! | [`job`] | `tenure` | The steps from the acquisition to the release, and the resulting exit status |
 //! | [`hook`] | `tenure` | `--on-gain` and `--on-loss`, each under a separate supervisor |
+//! | [`timed`] | `tenure` | A command without a lock, for `tenure cron --on-failure` |
 //! | [`monitor`] | `tenure` | The event loop while the command runs |
 //! | [`standby`] | `tenure` | Starts the supervisor process, if possible ahead of the command |
 //! | [`handle`] | `tenure` | Talks to the supervisor, and takes over if it fails |
@@ -64,3 +65,4 @@ mod process_tree;
 pub(crate) mod protocol;
 pub(crate) mod standby;
 mod terminal;
+pub(crate) mod timed;

@@ -180,8 +180,8 @@ struct CommandExit {
     at: Moment,
     /// The command exited without a signal and without a stop request, so detached processes may continue.
     was_voluntary: bool,
-    /// The command ignored SIGHUP, so its descendants may merely have inherited that.
-    ignored_hup: bool,
+    /// Whether ignoring SIGHUP detaches a descendant. It does not if they may have inherited that from the command.
+    nohup_detaches: bool,
     /// Whether the remaining processes have been reported.
     lingering_reported: bool,
 }
@@ -189,7 +189,8 @@ struct CommandExit {
 impl CommandExit {
     /// Whether a descendant is meant to outlive the command, as with `setsid` or `nohup`.
     fn is_detached(&self, descendant: &Process) -> bool {
-        descendant.has_own_session() || (!self.ignored_hup && platform::ignores(descendant.pid, Signal::HUP))
+        descendant.has_own_session()
+            || (self.nohup_detaches && platform::ignores(descendant.pid, Signal::HUP))
     }
 }
 
@@ -301,7 +302,7 @@ impl Supervisor {
             self.command_exit = Some(CommandExit {
                 at: Moment::now(),
                 was_voluntary,
-                ignored_hup,
+                nohup_detaches: self.setup.nohup_detaches && !ignored_hup,
                 lingering_reported: false,
             });
             self.report(Report::Exited(status));

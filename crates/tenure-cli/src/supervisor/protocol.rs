@@ -31,6 +31,8 @@ pub(crate) struct Setup {
     pub(crate) on_lost: OnLost,
     /// Whether the supervisor finishes as soon as the command exits, without waiting for its descendants.
     pub(crate) release_at_exit: bool,
+    /// Whether a descendant that ignores SIGHUP may outlive the command, like one that has its own session.
+    pub(crate) nohup_detaches: bool,
 }
 
 /// What happens to the command when the lock is lost.
@@ -130,6 +132,7 @@ mod tests {
             grace: Duration::from_millis(1),
             on_lost: OnLost::Kill,
             release_at_exit: true,
+            nohup_detaches: true,
         };
         let start = Start { setup, variables: vec![("TENURE_TOKENS".to_owned(), "1 a\n2 ä".to_owned())] };
         assert_eq!(decode(&encode(&start)), Some(start));

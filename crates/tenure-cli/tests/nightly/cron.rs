@@ -7,7 +7,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::support::http::{address_after, request};
-use crate::support::{Launch, Running, Setup, tenure, until, until_within};
+use crate::support::{Launch, Running, Setup, runs, tenure, until, until_within};
 
 const MARKUP: &str = "z/<img/src=x/onerror=document.body.remove()>";
 
@@ -90,4 +90,34 @@ fn the_new_schedule_outlasts_the_last_run_of_an_old_replica() {
     let job = tenure(&["jobs", "--json", "--check", "--engine", &setup.url()]).exits(0).json();
     assert!(job["next_due_at"].as_str().unwrap().contains("-02-29"), "{job}");
     new.end_by(Signal::TERM).exits(0);
+}
+
+#[test]
+fn on_failure_is_killed_after_30_seconds_and_reports_each_time_that_cannot_start() {
+    let setup = Setup::new();
+    let yearly = |key| format!("# tenure: {key} --catch-up 400d\n0 0 1 1 * false\n");
+    let unstartable = "SHELL=/missing\n# tenure: unstartable\n* * * * * true\n";
+    setup.write("crontab", format!("CRON_TZ=UTC\n{}{}{unstartable}", yearly("waits"), yearly("leaves")));
+    let command = r#"case $TENURE_KEY in
+        waits) trap '' TERM; sleep 600 & echo $! > waits; wait;;
+        leaves) nohup sleep 600 > /dev/null & echo $! > leaves; sleep 1;;
+        *) echo $TENURE_FAILURES $TENURE_SCHEDULED_AT >> times;;
+    esac"#;
+    let started = std::time::Instant::now();
+    let runner = tenure(&["cron", "crontab", "--engine", &setup.url(), "--on-failure", command])
+        .current_dir(setup.file("."))
+        .launch();
+    for key in ["waits", "leaves"] {
+        let pid = setup.until_written(key);
+        let line = format!("command for \"{key}\" was killed after 30s");
+        until_within(Duration::from_secs(45), "the command is killed", || runner.stderr_has(&line));
+        assert!(started.elapsed() >= Duration::from_secs(30) && !runs(&pid));
+    }
+    until_within(Duration::from_secs(60), "the next time is reported", || {
+        setup.read("times").contains("\n2 ")
+    });
+    runner.end_by(Signal::TERM).exits(0);
+    let times = setup.read("times");
+    let distinct: std::collections::BTreeSet<_> = times.lines().map(|line| &line[2..]).collect();
+    assert_eq!(distinct.len(), times.lines().count(), "{times}");
 }

@@ -2,7 +2,7 @@
 //!
 //! Its standard input is a socket. The runner sends one [`Request`] and later perhaps an [`Order`], and this process
 //! replies with one [`Report`] before it exits. Each message is a line of JSON. The end of the input means that the
-//! runner has died.
+//! runner has died. With `--on-failure`, the updates of a [`Verdict`] precede the report.
 //!
 //! The job has *started* once the library has begun its run. Until then, an order, a signal and the runner's death all
 //! cancel the attempt, which leaves the job due.
@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use tenure::{Begun, ErrorKind, JobStatus, Key, Moment, RunState};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::net::UnixStream;
-use tokio::net::unix::OwnedReadHalf;
+use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 
 use super::crontab::{self, parse_run};
 use super::labels::Filters;
@@ -49,6 +49,7 @@ pub(super) struct Request {
     pub(super) arguments: Vec<String>,
     pub(super) variables: Vec<(String, String)>,
     pub(super) labels_output: bool,
+    pub(super) reports_failure: bool,
     /// Whether the runner has registered this schedule before. An edit would keep an overdue time of another schedule.
     pub(super) was_registered: bool,
     /// The first scheduled time for which the runner knows of no run.
@@ -66,6 +67,7 @@ impl Request {
                 .map(|(name, value)| (name.to_string(), value.to_string()))
                 .collect(),
             labels_output: args.label_output,
+            reports_failure: args.on_failure.is_some(),
             was_registered: false,
             unserved: None,
         }
@@ -146,6 +148,44 @@ impl Record {
     }
 }
 
+/// What `--on-failure` is told about a run.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct FailedRun {
+    pub(super) scheduled_at: String,
+    pub(super) cause: String,
+    /// The count includes this run.
+    pub(super) consecutive_failures: u32,
+}
+
+/// The failure to report if this process ended now. The runner gets each change, so that it can also report a run whose
+/// attempt has died.
+#[derive(Default)]
+pub(super) struct Verdict {
+    pub(super) failure: Option<FailedRun>,
+    runner: Option<OwnedWriteHalf>,
+}
+
+impl Verdict {
+    /// Does nothing unless a run has begun under `--on-failure`.
+    async fn update(&mut self, change: impl FnOnce(FailedRun) -> Option<FailedRun>) {
+        if let Some(failure) = self.failure.clone() {
+            self.set(change(failure)).await;
+        }
+    }
+
+    async fn set(&mut self, failure: Option<FailedRun>) {
+        self.failure = failure;
+        if let Some(runner) = &mut self.runner {
+            // A runner that has died needs no verdict.
+            let _ = runner.write_all(&encode(&self.failure)).await;
+        }
+    }
+}
+
+/// The reason, or the cause of a failure, if an attempt ends without a report.
+pub(super) const DIED: &str = "the process of the attempt has died";
+const NO_SHELL: &str = "the shell could not be started";
+
 /// An attempt by hand has no runner.
 type Orders = Option<Lines<BufReader<OwnedReadHalf>>>;
 
@@ -153,20 +193,27 @@ type Orders = Option<Lines<BufReader<OwnedReadHalf>>>;
 pub(crate) async fn attempt() -> Result<Exit, Failure> {
     platform::set_process_name(c"tenure-attempt");
     let misused = || Exit::Usage.because(format!("only `tenure cron` can start `tenure {SUBCOMMAND}`"));
-    let (orders, mut reports) = take_channel().map_err(|_| misused())?.into_split();
+    let (orders, reports) = take_channel().map_err(|_| misused())?.into_split();
     let mut orders = BufReader::new(orders).lines();
     let Ok(Some(line)) = orders.next_line().await else { return Ok(Exit::OK) };
     let request: Request = decode(line.as_bytes()).ok_or_else(misused)?;
-    let (_, report) = execute(request, Some(orders)).await?;
+    let mut verdict = Verdict { failure: None, runner: Some(reports) };
+    let (_, report) = execute(request, Some(orders), &mut verdict).await?;
     // After the report, the runner may exit, which ends its container.
     stderr::flush().await;
-    // A runner that has died needs no report.
-    let _ = reports.write_all(&encode(&report)).await;
+    if let Some(runner) = &mut verdict.runner {
+        // A runner that has died needs no report.
+        let _ = runner.write_all(&encode(&report)).await;
+    }
     Ok(Exit::OK)
 }
 
 /// Makes the attempt in this process. Returns the status with which `tenure run` would exit.
-pub(super) async fn execute(request: Request, orders: Orders) -> Result<(Exit, Report), Failure> {
+pub(super) async fn execute(
+    request: Request,
+    orders: Orders,
+    verdict: &mut Verdict,
+) -> Result<(Exit, Report), Failure> {
     // The job's standard input is empty.
     let emptied = File::open("/dev/null").and_then(|null| Ok(rustix::stdio::dup2_stdin(null)?));
     emptied.map_err(|error| Exit::Internal.because(format!("cannot open /dev/null: {error}")))?;
@@ -181,6 +228,9 @@ pub(super) async fn execute(request: Request, orders: Orders) -> Result<(Exit, R
         orders,
         metrics: RunMetrics::new(),
         report: Report::default(),
+        verdict,
+        reports_failure: request.reports_failure,
+        earlier_failures: 0,
         has_connected: false,
         has_order: false,
         filters: None,
@@ -217,6 +267,10 @@ struct Attempt<'a> {
     orders: Orders,
     metrics: RunMetrics,
     report: Report,
+    verdict: &'a mut Verdict,
+    reports_failure: bool,
+    /// The consecutive failures in the run record, from before the library decided.
+    earlier_failures: u32,
     has_connected: bool,
     /// Whether the runner has sent an order while the job ran.
     has_order: bool,
@@ -257,8 +311,15 @@ impl Attempt<'_> {
         let ttl = run.lock.ttl(&session.tenure);
         let mut job = run.job(ttl)?;
         job.variables = variables;
-        let beginning =
-            begin(run, &session.tenure, ttl, self.was_registered, self.unserved, &mut self.report);
+        let beginning = begin(
+            run,
+            &session.tenure,
+            ttl,
+            self.was_registered,
+            self.unserved,
+            &mut self.report,
+            &mut self.earlier_failures,
+        );
         match session.signals.interrupt(unless_cancelled(&mut self.orders, beginning)).await?? {
             Some(begun) => self.supervise(job, begun, session).await,
             None => Ok(Exit::OK),
@@ -275,12 +336,27 @@ impl Attempt<'_> {
         let time = begun.scheduled_at().map(ToString::to_string).unwrap_or_default();
         log::notice(&format!("{key} started for {time}"));
         self.metrics.granted();
+        if self.reports_failure {
+            let failure = FailedRun {
+                scheduled_at: time.clone(),
+                cause: DIED.to_owned(),
+                consecutive_failures: self.earlier_failures.saturating_add(1),
+            };
+            self.verdict.set(Some(failure)).await;
+        }
         self.filters = if self.labels_output { label_output(&mut job).await } else { None };
         let started_at = Moment::now();
+        let tenure = session.tenure.clone();
         let end = tokio::select! {
             end = job.run(Held::Run(begun), Standby::default(), session) => end,
             never = obey(&mut self.orders, &mut self.has_order) => never,
+            never = recount(&tenure, job.key, self.verdict), if self.reports_failure => never,
         };
+        let cause = match end {
+            End::Exit(Exit::NotFound | Exit::NotExecutable) => Some(NO_SHELL.to_owned()),
+            _ => job.failure_cause.take(),
+        };
+        self.verdict.update(|failure| cause.map(|cause| FailedRun { cause, ..failure })).await;
         let took = duration::brief(Moment::now().since(started_at));
         drop(job);
         if let Some(filters) = &mut self.filters {
@@ -297,7 +373,7 @@ impl Attempt<'_> {
                 if let Err(error) = registering.begin_within(Duration::ZERO).await {
                     log::message(&errors::describe(&error));
                 }
-                return Err(exit.because("the shell could not be started"));
+                return Err(exit.because(NO_SHELL));
             }
             End::Exit(exit) => exit,
             End::Lost | End::LostAndInterrupted(_) => Exit::Lost,
@@ -350,6 +426,7 @@ async fn begin(
     was_registered: bool,
     unserved: Option<Duration>,
     report: &mut Report,
+    earlier_failures: &mut u32,
 ) -> Result<Option<tenure::Run>, Failure> {
     let key = Key::new(&run.lock.key)?;
     let once = once_of(run, tenure)?.unserved(unserved);
@@ -364,6 +441,7 @@ async fn begin(
     if was_registered && found.as_ref().is_some_and(|status| status.is_overdue) {
         let _ = repair(&once, key.as_str()).await;
     }
+    *earlier_failures = found.as_ref().map_or(0, |status| status.consecutive_failures);
     report.found_schedule = found.and_then(|status| status.schedule);
     let time = tenure.engine().time(&key).await?;
     report.clock = Some(ClockReading { time, received_nanos: Moment::now().as_nanos() });
@@ -388,6 +466,18 @@ async fn begin(
     }
     report.outcome = if last.state == RunState::Running { Outcome::Busy(summary) } else { Outcome::Skipped };
     Ok(None)
+}
+
+/// Corrects the number of failures, because another replica's run may have ended while this attempt acquired the lock.
+/// It runs alongside the job, so that it does not delay it.
+async fn recount(tenure: &tenure::Tenure, key: &str, verdict: &mut Verdict) -> End {
+    if let Ok(Some(status)) = tenure.job_status(key).await
+        && status.state == RunState::Running
+    {
+        let consecutive_failures = status.consecutive_failures.saturating_add(1);
+        verdict.update(|failure| Some(FailedRun { consecutive_failures, ..failure })).await;
+    }
+    std::future::pending().await
 }
 
 /// Drops `work` on any order, and when the runner dies.

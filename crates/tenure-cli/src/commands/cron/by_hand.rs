@@ -1,11 +1,16 @@
 //! `tenure cron --run`: one forced attempt, without a runner.
 
-use super::attempt::{self, Outcome, Request};
+use rustix::process::Signal;
+
+use super::attempt::{self, Outcome, Request, Verdict};
 use super::crontab::Crontab;
+use super::notices::Notices;
 use super::{Cron, store};
 use crate::client::session::validate_key;
 use crate::exit::{Exit, Failure};
 use crate::output::names::quoted;
+use crate::output::{log, stderr};
+use crate::signals::Signals;
 
 pub(super) async fn run(args: &Cron, key: &str) -> Result<Exit, Failure> {
     validate_key(key)?;
@@ -22,11 +27,33 @@ pub(super) async fn run(args: &Cron, key: &str) -> Result<Exit, Failure> {
     };
     let mut request = Request::new(job, args);
     request.arguments.insert(0, "--force".to_owned());
-    let (exit, report) = attempt::execute(request, None).await?;
-    match report.outcome {
+    let mut verdict = Verdict::default();
+    // The first poll of the attempt catches the signals, so it misses none that the second listener gets.
+    let (executed, signals) =
+        tokio::join!(biased; attempt::execute(request, None, &mut verdict), async { Signals::catch() });
+    let (exit, report) = executed?;
+    let mut notices = Notices::new(args.on_failure.as_deref());
+    notices.record_forced(job, &report, verdict.failure);
+    let exit = match report.outcome {
         Outcome::Busy(reason) | Outcome::Unavailable(reason) | Outcome::Rejected(reason) => {
-            Err(exit.because(reason))
+            log::report(exit.because(reason))
         }
-        Outcome::Cancelled | Outcome::Succeeded | Outcome::Failed | Outcome::Skipped => Ok(exit),
+        Outcome::Cancelled | Outcome::Succeeded | Outcome::Failed | Outcome::Skipped => exit,
+    };
+    if !notices.is_empty() {
+        stderr::flush().await;
+        finish(notices, signals?).await;
+    }
+    Ok(exit)
+}
+
+async fn finish(mut notices: Notices<'_>, mut signals: Signals) {
+    while !notices.is_empty() {
+        tokio::select! {
+            () = notices.advance() => {}
+            signal = signals.next() => if matches!(signal, Signal::INT | Signal::QUIT) {
+                notices.hurry();
+            },
+        }
     }
 }

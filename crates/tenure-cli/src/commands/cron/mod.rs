@@ -2,9 +2,11 @@
 //!
 //! ```text
 //! tenure cron            `runner`: sleeps until a job's time, and connects only briefly, for a `repair`
-//! └─ tenure cron-attempt `attempt`: one process for each attempt, which does what `tenure run` does
-//!    └─ supervisor
-//!       └─ job
+//! ├─ tenure cron-attempt `attempt`: one process for each attempt, which does what `tenure run` does
+//! │  └─ supervisor
+//! │     └─ job
+//! └─ supervisor          `notices`: one for each failure, with `--on-failure`
+//!    └─ command
 //! ```
 //!
 //! Only the library decides whether a job runs, by the rule of `--catch-up`. The [`planner`] decides when to ask it. An
@@ -16,6 +18,7 @@ mod causes;
 mod check;
 mod crontab;
 pub(crate) mod labels;
+mod notices;
 mod planner;
 mod repair;
 mod runner;
@@ -84,6 +87,13 @@ pub(crate) struct Cron {
     /// standard output and standard error of tenure.
     #[arg(long, conflicts_with = "check")]
     label_output: bool,
+
+    /// Run the shell command COMMAND after each failed run, for example to notify a person.
+    ///
+    /// COMMAND gets the job's variables, and TENURE_KEY, TENURE_SCHEDULED_AT, TENURE_CAUSE and TENURE_FAILURES. It
+    /// holds no lock, and is killed after 30s. To try it, pass --run with a job that fails.
+    #[arg(long, value_name = "COMMAND", value_parser = notices::parse_command)]
+    on_failure: Option<String>,
 
     /// Start or run at most N jobs concurrently. Each needs its own connection to the store.
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u16).range(1..))]

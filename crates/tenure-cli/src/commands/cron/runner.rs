@@ -4,7 +4,7 @@
 //! | --- | --- | --- |
 //! | `Connecting` | No | The first connection has been tried, or a stop signal arrives |
 //! | `Running` | Yes | A stop signal arrives |
-//! | `Stopping` | No | The last attempt has ended |
+//! | `Stopping` | No | The last attempt and the last [notice](super::notices) have ended |
 //!
 //! Each key has at most one attempt at a time, also across reloads. A [`repair`] runs alongside them, in the phase
 //! `Running`. It is dropped at a reload, so that it registers no old schedule.
@@ -21,9 +21,10 @@ use rustix::process::{self, Signal, WaitOptions};
 use tokio::sync::mpsc;
 use tokio::time;
 
-use super::attempt::{Order, Report, Request};
+use super::attempt::{FailedRun, Order, Report, Request};
 use super::causes::Causes;
 use super::crontab::{Crontab, Job};
+use super::notices::Notices;
 use super::planner::{Now, Planner};
 use super::repair::Repairs;
 use super::status::{Board, server};
@@ -63,7 +64,10 @@ struct Runner<'a> {
     jobs: HashMap<String, Scheduled>,
     /// The orders for the attempts in progress, by key. A reload may have removed their jobs.
     orders: HashMap<String, mpsc::UnboundedSender<Order>>,
-    attempts: FuturesUnordered<LocalBoxFuture<'static, (String, Report)>>,
+    attempts: FuturesUnordered<LocalBoxFuture<'static, (Job, (Report, Option<FailedRun>))>>,
+    notices: Notices<'a>,
+    /// Whether a signal has asked for more than a graceful stop.
+    is_hurried: bool,
     repair: Option<LocalBoxFuture<'a, Repairs>>,
     /// When the last repair has ended.
     repaired_at: Now,
@@ -80,6 +84,8 @@ pub(super) async fn run(args: &Cron) -> Result<Exit, Failure> {
         jobs: HashMap::new(),
         orders: HashMap::new(),
         attempts: FuturesUnordered::new(),
+        notices: Notices::new(args.on_failure.as_deref()),
+        is_hurried: false,
         repair: None,
         repaired_at: Now::read(),
         repair_failures: Causes::default(),
@@ -91,7 +97,11 @@ pub(super) async fn run(args: &Cron) -> Result<Exit, Failure> {
         server::start(address, args.engine.clone(), runner.board.clone())?;
     }
     let mut connecting = pin!(store::check(&url));
-    while runner.phase != Phase::Stopping || !runner.attempts.is_empty() {
+    while runner.phase != Phase::Stopping || !runner.attempts.is_empty() || !runner.notices.is_empty() {
+        // The jobs that the signal stops need their notices too.
+        if runner.is_hurried && runner.attempts.is_empty() {
+            runner.notices.hurry();
+        }
         runner.board.record_wakeup();
         let delay = if runner.phase == Phase::Running { runner.start_due_attempts() } else { MAX_SLEEP };
         runner.plan_repair();
@@ -102,7 +112,11 @@ pub(super) async fn run(args: &Cron) -> Result<Exit, Failure> {
                 connected?;
                 runner.phase = Phase::Running;
             }
-            Some((key, report)) = runner.attempts.next() => runner.finish(&key, &report),
+            Some((job, (report, failure))) = runner.attempts.next() => {
+                runner.notices.record(&job, &report, failure);
+                runner.finish(&job.key, &report);
+            }
+            () = runner.notices.advance() => {}
             Some(round) = OptionFuture::from(runner.repair.as_mut()) => runner.finish_repair(round),
             () = time::sleep(delay) => {}
         }
@@ -144,6 +158,7 @@ impl Runner<'_> {
                 Scheduled { job, planner, is_waiting: false, was_reloaded, was_registered },
             );
         }
+        self.notices.retain_jobs(|key| self.jobs.contains_key(key));
         log::message(&format!("loaded {} from {}", count_jobs(self.jobs.len()), file.display()));
         for key in former.keys() {
             let key = quoted(key);
@@ -170,11 +185,16 @@ impl Runner<'_> {
     fn handle(&mut self, signal: Signal) {
         let is_stopping = self.phase == Phase::Stopping;
         let count = count_jobs(self.orders.len());
+        self.is_hurried |= signal == Signal::QUIT || (signal == Signal::INT && is_stopping);
         match signal {
             Signal::HUP if !is_stopping => self.reload(),
             Signal::TERM | Signal::INT | Signal::QUIT if self.orders.is_empty() => {
                 self.phase = Phase::Stopping;
-                log::message("stopping");
+                log::message(if self.notices.is_empty() || self.is_hurried {
+                    "stopping"
+                } else {
+                    "stopping; waiting for --on-failure, which Ctrl-C or SIGQUIT would stop"
+                });
             }
             Signal::TERM | Signal::INT if !is_stopping => {
                 self.phase = Phase::Stopping;
@@ -219,9 +239,10 @@ impl Runner<'_> {
                     ..Request::new(job, self.args)
                 };
                 let attempt = worker::run(request, receiver);
-                let key = job.key.clone();
-                self.orders.insert(key.clone(), orders);
-                self.attempts.push(Box::pin(async { (key, attempt.await) }));
+                self.orders.insert(job.key.clone(), orders);
+                // A reload may change or remove the job before its failure is reported.
+                let job = job.clone();
+                self.attempts.push(Box::pin(async { (job, attempt.await) }));
             } else if lateness >= REPORT_WAIT_AFTER && !std::mem::replace(is_waiting, true) {
                 log::message(&format!(
                     "{} has to wait, because --max-jobs {max_jobs} is reached",

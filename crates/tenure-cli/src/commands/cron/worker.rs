@@ -8,19 +8,25 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 
-use super::attempt::{Order, Outcome, Report, Request, SUBCOMMAND};
+use super::attempt::{DIED, FailedRun, Order, Outcome, Report, Request, SUBCOMMAND};
 use crate::supervisor::process::current_executable;
 use crate::supervisor::protocol::{decode, encode};
 
-/// Starts the process of an attempt, passes orders to it, and returns its report once it has ended.
-pub(super) async fn run(request: Request, orders: mpsc::UnboundedReceiver<Order>) -> Report {
+/// Starts the process of an attempt, passes orders to it, and returns its report and its verdict once it
+/// has ended.
+pub(super) async fn run(
+    request: Request,
+    orders: mpsc::UnboundedReceiver<Order>,
+) -> (Report, Option<FailedRun>) {
     let failed = |reason| Report { outcome: Outcome::Unavailable(reason), ..Report::default() };
     match spawn() {
         Ok(channel) => {
-            let report = converse(channel, &request, orders).await;
-            decode(&report).unwrap_or_else(|| failed("the process of the attempt has died".to_owned()))
+            let replies = converse(channel, &request, orders).await;
+            let latest_first = || replies.rsplit(|byte| *byte == b'\n');
+            let report = latest_first().find_map(decode).unwrap_or_else(|| failed(DIED.to_owned()));
+            (report, latest_first().find_map(decode::<Option<FailedRun>>).flatten())
         }
-        Err(error) => failed(format!("no process could be started: {error}")),
+        Err(error) => (failed(format!("no process could be started: {error}")), None),
     }
 }
 
@@ -41,11 +47,11 @@ async fn converse(
 ) -> Vec<u8> {
     let (mut reader, mut writer) = channel.split();
     let _ = writer.write_all(&encode(request)).await;
-    let mut report = Vec::new();
+    let mut replies = Vec::new();
     loop {
         tokio::select! {
-            read = reader.read_buf(&mut report) => if !matches!(read, Ok(1..)) {
-                return report;
+            read = reader.read_buf(&mut replies) => if !matches!(read, Ok(1..)) {
+                return replies;
             },
             Some(order) = orders.recv() => drop(writer.write_all(&encode(&order)).await),
         }

@@ -25,9 +25,9 @@ async def work(lease: tenure.Lease) -> None:
     log("ended")
 
 
-source = next(block for block in re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL) if "next_run" in block)
-source = re.sub(r"daily_at=.*\)", "every=2, ttl=3)", source)
+source = next(block for block in re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL) if "start_async" in block)
+source = re.sub(r"daily_at=.*\)", "every=2, ttl=3, max_hold=600)", source)
 source = re.sub(r"print\(.*", "await work(lease)", source)
-names = {"asyncio": asyncio, "tenure": tenure, "locks": tenure.Client(), "work": work}
+names = {"asyncio": asyncio, "FastAPI": FastAPI, "locks": tenure.Client(), "work": work}
 exec(source, names)
-api = FastAPI(lifespan=names["reporting"])
+api = names["app"]

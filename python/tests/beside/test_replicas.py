@@ -1,8 +1,9 @@
-"""Three replicas of the guide's FastAPI service share one job. They have a Redis server of their own."""
+"""Replicas of the guide's FastAPI and Flask services share one job. They have a Redis server of their own."""
 
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -16,6 +17,23 @@ import tenure
 
 # A timeout for hangs only: no test asserts on elapsed time.
 HANG = 120
+GUIDE = Path(__file__).parents[3] / "docs/guides/python.md"
+
+FLASK_WORK = """
+import os, time
+from concurrent.futures import ThreadPoolExecutor
+
+def log(event, lease):
+    with open("runs", "a") as runs:
+        runs.write(f"{event} {os.getpid()} {lease.token}\\n")
+
+def work(lease):
+    log("began", lease)
+    while os.path.exists("busy"):
+        time.sleep(0.02)
+    with ThreadPoolExecutor() as pool:
+        pool.submit(log, "ended", lease).result()
+"""
 
 
 def until(condition: Callable[[], object]) -> None:
@@ -95,3 +113,39 @@ class Replicas(unittest.TestCase):
         # Each run has ended before the next began, except for the one that crashed.
         unfinished = [run for run, following in zip(runs, runs[1:]) if run[0] == "began" and following != ["ended", *run[1:]]]
         self.assertEqual([int(replica) for _, replica, _ in unfinished], [crashed.pid])
+
+    def assert_gunicorn_finishes_its_run(self, *options: str) -> None:
+        for name, source in re.findall(r"```python\n# (\S+\.py)\n(.*?)```", GUIDE.read_text(), re.DOTALL):
+            source = re.sub(r"daily_at=.*, max_hold", "every=0.5, max_hold", source).replace("redis://localhost", self.url)
+            source = re.sub(r"print\(.*", "if page == 0: work(lease)" + FLASK_WORK.replace("\\", "\\\\"), source)
+            (self.folder / name).write_text(source)
+        self.start_store()
+        server = self.start([sys.executable, "-m", "gunicorn", "--workers", "2", "--bind", "unix:web.sock", *options, "app:app"])
+        # Killing only the master would leave its workers.
+        self.addCleanup(server.wait, HANG)
+        self.addCleanup(server.terminate)
+        self.addCleanup((self.folder / "busy").unlink, missing_ok=True)
+        self.await_runs(2)
+        worker = self.await_long_run()
+        before = self.runs()
+        server.terminate()
+        time.sleep(3)
+        self.assertIsNone(server.poll(), "a shutdown must wait for the running job")
+        (self.folder / "busy").unlink()
+        self.assertEqual(server.wait(HANG), 0)
+        self.assertEqual(self.runs(), [*before, ["ended", str(worker), before[-1][2]]])
+        self.assertNotIn(str(server.pid), [pid for _, pid, _ in before])
+        with tenure.Client(self.url) as locks:
+            self.assertEqual(locks.inspect("reports/nightly").last_run.state, "done")
+
+    def test_sync_workers_finish_their_run(self) -> None:
+        self.assert_gunicorn_finishes_its_run()
+
+    def test_preloaded_sync_workers_finish_their_run(self) -> None:
+        self.assert_gunicorn_finishes_its_run("--preload")
+
+    def test_gevent_workers_finish_their_run(self) -> None:
+        self.assert_gunicorn_finishes_its_run("--worker-class", "gevent")
+
+    def test_preloaded_gevent_workers_finish_their_run(self) -> None:
+        self.assert_gunicorn_finishes_its_run("--worker-class", "gevent", "--preload")

@@ -11,10 +11,10 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"maps"
 	"os"
 	"os/exec"
 	"os/signal"
+	"runtime/debug"
 	"slices"
 	"strconv"
 	"sync"
@@ -23,6 +23,7 @@ import (
 )
 
 // Fields are those of a request, such as "key", "ttl_ms" and "schedule". docs/reference/protocol.md lists them.
+// A time.Duration is sent as milliseconds. This client does not support the policy "run_without_lock_ms".
 type Fields map[string]any
 
 // Lease describes a grant. Send its token with each write, so that the resource can reject a stale holder.
@@ -147,7 +148,8 @@ func (c *Client) hold(waiting, working context.Context, op string, fields Fields
 	}
 }
 
-// release ends a request, and returns an error if it has failed or its lock was lost.
+// release ends a request, and returns an error if it has failed or its lock was lost. An unconfirmed release is only
+// logged, because an error would make the caller repeat work that has finished.
 func (c *Client) release(r *request, fields Fields) error {
 	if err := c.send(r.id, "release", fields); err != nil {
 		return err
@@ -163,12 +165,12 @@ func (c *Client) release(r *request, fields Fields) error {
 		case final.Event == "failed":
 			return &final.Error
 		case final.ReleaseError != nil:
-			return final.ReleaseError
+			fmt.Fprintln(os.Stderr, "tenure: the release was not confirmed:", final.ReleaseError)
 		}
-		return nil
 	case <-time.After(30 * time.Second):
-		return &Error{"unavailable", "the helper has not confirmed the release"}
+		fmt.Fprintln(os.Stderr, "tenure: the release was not confirmed: the helper has not replied")
 	}
+	return nil
 }
 
 func (c *Client) start(ctx context.Context, op string, fields Fields) (*request, error) {
@@ -206,7 +208,7 @@ func (c *Client) register(r *request) error {
 // send returns no error for a helper that has exited, because the reader then ends all requests.
 func (c *Client) send(id int, op string, fields Fields) error {
 	message := Fields{"id": id, "op": op}
-	maps.Copy(message, fields)
+	copyFields(message, fields)
 	c.mutex.Lock()
 	input := c.input
 	// An older helper would reject the whole release.
@@ -222,6 +224,23 @@ func (c *Client) send(id int, op string, fields Fields) error {
 	defer c.writing.Unlock()
 	_, _ = input.Write(append(line, '\n'))
 	return nil
+}
+
+// copyFields converts each time.Duration, which JSON would write as nanoseconds.
+func copyFields(target, source Fields) Fields {
+	for name, value := range source {
+		switch value := value.(type) {
+		case time.Duration:
+			target[name] = value.Milliseconds()
+		case Fields:
+			target[name] = copyFields(Fields{}, value)
+		case map[string]any:
+			target[name] = copyFields(Fields{}, value)
+		default:
+			target[name] = value
+		}
+	}
+	return target
 }
 
 // read passes the helper's events to their requests, until the helper exits.
@@ -286,6 +305,28 @@ func (r *request) finish(e event) {
 	r.final <- e
 }
 
+// runJob takes a job's runs until ctx ends, and lets a running job finish. It continues after a panic and after any
+// error, because even "invalid" can be temporary, as it is during a restore.
+func runJob(ctx context.Context, locks *Client, job Fields, work Work) {
+	nextRun := func() (err error) {
+		defer func() {
+			if value := recover(); value != nil {
+				err = fmt.Errorf("panic: %v\n%s", value, debug.Stack())
+			}
+		}()
+		return locks.NextRun(ctx, job, work)
+	}
+	for ctx.Err() == nil {
+		if err := nextRun(); err != nil && !errors.Is(err, ctx.Err()) {
+			fmt.Fprintf(os.Stderr, "the job %q was not completed: %v\n", job["key"], err)
+			select {
+			case <-ctx.Done():
+			case <-time.After(time.Second):
+			}
+		}
+	}
+}
+
 // The demonstration.
 
 func main() {
@@ -308,7 +349,8 @@ func main() {
 	var locks Client
 	defer locks.Close()
 	if len(os.Args) > 3 {
-		job := Fields{"key": os.Args[1], "schedule": os.Args[3]}
+		// Without a time limit, a run that hangs would block the job on all replicas.
+		job := Fields{"key": os.Args[1], "schedule": os.Args[3], "max_hold_ms": time.Hour}
 		// A misspelled schedule stops the deployment. In a service, each job then gets its own goroutine.
 		exit(locks.ValidateSchedule(job))
 		runJob(ctx, &locks, job, work)
@@ -316,16 +358,6 @@ func main() {
 		exit(fmt.Errorf("the lock was not acquired, or not kept: %w", err))
 	} else {
 		fmt.Println("released")
-	}
-}
-
-// runJob continues after any error, because even "invalid" can be temporary, as it is during a restore.
-func runJob(ctx context.Context, locks *Client, job Fields, work Work) {
-	for ctx.Err() == nil {
-		if err := locks.NextRun(ctx, job, work); err != nil && !errors.Is(err, ctx.Err()) {
-			fmt.Fprintln(os.Stderr, "the job was not completed:", err)
-			time.Sleep(time.Second)
-		}
 	}
 }
 

@@ -28,27 +28,15 @@ async function holdLock() {
   }
 }
 
-/** A shutdown ends only the wait, so a running job finishes. */
-async function runJob(signal) {
-  while (!signal.aborted) {
-    try {
-      await locks.nextRun(key, { schedule, signal }, work);
-    } catch (error) {
-      if (signal.aborted && error === signal.reason) return;
-      // Even "invalid" can be temporary, as it is during a restore.
-      console.error("the job was not completed:", error);
-      await sleep(1000);
-    }
-  }
-}
-
 async function serve() {
+  // Without a time limit, a run that hangs would block the job on all replicas.
+  const job = { schedule, max_hold_ms: 3_600_000 };
   // A misspelled schedule stops the deployment.
-  await locks.validateSchedule(key, { schedule });
+  await locks.validateSchedule(key, job);
   const stop = new AbortController();
   for (const name of ["SIGINT", "SIGTERM"]) process.once(name, () => stop.abort());
   // Give each job its own loop, and close the client only when all of them have ended.
-  await Promise.all([runJob(stop.signal)]);
+  await Promise.all([locks.runJob(key, { ...job, signal: stop.signal }, work)]);
   await locks.close();
 }
 

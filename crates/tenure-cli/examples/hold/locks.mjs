@@ -13,6 +13,8 @@ const CHECK_TIMEOUT_MS = 500;
 const MAX_SLEEP_MS = 1000;
 /** The time that work gets to stop when its client is closed. */
 const CLOSE_GRACE_MS = 5000;
+/** The pause of a job's loop after an error. */
+const RETRY_DELAY_MS = 1000;
 /** The event that each open request receives when its client begins to close. */
 const CLOSING = { event: "closing", kind: "closed", message: "the client was closed" };
 
@@ -149,6 +151,10 @@ class Helper {
     } else if (event.event === "log" || event.event === "rejected") {
       console.warn(`tenure: ${event.message}`);
     } else if (request && FINAL_EVENTS.has(event.event)) {
+      // This is no failure of the call, because its caller would then repeat work that has finished.
+      if (event.event === "released" && event.error) {
+        console.warn(`tenure: the release was not confirmed: ${event.error.message}`);
+      }
       this.#open.delete(event.id);
       request.resolve(event);
     } else {
@@ -274,6 +280,23 @@ export class Client {
    */
   nextRun(key, options, work) {
     return this.#track(hold(this.#liveHelper(), key, { op: "next_run", ...options }, work));
+  }
+
+  /**
+   * Repeats `nextRun` until `options.signal` is aborted or the client is closed. The signal lets a running job finish.
+   * The loop continues after any error, because even "invalid" can be temporary, as it is during a restore.
+   */
+  async runJob(key, options, work) {
+    const { signal } = options;
+    while (!signal?.aborted && !this.#helper.isClosing) {
+      try {
+        await this.nextRun(key, options, work);
+      } catch (error) {
+        if (signal?.aborted ? error === signal.reason : this.#helper.isClosing && error?.kind === "closed") return;
+        console.error("the job %j was not completed:", key, error);
+        await sleep(RETRY_DELAY_MS, undefined, { signal }).catch(() => {});
+      }
+    }
   }
 
   /** Rejects a job with a wrong key or schedule. It does not use the store. */

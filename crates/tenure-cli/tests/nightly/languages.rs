@@ -9,12 +9,17 @@ use libtest_mimic::{Arguments, Trial};
 use rustix::process::Signal;
 use tempfile::TempDir;
 use tenure_testkit::patience::HANG;
+use tenure_testkit::proxy::{Direction, Opaque, Proxy};
 use tenure_testkit::server::free_port;
 
 #[path = "../support/mod.rs"]
 mod support;
 
 use support::{Launch, Running, Setup, kill, tenure, until, until_queued};
+
+const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/hold");
+/// The folder of the tests' own programs.
+const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/nightly/languages");
 
 /// A language, with the tool that its example needs and the command that runs the example.
 struct Language {
@@ -26,7 +31,7 @@ struct Language {
 const LANGUAGES: [Language; 3] = [
     Language { name: "bash", program: "bash", command: |folder| script("bash", folder, "hold.sh") },
     Language { name: "node", program: "node", command: |folder| script("node", folder, "hold.mjs") },
-    Language { name: "go", program: "go", command: |folder| Command::new(build_go_example(folder)) },
+    Language { name: "go", program: "go", command: |_| Command::new(go_program("hold")) },
 ];
 
 type Case = (&'static str, fn(&Language));
@@ -39,18 +44,20 @@ const CASES: [Case; 4] = [
 ];
 
 /// The cases of the examples that speak protocol 2.
-const SERVICE_CASES: [Case; 3] = [
+const SERVICE_CASES: [Case; 5] = [
+    ("its_job_has_a_time_limit", its_job_has_a_time_limit),
+    ("finished_work_succeeds_despite_an_outage", finished_work_succeeds_despite_an_outage),
     ("replicas_run_a_job_once_and_let_it_finish", replicas_run_a_job_once_and_let_it_finish),
     ("a_wrong_schedule_is_rejected_without_the_store", a_wrong_schedule_is_rejected_without_the_store),
     ("stops_when_its_helper_is_stalled", stops_when_its_helper_is_stalled),
 ];
 
-const GO_CASES: [Case; 1] = [("its_context_ends_a_wait", its_context_ends_a_wait)];
+const GO_CASES: [Case; 2] =
+    [("its_context_ends_a_wait", its_context_ends_a_wait), ("passes_its_own_tests", passes_its_own_tests)];
 
 const NODE_CASES: [Case; 1] = [("works_as_a_library", works_as_a_library)];
 
 fn main() -> ExitCode {
-    let require_all = std::env::var_os("TENURE_REQUIRE_ALL").is_some_and(|value| value != "0");
     let mut trials = Vec::new();
     for language in &LANGUAGES {
         let missing = missing(language.program);
@@ -60,18 +67,22 @@ fn main() -> ExitCode {
             _ => Vec::new(),
         };
         for &(name, case) in CASES.iter().chain(&own_cases) {
-            let reason = missing.clone();
-            let run = move || reason.map_or(Ok(()), |reason| Err(reason.into())).map(|()| case(language));
-            let trial = Trial::test(format!("{}::{name}", language.name), run);
-            trials.push(match &missing {
-                Some(reason) => {
-                    trial.with_kind(format!("cannot run: {reason}")).with_ignored_flag(!require_all)
-                }
-                None => trial,
-            });
+            trials.push(trial(format!("{}::{name}", language.name), missing.clone(), move || case(language)));
         }
     }
     libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
+}
+
+fn trial(name: String, missing: Option<String>, test: impl FnOnce() + Send + 'static) -> Trial {
+    let Some(reason) = missing else {
+        return Trial::test(name, || {
+            test();
+            Ok(())
+        });
+    };
+    let require_all = std::env::var_os("TENURE_REQUIRE_ALL").is_some_and(|value| value != "0");
+    let kind = format!("cannot run: {reason}");
+    Trial::test(name, || Err(reason.into())).with_kind(kind).with_ignored_flag(!require_all)
 }
 
 fn missing(program: &str) -> Option<String> {
@@ -86,26 +97,32 @@ fn script(shell: &str, folder: &Path, name: &str) -> Command {
     command
 }
 
-/// Builds the Go example once, and returns the path of the executable.
-fn build_go_example(folder: &Path) -> PathBuf {
+/// Builds the Go programs once, and returns the path of `hold` or `tests`.
+fn go_program(name: &str) -> PathBuf {
     static BUILT: OnceLock<TempDir> = OnceLock::new();
     let place = BUILT.get_or_init(|| {
         let place = TempDir::new().unwrap();
-        let mut go = Command::new("go");
-        go.args(["build", "-o"]).arg(place.path().join("hold")).arg("hold.go").current_dir(folder);
-        // The example needs only the standard library, so nothing is downloaded.
-        go.env("GOFLAGS", "-mod=mod").env("GOPROXY", "off").env("GOCACHE", place.path().join("cache"));
-        let output = go.output().unwrap();
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        // The files of a program must be in one folder.
+        for (folder, file) in [(EXAMPLES, "hold.go"), (SOURCES, "hold_test.go")] {
+            std::fs::copy(Path::new(folder).join(file), place.path().join(file)).unwrap();
+        }
+        for arguments in ["build -o hold hold.go", "test -c -vet=off -o tests hold.go hold_test.go"] {
+            let mut go = Command::new("go");
+            go.args(arguments.split(' ')).current_dir(&place);
+            // The example needs only the standard library, so nothing is downloaded.
+            go.env("GOFLAGS", "-mod=mod -trimpath").env("GOPROXY", "off");
+            go.env("GOCACHE", concat!(env!("CARGO_TARGET_TMPDIR"), "/go-cache"));
+            let output = go.output().unwrap();
+            assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        }
         place
     });
-    place.path().join("hold")
+    place.path().join(name)
 }
 
 /// The command `example KEY SECONDS`, configured to use the `tenure` under test and the store at `url`.
 fn example(language: &Language, url: &str, key: &str, seconds: &str) -> Command {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/hold");
-    let mut command = with_tenure((language.command)(&folder), url);
+    let mut command = with_tenure((language.command)(Path::new(EXAMPLES)), url);
     command.args([key, seconds]);
     command
 }
@@ -178,6 +195,29 @@ fn a_wrong_schedule_is_rejected_without_the_store(language: &Language) {
     example(language, &url, "k", "1").arg("0 2 * * * Europe/Berln").exits(1).says("Europe/Berln");
 }
 
+fn its_job_has_a_time_limit(language: &Language) {
+    let setup = Setup::new();
+    let requests = setup.file("requests");
+    let helper =
+        format!("#!/bin/sh\ntee '{}' | '{}' \"$@\"\n", requests.display(), env!("CARGO_BIN_EXE_tenure"));
+    setup.install("tenure", &helper);
+    let path = format!("{}:{}", setup.file("").display(), std::env::var("PATH").unwrap());
+    let _running = example(language, &setup.url(), "k", "0").arg("0 2 * * *").env("PATH", path).launch();
+    until("the example waits for a run", || setup.read("requests").contains("next_run"));
+    let requests = setup.until_written("requests");
+    let request = requests.lines().find(|line| line.contains("next_run")).unwrap();
+    assert_eq!(serde_json::from_str::<serde_json::Value>(request).unwrap()["max_hold_ms"], 3_600_000);
+}
+
+fn finished_work_succeeds_despite_an_outage(language: &Language) {
+    let setup = Setup::new();
+    let proxy = Proxy::start(setup.server.address(), Opaque).unwrap();
+    let running = example(language, &format!("redis://{}", proxy.address()), "k", "1").launch();
+    setup.until_held("k", true);
+    proxy.hold(Direction::Request, true);
+    running.exits(0).shows("released").says("the release was not confirmed");
+}
+
 fn helper_of(program: &Running) -> Option<String> {
     let threads = std::fs::read_dir(format!("/proc/{}/task", program.pid())).unwrap().flatten();
     let mut children =
@@ -206,10 +246,14 @@ fn its_context_ends_a_wait(language: &Language) {
     waiting.end_by(Signal::INT).exits(1).says("context canceled").prints("");
 }
 
+fn passes_its_own_tests(_: &Language) {
+    let setup = Setup::new();
+    with_tenure(Command::new(go_program("tests")), &setup.url()).launch().end_within(HANG * 2).exits(0);
+}
+
 /// The Node example is also a client for other programs. Its validity timer and its exit are tested in JavaScript.
 fn works_as_a_library(language: &Language) {
     let setup = Setup::new();
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/nightly/languages");
-    let mut tests = with_tenure(script(language.program, &folder, "locks.test.mjs"), &setup.url());
+    let mut tests = with_tenure(script(language.program, Path::new(SOURCES), "locks.test.mjs"), &setup.url());
     tests.launch().end_within(HANG * 10).exits(0).shows("a program exits without close");
 }

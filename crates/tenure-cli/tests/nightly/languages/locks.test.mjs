@@ -316,3 +316,26 @@ test("the work gets its slot and the tokens of all keys", HANG, async (context) 
   const tokens = await locks.withLock(key, { and: [other] }, ({ grant }) => grant.tokens);
   assert.deepEqual(Object.keys(tokens).sort(), [key, other].sort());
 });
+
+test("a job's loop continues after an exception, and ends with its signal", HANG, async (context) => {
+  const logged = context.mock.method(console, "error", () => {});
+  const stop = new AbortController();
+  const failures = [new Error("broken"), undefined];
+  const work = () => {
+    if (failures.length > 0) throw failures.shift();
+    stop.abort();
+  };
+  await connect(context).locks.runJob(randomUUID(), { every_ms: 100, signal: stop.signal }, work);
+  assert.deepEqual([failures.length, logged.mock.callCount()], [0, 2]);
+});
+
+test("a job's loop ends when its client is closed", HANG, async (context) => {
+  const logged = context.mock.method(console, "error", () => {});
+  const locks = new Client();
+  let runs = 0;
+  const loop = locks.runJob(randomUUID(), { every_ms: 3_600_000 }, () => runs++);
+  while (runs === 0) await sleep(20);
+  await locks.close();
+  await loop;
+  assert.deepEqual([runs, logged.mock.callCount()], [1, 0]);
+});

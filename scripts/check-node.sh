@@ -19,5 +19,5 @@ export default [
 ];
 END
 "$tools/node_modules/.bin/eslint" --config "$tools/eslint.config.mjs" --max-warnings 0 \
-    crates/tenure-cli/examples/hold/*.mjs crates/tenure-cli/tests/nightly/languages/locks.test.mjs \
+    crates/tenure-cli/examples/hold/*.mjs crates/tenure-cli/tests/nightly/languages/*.mjs \
     crates/tenure-seckill/src/http/buyer_page/client.js

@@ -1,5 +1,5 @@
-//! Runs the examples of `tenure hold` in other languages. The tests of a language that is not installed are
-//! ignored, with the reason. With `TENURE_REQUIRE_ALL=1`, as on CI, they fail instead.
+//! Runs the examples of `tenure hold` in other languages, and a service in each language. The tests of a language that
+//! is not installed are ignored, with the reason. With `TENURE_REQUIRE_ALL=1`, as on CI, they fail instead.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -10,8 +10,12 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 use tenure_testkit::patience::HANG;
 use tenure_testkit::proxy::{Direction, Opaque, Proxy};
-use tenure_testkit::server::free_port;
+use tenure_testkit::server::{RedisServer, free_port};
 
+#[path = "languages/service.rs"]
+mod service;
+#[path = "languages/story.rs"]
+mod story;
 #[path = "../support/mod.rs"]
 mod support;
 
@@ -58,6 +62,10 @@ const GO_CASES: [Case; 2] =
 const NODE_CASES: [Case; 1] = [("works_as_a_library", works_as_a_library)];
 
 fn main() -> ExitCode {
+    if let Ok(replica) = std::env::var("TENURE_TEST_REPLICA") {
+        service::serve(replica);
+        return ExitCode::SUCCESS;
+    }
     let mut trials = Vec::new();
     for language in &LANGUAGES {
         let missing = missing(language.program);
@@ -69,6 +77,11 @@ fn main() -> ExitCode {
         for &(name, case) in CASES.iter().chain(&own_cases) {
             trials.push(trial(format!("{}::{name}", language.name), missing.clone(), move || case(language)));
         }
+    }
+    for service in &story::SERVICES {
+        let name = format!("{}::a_job_survives_its_failures", service.name);
+        let missing = service.program.and_then(missing).or_else(RedisServer::clock_missing);
+        trials.push(trial(name, missing, || story::a_job_survives_its_failures(service)));
     }
     libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
 }
@@ -97,16 +110,24 @@ fn script(shell: &str, folder: &Path, name: &str) -> Command {
     command
 }
 
-/// Builds the Go programs once, and returns the path of `hold` or `tests`.
+/// Builds the Go programs once, and returns the path of `hold`, `service` or `tests`.
 fn go_program(name: &str) -> PathBuf {
     static BUILT: OnceLock<TempDir> = OnceLock::new();
     let place = BUILT.get_or_init(|| {
         let place = TempDir::new().unwrap();
-        // The files of a program must be in one folder.
-        for (folder, file) in [(EXAMPLES, "hold.go"), (SOURCES, "hold_test.go")] {
-            std::fs::copy(Path::new(folder).join(file), place.path().join(file)).unwrap();
+        // The files of a program must be in one folder, and only one may have a main function.
+        let example = std::fs::read_to_string(Path::new(EXAMPLES).join("hold.go")).unwrap();
+        std::fs::write(place.path().join("client.go"), example.replace("func main()", "func demo()"))
+            .unwrap();
+        std::fs::write(place.path().join("hold.go"), example).unwrap();
+        for file in ["service.go", "hold_test.go"] {
+            std::fs::copy(Path::new(SOURCES).join(file), place.path().join(file)).unwrap();
         }
-        for arguments in ["build -o hold hold.go", "test -c -vet=off -o tests hold.go hold_test.go"] {
+        for arguments in [
+            "build -o hold hold.go",
+            "build -o service client.go service.go",
+            "test -c -vet=off -o tests hold.go hold_test.go",
+        ] {
             let mut go = Command::new("go");
             go.args(arguments.split(' ')).current_dir(&place);
             // The example needs only the standard library, so nothing is downloaded.

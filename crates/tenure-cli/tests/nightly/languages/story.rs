@@ -42,7 +42,7 @@ pub(crate) const SERVICES: [Service; 5] = [
         command: || Command::new(std::env::current_exe().unwrap()),
         error_cause: "Error",
         panic_cause: Some("panic"),
-        unconfirmed: "outcome=\"succeeded\" recorded=false",
+        unconfirmed: "the job has finished, but its run may be recorded as failed",
         failure: "the job has failed",
     },
     Service {

@@ -156,14 +156,21 @@ impl JobLoop {
     {
         let key = &self.key;
         let token = run.lease().token();
+        let mut has_finished = false;
         let work = call(job, JobRun { lease: run.lease().share_with_work(), cause: Arc::default() });
+        let work = work.inspect(|result| has_finished = result.is_ok());
         // A job can also panic while it is being cancelled.
-        let error = match AssertUnwindSafe(run.complete_with_cause(work)).catch_unwind().await {
+        let outcome = AssertUnwindSafe(run.complete_with_cause(work)).catch_unwind().await;
+        let error = match outcome {
             Ok(Ok(JobOutcome::Failed(message))) => {
                 tracing::error!(target: LOG_TARGET, %key, %token, error = %message, "the job has failed");
                 return true;
             }
             Ok(Ok(_)) => return true,
+            Ok(Err(error)) if has_finished => {
+                tracing::warn!(target: LOG_TARGET, %key, %token, %error, "the job has finished, but its run may be recorded as failed");
+                return false;
+            }
             Ok(Err(error)) => error.to_string(),
             Err(panic) => format!("the job {}", panicked(&*panic)),
         };

@@ -333,7 +333,7 @@ impl Hold {
             self.lose(LossCause::Expired);
             return true;
         }
-        self.loss() == Some(LossCause::Closed)
+        matches!(self.loss(), Some(LossCause::Closed | LossCause::MaxHold))
     }
 
     /// Resolves when [`check_loss`](Hold::check_loss) reports a loss.

@@ -568,7 +568,7 @@ impl fmt::Display for LossCause {
             LossCause::Taken => "the store no longer lists this holder",
             LossCause::Expired => "the lease was not renewed in time",
             LossCause::Closed => "the client was closed",
-            LossCause::MaxHold => "the run took longer than max_hold",
+            LossCause::MaxHold => "max_hold was reached",
         })
     }
 }

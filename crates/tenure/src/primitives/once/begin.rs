@@ -17,6 +17,7 @@ use super::run::Run;
 use super::schedule::Rule;
 use super::withdrawal::Unstarted;
 use super::{LOG_TARGET, Once};
+use crate::base::background::log_off_renewal_thread;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::time::Moment;
 use crate::contract::Mode;
@@ -396,7 +397,10 @@ fn lose_after(lease: &Lease, limit: Duration) {
         tokio::select! {
             biased;
             _ = ended => {}
-            () = background.sleep_until(deadline) => drop(hold.lose(LossCause::MaxHold)),
+            () = background.sleep_until(deadline) => if hold.lose(LossCause::MaxHold) {
+                let key = hold.lock_entry().key;
+                log_off_renewal_thread(move || tracing::warn!(target: LOG_TARGET, %key, "the run has reached max_hold"));
+            },
         }
     });
 }

@@ -86,7 +86,7 @@ async fn each_kind_of_failure_fails_one_run_and_ends_nothing_else() {
         (RunState::Failed, Some(std::any::type_name::<std::fmt::Error>())),
         (RunState::Failed, Some("panic")),
         (RunState::Failed, Some("row 7 is invalid")),
-        (RunState::Failed, Some("the run took longer than max_hold")),
+        (RunState::Failed, Some("max_hold was reached")),
         (RunState::Failed, Some("the process died or lost its lock")),
         (RunState::Done, None),
     ] {

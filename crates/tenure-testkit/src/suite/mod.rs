@@ -89,6 +89,8 @@ pub mod once;
 pub mod operators;
 pub mod outages;
 #[doc(hidden)]
+pub mod overload;
+#[doc(hidden)]
 pub mod owners;
 pub mod permits;
 pub mod queues;
@@ -128,6 +130,7 @@ const GROUPS: &[&[Case]] = &[
     bursts::CASES,
     crowds::CASES,
     outages::CASES,
+    overload::CASES,
     owners::CASES,
     waiters::CASES,
     readers::CASES,

@@ -93,6 +93,7 @@ struct Inner {
     maybe: bool,
     at_connection_limit: bool,
     contended: bool,
+    discarded: bool,
     inconclusive: bool,
     schema_missing: bool,
     mode_conflict: bool,
@@ -124,6 +125,7 @@ impl Error {
             maybe: false,
             at_connection_limit: false,
             contended: false,
+            discarded: false,
             inconclusive: false,
             schema_missing: false,
             mode_conflict: false,
@@ -178,6 +180,11 @@ impl Error {
     #[must_use]
     pub fn is_contended(&self) -> bool {
         self.0.contended
+    }
+
+    /// Returns whether an engine has discarded the request, because no caller waits for it.
+    pub(crate) fn is_discarded(&self) -> bool {
+        self.0.discarded
     }
 
     /// Marks an `Unavailable` error that does not prove an outage, because a healthy store can cause it too.
@@ -409,6 +416,15 @@ impl Error {
 
 pub(crate) fn closed() -> Error {
     Error::new(ErrorKind::Closed, "the client was closed")
+}
+
+/// Returns the error for an acquire request that was not sent, because all its callers have left. It is neither a reply
+/// of the store nor an outage.
+#[cfg(any(feature = "cas", feature = "etcd", feature = "mysql", feature = "postgres"))]
+pub(crate) fn discarded() -> Error {
+    let error =
+        Error::new(ErrorKind::Unavailable, "the request was not sent, because no caller waits for it");
+    error.inconclusive().with(|inner| inner.discarded = true)
 }
 
 impl fmt::Display for Error {

@@ -48,10 +48,26 @@ impl RequestSlots {
     }
 
     /// Runs a request when its turn has come. It must send nothing before it is polled, and must have a timeout.
-    pub(crate) async fn run<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
+    pub(crate) fn run<T>(&self, request: impl Future<Output = Result<T>>) -> impl Future<Output = Result<T>> {
+        self.run_if(|| Ok(()), request)
+    }
+
+    /// Like [`run`](RequestSlots::run), but fails with the error of `is_needed` if the store has answered another
+    /// request during the wait. That failure counts neither as a reply nor as an outage.
+    pub(crate) async fn run_if<T>(
+        &self,
+        is_needed: impl FnOnce() -> Result<()>,
+        request: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
         let _position = self.positions.try_acquire().map_err(|_| too_many_requests())?;
-        let earlier_outages = self.outcomes().outages;
+        let (earlier_outages, earlier_replies) = {
+            let outcomes = self.outcomes();
+            (outcomes.outages, outcomes.replies.count())
+        };
         let _slot = self.slots.acquire().await;
+        if self.outcomes().replies.count() > earlier_replies {
+            is_needed()?;
+        }
         let sent = match &*self.outcomes() {
             Outcomes { outages, last_outage: Some(error), .. } if *outages > earlier_outages => {
                 return Err(error.clone());

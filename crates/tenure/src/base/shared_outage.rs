@@ -44,6 +44,10 @@ impl Replies {
         }
     }
 
+    pub(crate) fn count(&self) -> u64 {
+        self.count
+    }
+
     /// Returns when the store last answered.
     pub(crate) fn last(&self) -> Moment {
         self.last

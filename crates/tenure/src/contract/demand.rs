@@ -1,7 +1,7 @@
-//! Connects the request of a rate limit with its callers while an engine queues it.
+//! Connects an acquire request, or the request of a rate limit, with its callers while an engine queues it.
 //!
 //! The core cannot cancel a request by dropping it, because it does not know whether the request has been sent. It
-//! would then miss reservations and timeouts. Like an [`Interest`](super::interest::Interest), the demand is a
+//! would then miss grants, reservations and timeouts. Like an [`Interest`](super::interest::Interest), the demand is a
 //! task-local value, so that it passes through the wrappers that programs put around an engine.
 
 use std::sync::{Arc, Weak};
@@ -17,7 +17,7 @@ pub(crate) trait Callers: Send + Sync {
     fn confirm(&self) -> bool;
 
     /// Reports that the server is busy with other requests, so the callers' deadlines apply.
-    fn passed_over(&self);
+    fn passed_over(&self) {}
 }
 
 /// A request that a program gives directly to an engine has no callers, and is always sent.

@@ -14,6 +14,7 @@
 //! | Busy, and the caller tries once | Return the blocker. If that may be this client's own leftover, try again after its undo. |
 //! | The queue entry is lost | Make another attempt. |
 //! | The last local waiter leaves | Remove the queue entry. |
+//! | The engine discards the request, because no task waited | Return, so that a task that has joined since gets a new acquisition. |
 //! | Error | Release in the background if the request may have taken effect. Then retry or fail. |
 //!
 //! # Invariants
@@ -25,7 +26,7 @@
 //! - A hold is returned only if the renewer would not report it lost immediately.
 
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::Core;
@@ -40,6 +41,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::Wakes;
 use crate::base::key::Key;
 use crate::base::time::{DEFAULT_TIMEOUT, Moment, pushed_term};
+use crate::contract::demand::{Callers, Demand};
 use crate::contract::{AcquireRequest, Answer, Busy, Grant, LockEntry, Mode, Wake, Woken};
 use crate::policy::{Probe, QUEUE_OUTAGE_TIMEOUT};
 
@@ -72,6 +74,8 @@ pub(super) struct Acquisition<'a, W> {
     pub(super) settings: &'a Arc<Settings>,
     pub(super) wait_mode: WaitMode,
     pub(super) waiters: &'a W,
+    /// The same tasks, which the engine asks before it sends a request that it has queued.
+    pub(super) callers: Weak<dyn Callers>,
 }
 
 /// The outcome of an acquisition.
@@ -193,7 +197,7 @@ impl<W: Waiters> Acquisition<'_, W> {
         let may_meet_leftover = !acquire.join && self.core.undos.has_any(&acquire.key);
         let sent = self.now();
         self.waiters.report(Report::Sent(acquire.owner, sent));
-        let request = self.core.engine.claim(&acquire);
+        let request = Demand::scope(self.callers.clone(), self.core.engine.claim(&acquire));
         // Only a policy draws conclusions from an outage, so other locks save the timer.
         let (answer, was_paused) = match &self.settings.policy_state {
             Some(_) => Box::pin(watch_for_pause(&self.core.background, request)).await,
@@ -239,6 +243,9 @@ impl<W: Waiters> Acquisition<'_, W> {
             Err(error) => {
                 if error.may_have_taken_effect() {
                     undo_unanswered(self.core, acquire.lock_entry(), sent);
+                }
+                if error.is_discarded() {
+                    return Ok(Step::Done(Outcome::Abandoned));
                 }
                 if was_paused && error.is_outage() { Ok(Step::FailedDuringPause(error)) } else { Err(error) }
             }
@@ -427,7 +434,7 @@ fn next_backoff(previous: Duration, elapsed: Duration) -> Duration {
 
 /// Returns whether the store replied. "Busy" and a rejection with a reason both count as replies.
 fn store_replied(answer: &Result<Answer>) -> bool {
-    answer.as_ref().err().is_none_or(|error| !error.is_outage())
+    answer.as_ref().err().is_none_or(|error| !error.is_outage() && !error.is_discarded())
 }
 
 /// The renewer refreshes the queue entry until this guard is dropped.

@@ -7,6 +7,7 @@ use super::LocalQueue;
 use super::timeout::Requests;
 use crate::base::error::{Error, Result};
 use crate::base::time::Moment;
+use crate::contract::demand::Callers;
 use crate::core::queue_entry::{Blocker, QueueEntry};
 use crate::core::waiters::{Report, StoreWait, Waiters};
 
@@ -80,6 +81,12 @@ impl Progress {
             Some(StoreWait::Queued(entry)) => Some(entry),
             Some(StoreWait::Unqueued) | None => None,
         }
+    }
+}
+
+impl Callers for LocalQueue {
+    fn confirm(&self) -> bool {
+        !self.is_empty()
     }
 }
 

@@ -57,6 +57,7 @@ pub(super) async fn serve(core: Arc<Core>, queue: Arc<LocalQueue>) {
             settings: &settings,
             wait_mode,
             waiters: &*queue,
+            callers: Arc::<LocalQueue>::downgrade(&queue),
         };
         let outcome = match settings.outage_wait() {
             None => acquisition.run().await,

@@ -25,11 +25,12 @@ use super::renewals::RenewalSlots;
 use super::rules::{Rules, Step};
 use super::store::{CellStore, NativeHolder, Profile, Shown, Write, Written};
 use crate::base::background::Background;
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result, discarded};
 use crate::base::key::{Key, Owner};
 use crate::base::request_slots::RequestSlots;
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
+use crate::contract::demand::Demand;
 use crate::contract::events::{EventSender, StoreEvent};
 use crate::contract::interest::{AttemptKind, Interest, not_needed};
 
@@ -43,10 +44,18 @@ const JITTER_STEP: Duration = Duration::from_millis(20);
 const MIN_WRITES: usize = 2;
 
 /// Which limit on concurrency applies to a request. A renewal already has one of the [`RenewalSlots`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Lane {
+#[derive(Clone, Copy)]
+pub(super) enum Lane<'a> {
     Renewals,
     Others,
+    /// Like `Others`, for an acquire that has written nothing. It ends at its turn if its callers have all left.
+    Unwritten(&'a Demand),
+}
+
+impl Lane<'_> {
+    fn after_write(self) -> Self {
+        if matches!(self, Lane::Unwritten(_)) { Lane::Others } else { self }
+    }
 }
 
 /// One call that may change a cell.
@@ -54,7 +63,7 @@ pub(super) struct Call<'a> {
     pub(super) cell: &'a KnownCell,
     /// The key, with the client's prefix.
     pub(super) key: &'a str,
-    pub(super) lane: Lane,
+    pub(super) lane: Lane<'a>,
     /// The call starts with a write if the store's clock was read this recently, and otherwise with a read.
     pub(super) max_clock_age: Duration,
     /// The owner, if this is an acquire request.
@@ -126,7 +135,7 @@ impl Client {
     /// Sends one request within the limits on concurrency and time. `on_timeout` describes an unanswered request.
     pub(super) async fn request<T>(
         &self,
-        lane: Lane,
+        lane: Lane<'_>,
         request: impl Future<Output = Result<T>>,
         on_timeout: fn(Error) -> Error,
     ) -> Result<T> {
@@ -139,11 +148,15 @@ impl Client {
             Lane::Renewals if interest.is_withdrawn() => Err(not_needed()),
             Lane::Renewals => request.await,
             Lane::Others => self.other_slots.run(request).await,
+            Lane::Unwritten(demand) => {
+                let is_needed = || if demand.confirm() { Ok(()) } else { Err(discarded()) };
+                self.other_slots.run_if(is_needed, request).await
+            }
         }
     }
 
     /// Reads a cell into the client's knowledge.
-    pub(super) async fn read(&self, cell: &KnownCell, lane: Lane) -> Result<()> {
+    pub(super) async fn read(&self, cell: &KnownCell, lane: Lane<'_>) -> Result<()> {
         let generation = cell.knowledge().generation();
         // The wait for a slot must not count toward the deadline of a create.
         let read = async {
@@ -212,14 +225,15 @@ impl Client {
         let clock = call.cell.knowledge().clock();
         let mut must_read = clock.is_none_or(|clock| began.since(clock.sent) >= call.max_clock_age);
         // An unanswered write has probably changed the version, and a rejected write costs the store more than a read.
-        must_read |= call.lane == Lane::Renewals && call.cell.knowledge().has_unanswered_write;
+        must_read |= matches!(call.lane, Lane::Renewals) && call.cell.knowledge().has_unanswered_write;
         // The write ahead of a second attempt is overdue already.
         let is_second_attempt = Interest::current().kind() == Some(AttemptKind::Second);
         let max_turn_wait = if is_second_attempt { Duration::ZERO } else { MAX_TURN_WAIT };
         let mut has_read = false;
         loop {
+            let lane = if rejected.is_empty() { call.lane } else { call.lane.after_write() };
             if must_read {
-                self.read(call.cell, call.lane).await?;
+                self.read(call.cell, lane).await?;
                 // A store that answers reads but rejects every write makes no progress.
                 if !has_read && let Some(owner) = call.acquirer {
                     self.events.send(StoreEvent::StepAnswered(owner));
@@ -235,7 +249,7 @@ impl Client {
                 Next::Write(proposal) => *proposal,
             };
             let (id, seq) = (proposal.body.write, proposal.body.seq);
-            let (reply, pause) = self.write(call, proposal, rejected.is_empty()).await?;
+            let (reply, pause) = self.write(call, lane, proposal, rejected.is_empty()).await?;
             drop(turn);
             let Some(pause) = pause else { return Ok(reply) };
             let pause = pause.min(self.options.timeout) + self.jitter(rejected.len());
@@ -302,13 +316,14 @@ impl Client {
     async fn write<T>(
         &self,
         call: &Call<'_>,
+        lane: Lane<'_>,
         proposal: Proposal<T>,
         is_first: bool,
     ) -> Result<(T, Option<Duration>)> {
         let Proposal { write, body, native_holder, creation_deadline, reply } = proposal;
         let sent = self.background.now();
         call.cell.knowledge().has_unanswered_write = true;
-        let written = self.request(call.lane, self.store.write(&write), Error::maybe).await;
+        let written = self.request(lane, self.store.write(&write), Error::maybe).await;
         let received = self.background.now();
         let mut knowledge = call.cell.knowledge();
         knowledge.has_unanswered_write = written.as_ref().is_err_and(Error::may_have_taken_effect);

@@ -8,6 +8,7 @@ use super::knowledge::{Knowledge, Standing};
 use super::rules::{Acquired, Rules};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::process;
+use crate::contract::demand::Demand;
 use crate::contract::{AcquireRequest, Answer, Busy, Grant, LockEntry, Record, Released, Wake};
 
 /// The bounds of the random interval at which a waiter reads the cell.
@@ -18,7 +19,12 @@ const MAX_TAKEOVER_JITTER: Duration = Duration::from_millis(100);
 
 impl Client {
     /// Runs an acquire request that the caller has registered with the cell's knowledge.
-    pub(super) async fn acquire(&self, cell: &KnownCell, request: &AcquireRequest) -> Result<Answer> {
+    pub(super) async fn acquire(
+        &self,
+        cell: &KnownCell,
+        request: &AcquireRequest,
+        demand: &Demand,
+    ) -> Result<Answer> {
         let key = self.full_key(&request.key);
         let owner = request.owner;
         // It always reads first. A write over a remembered version would cost a third round trip whenever another
@@ -26,12 +32,12 @@ impl Client {
         let call = Call {
             cell,
             key: &key,
-            lane: Lane::Others,
+            lane: Lane::Unwritten(demand),
             max_clock_age: Duration::ZERO,
             acquirer: Some(owner),
         };
         let host = process::label();
-        let acquired = match self.events.step(owner, self.check_renewals(cell)).await {
+        let acquired = match self.events.step(owner, self.check_renewals(&call)).await {
             Ok(()) => self.run(&call, |rules| rules.acquire(request, &host)).await,
             Err(error) => Err(error),
         };
@@ -69,9 +75,9 @@ impl Client {
 
     /// Keeps work from starting under a lock that would be lost at its first renewal. The check precedes the read, so
     /// that a waiter also fails now, and not when it should take over.
-    async fn check_renewals(&self, cell: &KnownCell) -> Result<()> {
-        let Some(check) = self.store.renewal_check(&cell.name) else { return Ok(()) };
-        self.request(Lane::Others, check, |error| error).await.map_err(Error::surely)
+    async fn check_renewals(&self, call: &Call<'_>) -> Result<()> {
+        let Some(check) = self.store.renewal_check(&call.cell.name) else { return Ok(()) };
+        self.request(call.lane, check, |error| error).await.map_err(Error::surely)
     }
 
     /// Returns the holder's new grant, or `None` if the lock is lost.
@@ -138,6 +144,6 @@ impl Client {
 }
 
 /// Describes a holder's call. It normally takes one write, because the holder wrote the current version itself.
-fn holder_call<'a>(cell: &'a KnownCell, key: &'a str, entry: &LockEntry, lane: Lane) -> Call<'a> {
+fn holder_call<'a>(cell: &'a KnownCell, key: &'a str, entry: &LockEntry, lane: Lane<'a>) -> Call<'a> {
     Call { cell, key, lane, max_clock_age: entry.term, acquirer: None }
 }

@@ -49,6 +49,7 @@ use crate::base::error::{Error, ErrorKind, Result, closed};
 use crate::base::guarantees::Guarantees;
 use crate::base::key::Key;
 use crate::base::url::parse::{checked_prefix, clamp_timeout, invalid};
+use crate::contract::demand::Demand;
 use crate::contract::interest::Interest;
 use crate::contract::update::not_held;
 use crate::contract::{
@@ -145,7 +146,8 @@ impl driver::Driver for CasEngine {
             request.term + self.0.options.timeout,
         );
         let request = request.clone();
-        self.spawn(|client| async move { client.acquire(&cell, &request).await }).await?
+        let demand = Demand::current();
+        self.spawn(|client| async move { client.acquire(&cell, &request, &demand).await }).await?
     }
 
     async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {

@@ -11,10 +11,11 @@ use tokio::sync::{Notify, Semaphore, oneshot};
 use super::returning::ReturningCallers;
 use super::{Capacity, Database, Reply, Request, mismatched_reply};
 use crate::base::background::Background;
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result, discarded};
 use crate::base::key::Key;
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
+use crate::contract::demand::Demand;
 use crate::contract::events::{EventSender, StoreEvent};
 
 /// The maximum number of requests that can wait for a batch.
@@ -61,6 +62,8 @@ struct State {
 /// A request that has not completed yet.
 struct Pending {
     request: Request,
+    /// The callers of an acquire request. A release has none, so it is always sent.
+    demand: Demand,
     queued: Moment,
     /// Whether a batch has executed part of the request.
     is_unfinished: bool,
@@ -77,6 +80,12 @@ impl Pending {
     /// Returns whether this is an acquire request whose caller has cancelled it. A release is never discarded.
     fn is_cancelled(&self) -> bool {
         matches!(self.request, Request::Acquire(_)) && self.reply_to.is_closed()
+    }
+
+    /// Returns whether this is an acquire request that has had no effect, and whose callers have all left. While the
+    /// store is silent, it must be sent or time out all the same, because the circuit breaker counts those failures.
+    fn is_needless(&self, last_progress: Moment) -> bool {
+        self.queued < last_progress && !self.is_unfinished && !self.demand.confirm()
     }
 }
 
@@ -111,7 +120,9 @@ impl Batcher {
     ) -> Result<impl Future<Output = Result<Reply>> + use<>> {
         let (reply_to, receiver) = oneshot::channel();
         let now = self.background.now();
-        let pending = Pending { request, queued: now, is_unfinished: false, requeues: 0, reply_to };
+        let demand =
+            if matches!(request, Request::Acquire(_)) { Demand::current() } else { Demand::default() };
+        let pending = Pending { request, demand, queued: now, is_unfinished: false, requeues: 0, reply_to };
         {
             let mut state = self.lock();
             if state.waiting.len() >= MAX_QUEUED_REQUESTS {
@@ -169,6 +180,10 @@ impl Batcher {
         let mut room_by_key = HashMap::<Key, usize>::new();
         while let Some(pending) = state.waiting.pop_front() {
             if pending.is_cancelled() {
+                continue;
+            }
+            if pending.is_needless(state.last_progress) {
+                let _ = pending.reply_to.send(Err(discarded()));
                 continue;
             }
             let room = room_by_key
@@ -331,6 +346,10 @@ impl Batcher {
 
     async fn execute_alone(&self, pending: &Pending) -> Result<Reply> {
         let permit = self.solo_permits.acquire().await;
+        let last_progress = self.lock().last_progress;
+        if pending.is_needless(last_progress) {
+            return Err(discarded());
+        }
         if self.is_late(pending, self.background.now()) {
             return Err(self.queue_timeout_error(pending));
         }

@@ -37,7 +37,8 @@
 //! # Cancellation
 //!
 //! Dropping a caller's future never cancels a call that is in flight. A cancelled acquire request is discarded if it
-//! has not been sent yet. A cancelled release is still sent, because waiters depend on it.
+//! has not been sent yet. So is one whose [callers](crate::contract::demand) have all left, if the store has answered
+//! since it was queued. A cancelled release is still sent, because waiters depend on it.
 
 mod batcher;
 mod optional_routine;

@@ -336,7 +336,7 @@ fn capabilities_page() -> String {
 
     page.push_str(
         "\n## Waiting, expiry and limits\n\nA URL or a server may restrict the TTL further.\n\
-         The queue limit counts the waiting clients of one key.\n",
+         The queue limit counts the [waiters](limits.md#queues-and-batches) of one key.\n",
     );
     let headings =
         ["Engine", "Wakeup", "An unreleased lock ends", "Minimum TTL", "Maximum TTL", "Queue limit"];

@@ -36,6 +36,7 @@ pub(crate) mod ordered;
     feature = "sqlite"
 ))]
 pub(crate) mod polling;
+pub(crate) mod queue_limit;
 pub(crate) mod rate;
 #[cfg(any(feature = "mysql", feature = "postgres", feature = "redis-plain", feature = "sqlite"))]
 pub(crate) mod rate_queue;

@@ -33,7 +33,8 @@ use crate::primitives::lock::Lock;
 ///
 /// # Fairness
 /// FIFO, if the engine guarantees [`fifo`](crate::Guarantees::fifo). Readers that arrive after a waiting writer queue
-/// behind it, so a stream of readers cannot starve a writer.
+/// behind it, so a stream of readers cannot starve a writer. As with a [`Semaphore`](crate::Semaphore), each waiting
+/// reader counts toward the queue limit.
 ///
 /// # Fencing tokens
 /// Readers and writers draw their tokens from one sequence. A [fence](crate::fence) admits concurrent readers, and

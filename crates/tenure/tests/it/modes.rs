@@ -188,3 +188,14 @@ async fn closing_notifies_readers_and_releases_their_locks() {
     assert_eq!(writing.await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
     assert!(other.mutex("k").try_acquire().await.unwrap().is_some());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_of_tasks_at_a_semaphore_is_told_the_remedy() {
+    let tenure = tenure::testing::Store::new().client();
+    let semaphore = tenure.semaphore("partner", 1);
+    let _held = semaphore.acquire().await.unwrap();
+    let mut tasks: tokio::task::JoinSet<_> =
+        (0..=tenure.guarantees().longest_queue).map(|_| semaphore.acquire()).collect();
+    let error = tasks.join_next().await.unwrap().unwrap().unwrap_err();
+    crate::support::assert_error(&error, tenure::ErrorKind::Full, "local semaphore");
+}

@@ -7,11 +7,12 @@ use tokio::sync::oneshot;
 
 use super::MAX_QUEUE_LENGTH;
 use super::store::mint;
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::Result;
 use crate::base::key::Owner;
 use crate::base::time::{Moment, pushed_term, refresh_interval};
 use crate::contract::{AcquireRequest, Answer, Busy, Grant, LockEntry, Mode, Record, Renewed, Wake, Woken};
 use crate::engine_common::admission;
+use crate::engine_common::queue_limit::queue_full;
 
 /// The complete state of one key.
 #[derive(Default)]
@@ -113,8 +114,7 @@ impl Queue {
     /// Appends a waiter to the queue, and returns its position.
     pub(super) fn join(&mut self, waiter: Entry) -> Result<usize> {
         if self.waiters.len() >= MAX_QUEUE_LENGTH {
-            let what = format!("{MAX_QUEUE_LENGTH} clients are already waiting for the key");
-            return Err(Error::new(ErrorKind::Full, what).advice("wait and try again"));
+            return Err(queue_full(MAX_QUEUE_LENGTH));
         }
         self.earliest_expiry = self.earliest_expiry.min(waiter.expires_at);
         self.waiters.push_back(waiter);

@@ -9,6 +9,7 @@ use crate::base::key::{Key, Owner, Token};
 use crate::contract::{Cursor, Holder, Mode, Page, RateReply, Record, RecordPage};
 use crate::engine_common::admission;
 use crate::engine_common::batch::{Blocker, RenewReply, Reply, Request, Snapshot, optional};
+use crate::engine_common::queue_limit::queue_full;
 
 /// The maximum number of clients that can wait for one key.
 pub(crate) const MAX_QUEUE_LENGTH: u16 = 1024;
@@ -137,10 +138,7 @@ pub(crate) fn replies<R: Columns>(
             Some(verdict::NOTHING_TO_RELEASE) => Reply::Released(false),
             Some(verdict::RETRY_ALONE) => Reply::Alone,
             Some(verdict::MODE_CONFLICT) => Reply::Refused(mode_conflict(in_use(row)?, &requests[index])),
-            Some(verdict::QUEUE_FULL) => {
-                let what = format!("{MAX_QUEUE_LENGTH} clients are already waiting for the key");
-                Reply::Refused(Error::new(ErrorKind::Full, what).advice("wait and try again"))
-            }
+            Some(verdict::QUEUE_FULL) => Reply::Refused(queue_full(MAX_QUEUE_LENGTH)),
             Some(verdict::TOKENS_EXHAUSTED) => {
                 let what = "the fencing tokens of this key are exhausted";
                 Reply::Refused(Error::new(ErrorKind::Internal, what).advice("use another key"))

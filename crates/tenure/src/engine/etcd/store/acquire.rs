@@ -23,6 +23,7 @@ use crate::engine::etcd::queue::Queue;
 use crate::engine::etcd::{ENGINE, MAX_WAITERS};
 use crate::engine_common::batch::{Blocker, Reply, Request};
 use crate::engine_common::ordered::Position;
+use crate::engine_common::queue_limit::queue_full;
 
 /// How often a request is attempted alone while other clients keep changing the queue.
 const MAX_ATTEMPTS: usize = 16;
@@ -284,8 +285,7 @@ impl Store {
         if let Err(error) = queue.order.check_mode(request.mode, queue.index_of(&own.name)) {
             return Ok(Some(Reply::Refused(error)));
         }
-        let what = format!("the queue is full: {MAX_WAITERS} clients are already waiting for this key");
-        Ok(Some(Reply::Refused(Error::new(ErrorKind::Full, what).advice("try again later"))))
+        Ok(Some(Reply::Refused(queue_full(MAX_WAITERS))))
     }
 
     /// Stores the request's value in its entry, and reads the whole queue. Returns `None` if the entry is gone.

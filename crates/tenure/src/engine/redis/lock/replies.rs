@@ -10,6 +10,7 @@ use crate::base::time::refresh_interval;
 use crate::contract::{Cursor, Grant, Holder, Mode, Record, View, Wake};
 use crate::engine::redis::resp::Value;
 use crate::engine::redis::server_error::{server_error, unexpected};
+use crate::engine_common::queue_limit::too_many_callers;
 
 /// Added to a remaining TTL to be sure that the key has expired, because the server counts whole milliseconds.
 const EXPIRY_MARGIN: Duration = Duration::from_millis(2);
@@ -100,8 +101,7 @@ pub(crate) fn parse_reply(value: &Value) -> Result<Reply> {
         }
         (b"f", [what]) => {
             // The script says "share the key" or "wait for the key".
-            let what = format!("4096 clients already {}", what.lossy());
-            Err(Error::new(ErrorKind::Full, what).advice("wait and try again"))
+            Err(too_many_callers(4096, &what.lossy()))
         }
         (b"n", [kind]) => Err(not_a_lock(kind)),
         _ => Err(unexpected(items)),

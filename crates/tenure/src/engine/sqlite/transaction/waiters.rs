@@ -6,12 +6,12 @@ use rusqlite::OptionalExtension;
 
 use super::rows::{Sql, duration, entry, length, mode_numbers, nanos, owner_bytes};
 use super::{Entry, Transaction};
-use crate::base::error::{Error, ErrorKind};
 use crate::base::key::{Key, Owner};
 use crate::base::time::refresh_interval;
 use crate::contract::AcquireRequest;
 use crate::engine::sqlite::MAX_QUEUE_LENGTH;
 use crate::engine::sqlite::failure::Step;
+use crate::engine_common::queue_limit::queue_full;
 
 /// The queue position up to which the waiters ahead are counted exactly.
 const MAX_COUNTED_WAITERS: i64 = 32;
@@ -34,8 +34,7 @@ impl Transaction<'_> {
         let key = &request.key;
         let owner = request.owner;
         if self.is_full(key)? {
-            let what = format!("{MAX_QUEUE_LENGTH} clients are already waiting for the key");
-            return Err(Error::new(ErrorKind::Full, what).advice("wait and try again").into());
+            return Err(queue_full(MAX_QUEUE_LENGTH).into());
         }
         let (_, last) = self.queue(key)?;
         // An expired entry of this owner would violate the unique index.

@@ -20,6 +20,7 @@ use crate::engine::zookeeper::entry::{self, Content, Entry};
 use crate::engine::zookeeper::nodes::Node;
 use crate::engine::zookeeper::sessions::{Dispatch, Reservation, Session, Step};
 use crate::engine_common::ordered::{Ordered, Position};
+use crate::engine_common::queue_limit::queue_full;
 
 /// The guard of [`Node::request_lock`].
 type RequestGuard = OwnedMutexGuard<()>;
@@ -260,10 +261,7 @@ fn admit(queue: &Ordered<Entry>, request: &AcquireRequest, node: &Node) -> Resul
     };
     queue.check_mode(request.mode, Some(index))?;
     match queue.position(Some(index)) {
-        Position::Waits(MAX_WAITERS..) => {
-            let what = format!("the queue is full: {MAX_WAITERS} clients are already waiting for this key");
-            Err(Error::new(ErrorKind::Full, what))
-        }
+        Position::Waits(MAX_WAITERS..) => Err(queue_full(MAX_WAITERS)),
         Position::Waits(_) => Ok(Admission::Waits { index }),
         // The position cannot be `Gone`, because the entry has an index.
         Position::Holds | Position::Gone => {

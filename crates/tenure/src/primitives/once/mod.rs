@@ -506,6 +506,9 @@ impl Once {
     /// [`retry_failed`](Once::retry_failed), and for a client that uses the key as an ordinary lock. Allow a second or
     /// more, because another caller that is about to begin also holds the lock briefly.
     ///
+    /// The wait does not cover reading and writing the run record. A caller with a deadline should also cancel the
+    /// call, for example with `tokio::time::timeout`.
+    ///
     /// # Cancel safety
     /// As for [`begin`](Once::begin).
     ///

@@ -125,6 +125,10 @@ impl Voter for ChaosVoter {
             .await?
     }
 
+    fn voting_since(&self) -> tenure::Moment {
+        self.inner.voting_since()
+    }
+
     async fn silent(&self) -> Result<Option<Silent>> {
         self.send((), |voter, ()| async move { voter.silent().await }).await?
     }

@@ -27,6 +27,7 @@ mod proxy;
 mod rate_limits;
 mod redis;
 mod redlock_hints;
+mod redlock_quarantine;
 mod redlock_rule;
 mod released;
 mod requests;

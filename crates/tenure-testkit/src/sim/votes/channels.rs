@@ -134,6 +134,10 @@ impl Voter for Client {
         Ok(())
     }
 
+    fn voting_since(&self) -> tenure::Moment {
+        self.server.voter.voting_since()
+    }
+
     async fn silent(&self) -> Result<Option<Silent>> {
         self.server.voter.silent().await
     }

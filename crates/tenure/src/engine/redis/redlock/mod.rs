@@ -452,7 +452,8 @@ impl Redlock {
     async fn renew_round(&self, holds: Arc<[Held]>) -> Vec<Renewed> {
         let shortest = holds.iter().map(|held| held.term).min().unwrap_or_default();
         let timeout = (shortest / 2).min(self.voters.timeout / 2);
-        let mut deadline = self.background.now() + timeout;
+        let sent = self.background.now();
+        let mut deadline = sent + timeout;
         let mut interest = Interest::current();
         let mut tallies = vec![RenewalTally::default(); holds.len()];
         let mut last_error = None;
@@ -462,8 +463,9 @@ impl Redlock {
         let minority = self.voters.minority();
         let is_decided = |tally: &RenewalTally| tally.remaining.len() >= majority || tally.missing > minority;
         let mut failures = 0;
-        while let Some((_, answer)) = answers.next_with_interest(deadline, &interest).await {
-            match answer {
+        while let Some((voter, answer)) = answers.next_with_interest(deadline, &interest).await {
+            let was_voting = self.voters.was_voting_at(voter, sent);
+            match answer.and_then(|replies| if was_voting { Ok(replies) } else { Err(was_silent()) }) {
                 Ok(replies) => {
                     for (tally, reply) in tallies.iter_mut().zip(replies) {
                         match reply {
@@ -499,6 +501,13 @@ impl Redlock {
         };
         tallies.into_iter().map(decide).collect()
     }
+}
+
+fn was_silent() -> Error {
+    Error::new(
+        ErrorKind::Unavailable,
+        "the server may still have been in quarantine when the renewal was sent",
+    )
 }
 
 /// The replies to the renewal of one lock.

@@ -15,6 +15,7 @@ use async_trait::async_trait;
 
 use crate::base::error::{Error, Result};
 use crate::base::key::{Key, Owner};
+use crate::base::time::Moment;
 use crate::contract::{Holder, Page};
 
 /// The tolerated clock skew between voters. A voter rejects a ballot that is further than this ahead of its own clock.
@@ -247,6 +248,12 @@ pub trait Voter: fmt::Debug + Send + Sync + 'static {
     /// Returns the voter's current silence, or `None` if it is voting.
     async fn silent(&self) -> Result<Option<Silent>> {
         Ok(None)
+    }
+
+    /// Returns a moment by which the voter's silence had ended, for every vote and renewal that it has returned so far.
+    /// Its reply to a request that was sent earlier does not count. The default suits a voter that is never silent.
+    fn voting_since(&self) -> Moment {
+        Moment::default()
     }
 
     /// Shortens the silence that `mark` identifies. The caller asserts that any grant the voter may have lost is

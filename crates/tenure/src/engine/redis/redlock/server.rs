@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -17,7 +18,7 @@ use super::subscriber::Subscriber;
 use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
-use crate::base::time::millis;
+use crate::base::time::{Moment, millis};
 use crate::contract::{Holder, Page};
 use crate::engine::redis::connection::{Connection, Request};
 use crate::engine::redis::handshake::check_probe;
@@ -52,6 +53,9 @@ pub(super) struct Server {
     renewals: RenewalConnections<Connection>,
     subscriber: Subscriber,
     renewal_check: RenewalCheck,
+    /// See [`Voter::voting_since`]. It only grows, and is raised before a reply is returned.
+    voting_since: AtomicU64,
+    background: Background,
 }
 
 impl fmt::Debug for Server {
@@ -71,6 +75,8 @@ impl Server {
             process: crate::base::process::plain_label(),
             silence,
             renewal_check: RenewalCheck::default(),
+            voting_since: AtomicU64::new(0),
+            background: background.clone(),
             subscriber: Subscriber::new(options.clone(), background),
             renewals: Connection::for_renewals(&options, &group, background),
             commands: Connection::new(options, &group, background.requests()),
@@ -186,12 +192,23 @@ impl Server {
         out.word(self.commands.lock().run_id().as_bytes());
         let request = Request { check: Check::Required, ..Request::script(&VOTE, out) };
         let reply = self.commands.request(request).await?;
-        let (clock, answers) = match reply.list()? {
-            [clock, answers @ ..] if answers.len() == bids.len() => (clock, answers),
+        let (clock, voting_time, answers) = match reply.list()? {
+            [clock, voting_time, answers @ ..] if answers.len() == bids.len() => {
+                (clock, voting_time, answers)
+            }
             other => return Err(unexpected(other)),
         };
+        self.record_voting_time(voting_time);
         let says = answers.iter().map(|answer| self.parse_vote(answer)).collect::<Result<_>>()?;
         Ok(Votes { clock: clock.count().unwrap_or(0), says })
+    }
+
+    /// Records for how long the server had been out of quarantine when it replied. The time is negative during a
+    /// quarantine. Both the reply's delay and the drift allowance can only date the end too late, which is safe.
+    fn record_voting_time(&self, micros: &Value) {
+        let Some(elapsed) = micros.count().map(Duration::from_micros) else { return };
+        let ended_by = self.background.now() - (elapsed - elapsed / 50);
+        self.voting_since.fetch_max(ended_by.as_nanos(), Ordering::AcqRel);
     }
 
     /// Whether a string key is a Tenure lock. Each key has its own call, because the user may not be permitted to
@@ -245,7 +262,10 @@ impl Server {
         }
         let mut found = Vec::with_capacity(holds.len());
         for batch in join_all(batches).await {
-            for reply in batch?.list()? {
+            let batch = batch?;
+            let [voting_time, replies @ ..] = batch.list()? else { continue };
+            self.record_voting_time(voting_time);
+            for reply in replies {
                 let remaining = parse_millis(reply);
                 found.push(if remaining.is_zero() { None } else { Some(remaining) });
             }
@@ -428,6 +448,10 @@ impl Voter for Server {
         let mut out = Encoder::default();
         VOTE_RESERVE.call(&mut out, 1, 2).word(name.as_bytes()).number(micros(period)).number(millis(ttl));
         self.commands.request(Request::script(&VOTE_RESERVE, out)).await?.accepted().map(drop)
+    }
+
+    fn voting_since(&self) -> Moment {
+        Moment::from_nanos(self.voting_since.load(Ordering::Acquire))
     }
 
     async fn silent(&self) -> Result<Option<Silent>> {

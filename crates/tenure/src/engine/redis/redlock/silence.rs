@@ -8,6 +8,10 @@
 //! its marker. Every grant is then older than the latest start, provided that each majority contains at least one
 //! server that was not replaced. A ballot can stay ahead of the clocks for longer than its lock lasts, so each server
 //! also keeps rejecting the ballots that a predecessor may have accepted until half a silence ago.
+//!
+//! A bid or a renewal may be in flight at that moment, with a vote from a server that has since been replaced. It must
+//! not complete its majority afterwards, so a server's reply counts only if its silence had ended before the request
+//! was sent.
 
 use std::time::Duration;
 
@@ -16,6 +20,11 @@ use super::voters::Voters;
 use crate::base::time::Moment;
 
 impl Voters {
+    /// Whether the reply that a voter has just given to a request of `sent` counts.
+    pub(super) fn was_voting_at(&self, voter: usize, sent: Moment) -> bool {
+        self.all[voter].voting_since() <= sent
+    }
+
     /// Shortens the silence of all voters by their shortest uptime. Returns whether that was possible.
     pub(super) async fn shorten_silence(&self) -> bool {
         let deadline = self.background.now() + self.timeout;

@@ -25,7 +25,7 @@ use tokio::sync::oneshot;
 use super::answers::{Answers, no_majority};
 use super::ballots::Ballots;
 use super::batch_queue::{BatchQueue, SenderTask};
-use super::protocol::{Bid, Held, Removal, Return, Voter};
+use super::protocol::{Bid, Held, Removal, Return, Says, Voter};
 use super::tally::Tally;
 use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result, closed};
@@ -220,8 +220,8 @@ impl Voters {
         if bids.is_empty() {
             return;
         }
-        let mut answers =
-            self.broadcast(Arc::<[Bid]>::from(bids), |voter, bids| async move { voter.bid(&bids).await });
+        let bids = Arc::<[Bid]>::from(bids);
+        let mut answers = self.broadcast(bids.clone(), |voter, bids| async move { voter.bid(&bids).await });
         let mut replied = 0;
         while let Some(deadline) = open.iter().map(|bid| bid.limits.deadline).min() {
             let answer = answers.next(deadline).await;
@@ -235,7 +235,13 @@ impl Voters {
             }
             for OpenBid { index, limits, tally, .. } in &mut open {
                 match &answer {
-                    Some((voter, Ok(votes))) => tally.add_vote(*voter, &votes.says[*index]),
+                    Some((voter, Ok(votes))) => match &votes.says[*index] {
+                        // The voter has stored this ballot, so the caller must undo it and bid again.
+                        Says::Yes if !self.was_voting_at(*voter, sent) => {
+                            tally.add_vote(*voter, &Says::Old { last: bids[*index].ballot });
+                        }
+                        says => tally.add_vote(*voter, says),
+                    },
                     Some((_, Err(error))) => tally.add_error(error),
                     None if limits.deadline <= now || answers.is_finished() => tally.time_out(all),
                     None => {}

@@ -4,7 +4,8 @@
 -- KEYS[2..]  the locks
 -- ARGV       for each lock: the owner prefix, the smallest ballot that matches (0 for any), and the TTL
 --
--- Reply: for each lock, its remaining TTL or NOT_HELD. A flushed or quarantined server replies {}.
+-- Reply: {the time since the end of the quarantine, for each lock its remaining TTL or NOT_HELD...}. A flushed
+-- or quarantined server replies {}.
 --
 -- Needs: voter.lua
 --
@@ -17,7 +18,7 @@ if lock_count == 0 then return {} end
 if not stored_run_id or now < stored_quarantine_end then return {} end
 
 local lock_values = call('MGET', unpack(KEYS, 2))
-local reply = {}
+local reply = {now - stored_quarantine_end}
 for index = 1, lock_count do
   local lock_key = KEYS[index + 1]
   local lock_value = lock_values[index]
@@ -31,9 +32,9 @@ for index = 1, lock_count do
       call('PEXPIRE', lock_key, ttl)
       remaining = tonumber(ttl)
     end
-    reply[index] = remaining
+    reply[index + 1] = remaining
   else
-    reply[index] = NOT_HELD
+    reply[index + 1] = NOT_HELD
   end
 end
 return reply

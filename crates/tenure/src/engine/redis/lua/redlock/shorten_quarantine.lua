@@ -30,7 +30,8 @@ if min_age < now then
   local max_replaced_ballot = now - quarantine_length / 2 + max_skew
   floor = math.min(stored_floor, math.max(latest_grant + max_ballot_lead, max_replaced_ballot))
   local safe_from = latest_grant + math.max(quarantine_length, max_ballot_lead)
-  quarantine_end = math.min(stored_quarantine_end, safe_from)
+  -- Clients ignore the votes on requests that were sent before the end, so it must not be dated back.
+  quarantine_end = math.min(stored_quarantine_end, math.max(safe_from, now))
 end
 call('SET', KEYS[1], stored_run_id .. ':' .. string.format('%.0f:%.0f', floor, quarantine_end))
 return 1

@@ -8,7 +8,8 @@
 -- ARGV[4..]  for each bid: the ballot, the TTL (KEEP_TTL if the owner must already hold the lock), the value
 -- last ARGV  the server's run ID. The client passes it, because some services do not allow INFO in scripts.
 --
--- Reply: {the server's clock, a vote for each bid...}, where a vote is one of:
+-- Reply: {the server's clock, the time since the end of its quarantine, a vote for each bid...}, where a vote
+-- is one of:
 --   YES
 --   {HELD, remaining TTL, the holder's value}, with 0 and '' if a KEEP_TTL bid finds no lock
 --   {BALLOT_TOO_OLD, the ballot to exceed}
@@ -87,15 +88,15 @@ local function vote(lock_key, ballot_key, ballot_text, ttl, value)
   return YES
 end
 
-local reply = {now}
+local reply = {now, now - quarantine_end}
 local bid_count = (#KEYS - 1) / 2
 for index = 1, bid_count do
   if now < quarantine_end then
-    reply[index + 1] = {QUARANTINED, math.ceil((quarantine_end - now) / 1000)}
+    reply[index + 2] = {QUARANTINED, math.ceil((quarantine_end - now) / 1000)}
   else
     local key = index * 2
     local argument = index * 3 + 1
-    reply[index + 1] = vote(KEYS[key], KEYS[key + 1], ARGV[argument], ARGV[argument + 1], ARGV[argument + 2])
+    reply[index + 2] = vote(KEYS[key], KEYS[key + 1], ARGV[argument], ARGV[argument + 1], ARGV[argument + 2])
   end
 end
 return reply

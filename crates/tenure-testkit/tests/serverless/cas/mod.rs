@@ -2,6 +2,7 @@
 
 mod contention;
 mod costs;
+mod discards;
 mod expiry;
 mod late_creates;
 mod late_writes;

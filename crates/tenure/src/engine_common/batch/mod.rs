@@ -41,6 +41,8 @@
 //! since it was queued. A cancelled release is still sent, because waiters depend on it.
 
 mod batcher;
+#[cfg(test)]
+mod discard_tests;
 mod optional_routine;
 mod owners;
 mod poller;

@@ -40,7 +40,8 @@ fn redlock_is_sound() {
 
 #[test]
 fn postgres_is_sound() {
-    is_sound(Deployment::Postgres, 1..=8);
+    // In the last seed, clients discard acquire requests whose callers have left.
+    is_sound(Deployment::Postgres, (1..=8).chain([11]));
 }
 
 #[test]

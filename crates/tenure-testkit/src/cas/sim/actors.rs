@@ -35,6 +35,8 @@ const TICK: Duration = seconds(12);
 /// Tokens are guaranteed to grow only if a cell is at least this old when it is deleted.
 const MIN_CELL_AGE: Duration = seconds(60);
 const JANITOR_INTERVAL: Duration = Duration::from_millis(400);
+/// This exceeds the number of concurrent requests of a client.
+const BURST_READS: usize = 100;
 
 const fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
@@ -50,6 +52,8 @@ enum Activity {
     RunJob,
     /// Starts to acquire the lasting key, and mostly cancels that.
     Cancel,
+    /// Does the same behind a burst of reads, so that the request is often cancelled before it is sent.
+    CancelInBurst,
 }
 
 const ACTORS: [Activity; 11] = [
@@ -80,7 +84,7 @@ enum Plan {
 /// Runs all actors to their end.
 pub(super) async fn run(world: &Arc<World>) {
     let mut tasks = JoinSet::new();
-    for activity in ACTORS {
+    for activity in ACTORS.into_iter().chain(world.has_bursts.then_some(Activity::CancelInBurst)) {
         let process = world.start_process();
         tasks.spawn(Actor { world: world.clone(), process, activity }.run());
     }
@@ -113,6 +117,7 @@ impl Actor {
                 Activity::TakeSet => self.take_set(ttl).await,
                 Activity::RunJob => self.run_job(ttl).await,
                 Activity::Cancel => self.cancel().await,
+                Activity::CancelInBurst => self.cancel_in_burst().await,
             };
             if let Err(error) = result {
                 let expected = [ErrorKind::Unavailable, ErrorKind::TimedOut, ErrorKind::Lost];
@@ -190,6 +195,12 @@ impl Actor {
         let lease = lease?;
         self.hold(&[(attempt, &lease)], LASTING_TTL, Plan::Brief).await;
         lease.release().await.map(drop)
+    }
+
+    async fn cancel_in_burst(&self) -> Result<()> {
+        let key = Key::new(TRIED_KEY).expect("the key is valid");
+        let reads = (0..BURST_READS).map(|_| self.process.tenure.engine().look(&key));
+        tokio::join!(biased; join_all(reads), self.cancel()).1
     }
 
     fn any_plan(&self) -> Plan {

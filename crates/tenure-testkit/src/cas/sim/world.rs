@@ -26,6 +26,8 @@ const WRONG_WALL_CLOCK: Duration = Duration::from_secs(3600);
 
 pub(super) struct World {
     pub(super) mistake: Option<Mistake>,
+    /// Whether a further process has more requests than it may send concurrently.
+    pub(super) has_bursts: bool,
     /// The store as processes reach it.
     pub(super) store: FaultyStore,
     /// The store without its faults, if it shows its holder.
@@ -91,7 +93,18 @@ impl World {
         };
         let recorder = Recorder::new(Arc::new(DriftingClock { origin, rate: EXACT, epoch: EPOCH }));
         let random = Mutex::new(random);
-        World { mistake, store, leases, recorder, memory, origin, random, clients: AtomicU32::new(0) }
+        let has_bursts = seed % 4 == 3;
+        World {
+            mistake,
+            has_bursts,
+            store,
+            leases,
+            recorder,
+            memory,
+            origin,
+            random,
+            clients: AtomicU32::new(0),
+        }
     }
 
     pub(super) fn next_client(&self) -> u32 {

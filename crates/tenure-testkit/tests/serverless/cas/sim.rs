@@ -16,7 +16,7 @@ fn run(seed: u64, mistake: Option<Mistake>) -> Run {
 }
 
 simulator_tests! {
-    sound_0 = 0, sound_1 = 1;
+    sound_0 = 0, sound_1 = 1, sound_3 = 3;
     mod broken: Mistake {
         renewal_keeps_heartbeat = RenewalKeepsHeartbeat, 0, super::TWO_HOLDERS;
         waiter_uses_own_ttl = WaiterUsesOwnTtl, 0, super::TWO_HOLDERS;

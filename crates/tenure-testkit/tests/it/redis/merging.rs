@@ -54,7 +54,7 @@ async fn a_batch_takes_its_tokens_and_releases_its_locks_together() {
     let last = cycle(&redis, 1, 0).await;
     run(&server, "CONFIG RESETSTAT");
     let last = cycle(&redis, 2, last).await;
-    assert_eq!(["incr", "incrby", "mget", "evalsha"].map(|name| calls(&server, name)), [1, 1, 1, 2]);
+    assert_eq!(["incr", "incrby", "mget", "evalsha"].map(|name| calls(&server, name)), [1, 1, 2, 2]);
     assert_eq!(text(&server, "GET tenure:token"), last.to_string());
 
     run(&server, "SCRIPT FLUSH");
@@ -74,6 +74,7 @@ async fn a_merged_release_hands_off_and_leaves_other_holders_alone() {
     run(&server, "SET orders/5 somebody-else PX 3600000");
     run(&server, "DEL orders/6 orders/7");
     run(&server, "HSET orders/7 a b");
+    run(&server, "CONFIG RESETSTAT");
 
     let mut expected = [Released::Released; KEYS as usize];
     expected[5..8].fill(Released::WasLost);
@@ -113,7 +114,8 @@ async fn a_user_without_the_optional_permissions_is_denied_only_once() {
         last = cycle(&redis, round, last).await;
     }
     let log = format!("{:?}", run(&server, "ACL LOG"));
-    assert_eq!(log.matches(r#"Text("count"), Int(1),"#).count(), 2, "{log}");
+    // The acquires use INCRBY and MGET, and the script of the releases uses MGET.
+    assert_eq!(log.matches(r#"Text("count"), Int(1),"#).count(), 3, "{log}");
 }
 
 #[tokio::test]

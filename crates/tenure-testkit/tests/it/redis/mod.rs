@@ -13,6 +13,7 @@ mod queues;
 mod roles;
 mod services;
 mod sharing;
+mod tokens;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

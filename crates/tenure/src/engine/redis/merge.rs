@@ -3,11 +3,11 @@
 //!
 //! | Requests | Merged form |
 //! | --- | --- |
-//! | n acquires | n `SET NX`, then one `INCRBY n`, then one `EXISTS` of all queues |
+//! | n acquires | n `SET NX`, one `EXISTS` of all queues, one `INCRBY n`, and one `MGET` of all locks |
 //! | n releases | One script |
 //! | The takes of n rate limits | One script |
 //!
-//! Every token is still taken after its lock was set. The merged reply is split into the replies that the requests
+//! Every token is still taken while its lock is held. The merged reply is split into the replies that the requests
 //! would have received alone. If it does not settle a request, that request continues with its own script, which
 //! handles every case and reports the real error. Merging is therefore never necessary for correctness.
 
@@ -26,7 +26,7 @@ const PAUSE_BATCHES: u8 = 64;
 #[derive(Clone)]
 pub(crate) enum Mergeable {
     /// `set` is a whole command, and the others are single words.
-    Acquire { set: Range<usize>, counter: Range<usize>, queue: Range<usize> },
+    Acquire { set: Range<usize>, queue: Range<usize>, counter: Range<usize>, lock: Range<usize> },
     /// Each part is a single word.
     Release { lock: Range<usize>, queue: Range<usize>, owner: Range<usize> },
     /// `key` is a single word, and `arguments` has `words` of them.
@@ -60,7 +60,7 @@ pub(crate) struct Merged {
 impl Merged {
     pub(crate) fn reply_count(self) -> usize {
         match self.kind {
-            Kind::Acquire => self.requests + 2,
+            Kind::Acquire => self.requests + 3,
             Kind::Release | Kind::Take => 1,
         }
     }
@@ -156,14 +156,21 @@ impl Merger {
         match merged.kind {
             Kind::Acquire => {
                 let counter = replies.pop().unwrap_or(Value::Nil);
-                self.split_acquires(replies, &counter, &last)
+                let queues = replies.pop().unwrap_or(Value::Nil);
+                self.split_acquires(replies, &queues, &counter, last)
             }
             Kind::Release => self.split_releases(merged.requests, &last),
             Kind::Take => self.split_takes(merged.requests, last),
         }
     }
 
-    fn split_acquires(&mut self, sets: Vec<Value>, counter: &Value, queues: &Value) -> Vec<Option<Value>> {
+    fn split_acquires(
+        &mut self,
+        sets: Vec<Value>,
+        queues: &Value,
+        counter: &Value,
+        locks: Value,
+    ) -> Vec<Option<Value>> {
         // Without a count of zero, any of the locks may have bypassed a queue.
         let may_have_queue = *queues != Value::Int(0);
         if may_have_queue {
@@ -174,10 +181,19 @@ impl Merger {
             self.acquires.back_off(counter);
             0
         });
+        // A request whose lock could not be read is confirmed by the acquire script.
+        let mut stored = match locks {
+            Value::List(values) => values.into_iter(),
+            failure => {
+                self.acquires.back_off(&failure);
+                Vec::new().into_iter()
+            }
+        };
         let later_requests = (0..sets.len() as u64).rev();
         let own_reply = |(set, later_requests): (Value, u64)| {
             let token = last_token.saturating_sub(later_requests).cast_signed();
-            Some(Value::List(vec![set, Value::Int(token), Value::Int(may_have_queue.into())]))
+            let stored = stored.next().unwrap_or(Value::Nil);
+            Some(Value::List(vec![set, Value::Int(may_have_queue.into()), Value::Int(token), stored]))
         };
         sets.into_iter().zip(later_requests).map(own_reply).collect()
     }
@@ -233,20 +249,24 @@ fn encode_takes(requests: &[Request], out: &mut Encoder) {
 
 fn encode_acquires(requests: &[Request], out: &mut Encoder) {
     let acquires = requests.iter().filter_map(|request| match &request.mergeable {
-        Some(Mergeable::Acquire { set, counter, queue }) => {
-            Some([set, counter, queue].map(|range| &request.bytes[range.clone()]))
+        Some(Mergeable::Acquire { set, queue, counter, lock }) => {
+            Some([set, queue, counter, lock].map(|range| &request.bytes[range.clone()]))
         }
         _ => None,
     });
     // All requests of a connection use the same counter.
     let mut shared_counter: &[u8] = &[];
-    for [set, counter, _] in acquires.clone() {
+    for [set, _, counter, _] in acquires.clone() {
         out.raw(set);
         shared_counter = counter;
     }
-    out.command(3).word(b"INCRBY").raw(shared_counter).number(requests.len() as u64);
     out.command(1 + requests.len()).word(b"EXISTS");
-    for [_, _, queue] in acquires {
+    for [_, queue, _, _] in acquires.clone() {
         out.raw(queue);
+    }
+    out.command(3).word(b"INCRBY").raw(shared_counter).number(requests.len() as u64);
+    out.command(1 + requests.len()).word(b"MGET");
+    for [_, _, _, lock] in acquires {
+        out.raw(lock);
     }
 }

@@ -60,7 +60,6 @@ use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::{Ends, Guarantees, Wakes};
 use crate::base::key::{Key, Owner};
-use crate::base::time::drift;
 use crate::contract::events::{EventSender, StoreEvent};
 use crate::contract::update::not_held;
 use crate::contract::{
@@ -249,7 +248,6 @@ impl Redis {
         if acquire.mode != Mode::Exclusive {
             return Box::pin(self.claim_by_script(acquire, names, AcquireKind::Ordinary)).await;
         }
-        let sent = self.background.now();
         let encode = |value: &[&[u8]]| {
             requests::claim_free(names, acquire, value, &self.counter(&names, &self.commands))
         };
@@ -262,19 +260,13 @@ impl Redis {
         if !acquire.join && replies.first().is_some_and(is_out_of_memory) {
             return Box::pin(self.claim_by_script(acquire, names, AcquireKind::Ordinary)).await;
         }
-        let kind = match parse_fast_path(replies)? {
-            FastPath::Acquired { raw, bypassed_queue: false } if raw > self.commands.minimum() => {
-                // SET and INCR are separate commands. Only a reply within the TTL proves that INCR ran while the lock
-                // was held, and therefore that every later holder gets a larger token.
-                if self.background.now().since(sent) + drift(acquire.term) >= acquire.term {
-                    let what = "the reply arrived after the requested TTL had passed";
-                    return Err(Error::new(ErrorKind::Unavailable, what).maybe().inconclusive());
-                }
+        let kind = match parse_fast_path(replies, acquire.owner)? {
+            FastPath::Acquired { raw } if raw > self.commands.minimum() => {
                 // An unread handoff message for this owner is now stale, and must not cause this lock to be released.
                 self.mailboxes.accept(acquire.owner);
                 return Ok(Answer::Granted(Grant { raw, term: acquire.term, made: true }));
             }
-            FastPath::Acquired { .. } => AcquireKind::AfterCreation,
+            FastPath::Acquired { .. } | FastPath::Unconfirmed => AcquireKind::AfterCreation,
             FastPath::Occupied => AcquireKind::Ordinary,
         };
         self.group.events.send(StoreEvent::StepAnswered(acquire.owner));

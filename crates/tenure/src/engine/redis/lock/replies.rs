@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::names::Names;
-use super::value::{describe, holder_of, is_ours};
+use super::value::{describe, holder_of, is_ours, owner_prefix};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::key::Token;
+use crate::base::key::{Owner, Token};
 use crate::base::time::refresh_interval;
 use crate::contract::{Cursor, Grant, Holder, Mode, Record, View, Wake};
 use crate::engine::redis::resp::Value;
@@ -21,27 +21,32 @@ pub(crate) const FOREIGN_POLL: std::ops::Range<Duration> =
 /// The result of [`claim_free`](super::requests::claim_free).
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum FastPath {
-    /// The key was set, and `raw` is the token.
-    Acquired { raw: u64, bypassed_queue: bool },
+    /// The key was set without bypassing a queue, and `raw` was taken while it was held.
+    Acquired { raw: u64 },
+    /// The key was set, but it may have bypassed a queue, or it was removed again.
+    Unconfirmed,
     /// The key is held, or contains other data.
     Occupied,
 }
 
-pub(crate) fn parse_fast_path(replies: &[Value]) -> Result<FastPath> {
+pub(crate) fn parse_fast_path(replies: &[Value], owner: Owner) -> Result<FastPath> {
     match replies {
         [Value::Nil, ..] => Ok(FastPath::Occupied),
-        [Value::Ok, Value::Int(raw), Value::Int(queue)] => {
+        [Value::Ok, Value::Int(queues), Value::Int(raw), stored] => {
             // A negative counter becomes zero, which is above no minimum.
             let raw = u64::try_from(*raw).unwrap_or(0);
+            let is_held = matches!(stored, Value::Text(value) if value.starts_with(&owner_prefix(owner)));
             if raw >= Token::RAW_END {
                 Err(tokens_exhausted())
+            } else if is_held && *queues == 0 {
+                Ok(FastPath::Acquired { raw })
             } else {
-                Ok(FastPath::Acquired { raw, bypassed_queue: *queue != 0 })
+                Ok(FastPath::Unconfirmed)
             }
         }
         [Value::Error(text), ..] => Err(server_error(text)),
         // The key was set but a later command failed, so the caller must undo the acquisition.
-        [Value::Ok, Value::Error(text), _] | [Value::Ok, _, Value::Error(text)] => {
+        [Value::Ok, Value::Error(text), ..] | [Value::Ok, _, Value::Error(text), _] => {
             Err(server_error(text).maybe())
         }
         other => Err(unexpected(other)),
@@ -189,17 +194,11 @@ mod tests {
     #[test]
     fn a_key_taken_whose_number_was_refused_must_be_undone() {
         let refused = Value::Error("OOM command not allowed".into());
-        assert!(
-            parse_fast_path(&[Value::Ok, refused.clone(), Value::Int(0)])
-                .unwrap_err()
-                .may_have_taken_effect()
-        );
-        assert!(
-            !parse_fast_path(&[refused.clone(), refused.clone(), Value::Int(0)])
-                .unwrap_err()
-                .may_have_taken_effect()
-        );
-        assert_eq!(parse_fast_path(&[Value::Nil, refused, Value::Int(0)]).unwrap(), FastPath::Occupied);
+        let parse =
+            |set| parse_fast_path(&[set, Value::Int(0), refused.clone(), Value::Nil], Owner::from_id(1));
+        assert!(parse(Value::Ok).unwrap_err().may_have_taken_effect());
+        assert!(!parse(refused.clone()).unwrap_err().may_have_taken_effect());
+        assert_eq!(parse(Value::Nil).unwrap(), FastPath::Occupied);
     }
 
     #[test]

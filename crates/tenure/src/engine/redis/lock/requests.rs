@@ -23,8 +23,8 @@ use crate::engine_common::driver::Waiters;
 pub(crate) enum AcquireKind {
     /// An ordinary acquire request, for which [`claim_free`] has created nothing.
     Ordinary,
-    /// [`claim_free`] has created the lock, but bypassed a queue or got a token that is too small. The script either
-    /// confirms that lock or passes it to the waiters.
+    /// [`claim_free`] has created the lock, but has not settled the request. The script either confirms that lock or
+    /// passes it to the waiters.
     AfterCreation,
     /// Only the holder may make the request, so the script must not create a lock.
     HolderOnly,
@@ -54,7 +54,11 @@ fn entry_ttl_ms(ttl: Duration) -> u64 {
     millis(refresh_interval(ttl) * 3)
 }
 
-/// The fast path for a free key. It sets the key, gets a token, and checks whether it bypassed a queue.
+/// The fast path for a free key. It sets the key, checks whether it bypassed a queue, gets a token, and reads the key.
+///
+/// Other clients' commands can run between these four. If the key is still the owner's at the end, the token was taken
+/// while the lock was held, so every later holder gets a larger one. The queue is checked before the token is taken,
+/// because a queued owner could lose its lock and be handed another one.
 pub(crate) fn claim_free(
     names: Names<'_>,
     request: &AcquireRequest,
@@ -66,17 +70,19 @@ pub(crate) fn claim_free(
         out.command(6).word(b"SET").parts(&names.lock()).parts(value);
         out.word(b"NX").word(b"PX").number(millis(request.term))
     });
-    let counter_name = counter.write_increment(&mut out);
     let queue = out.command(2).word(b"EXISTS").range_of(|out| out.parts(&names.queue()));
+    let counter_name = counter.write_increment(&mut out);
+    let lock = out.command(2).word(b"GET").range_of(|out| out.parts(&names.lock()));
     Request {
         check: Check::Required,
         repl_id: counter.repl_id,
         mergeable: counter.repl_id.is_none().then_some(Mergeable::Acquire {
             set,
-            counter: counter_name,
             queue,
+            counter: counter_name,
+            lock,
         }),
-        ..Request::several(out.into_bytes(), 3)
+        ..Request::several(out.into_bytes(), 4)
     }
 }
 
@@ -287,9 +293,10 @@ mod tests {
         };
         let request = claim_free(names, &acquire, &[b"v"], &Counter::of_server(b"tenure:token"));
         let expected = "*6\r\n$3\r\nSET\r\n$1\r\na\r\n$1\r\nv\r\n$2\r\nNX\r\n$2\r\nPX\r\n$5\r\n30000\r\n\
-            *2\r\n$4\r\nINCR\r\n$12\r\ntenure:token\r\n*2\r\n$6\r\nEXISTS\r\n$16\r\ntenure:{a}:queue\r\n";
+            *2\r\n$6\r\nEXISTS\r\n$16\r\ntenure:{a}:queue\r\n*2\r\n$4\r\nINCR\r\n$12\r\ntenure:token\r\n\
+            *2\r\n$3\r\nGET\r\n$1\r\na\r\n";
         assert_eq!(String::from_utf8(request.bytes).unwrap(), expected);
-        assert_eq!(request.reply_count, Some(3));
+        assert_eq!(request.reply_count, Some(4));
         // On a cluster, only the command that gets the token differs.
         let request = claim_free(names, &acquire, &[b"v"], &Counter::of_slot("", names.slot(), Some(0xab)));
         let expected = expected.replace(

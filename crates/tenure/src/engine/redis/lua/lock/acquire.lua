@@ -10,7 +10,7 @@
 -- ARGV[6]   the channel for the handoff message
 -- ARGV[7]   `1` to join the queue, `0` to try once, or `h` if the owner must already hold the lock
 -- ARGV[8]   the connection's token floor: a counter that does not exceed it was lost
--- ARGV[9]   `1` if the fast path set the key, but bypassed a queue or got a token that is too small
+-- ARGV[9]   `1` if the fast path set the key, but did not settle the request
 -- ARGV[10]  the mode
 --
 -- Reply, one of:

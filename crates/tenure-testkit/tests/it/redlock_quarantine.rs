@@ -1,13 +1,18 @@
 //! A Redlock majority never consists of votes from before and after a moment at which all servers were quarantined.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
-use tenure::{Lease, Tenure};
+use tenure::engine::redis::redlock::Redlock;
+use tenure::engine::{AcquireRequest, Engine, Mode, Renewed};
+use tenure::{Background, Lease, Tenure};
 use tenure_testkit::harness::RedlockHarness;
 use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::proxy::{Direction, Opaque, Proxy};
+use tenure_testkit::proxy::{Direction, Message, Opaque, Proxy, Resp};
 use tenure_testkit::raw::Value;
 use tenure_testkit::server::{RedisOptions, RedisServer};
+
+use crate::requests::{Requests, attempt};
 
 async fn connect(servers: [SocketAddr; 3]) -> Tenure {
     let hosts = servers.map(|address| address.to_string()).join(",");
@@ -56,4 +61,40 @@ async fn a_bid_that_spans_a_shortened_quarantine_gives_no_second_holder() {
     let late_lease = try_acquire(late, "k").await;
     assert!(early_lease.is_none() || late_lease.is_none(), "{early_lease:?} and {late_lease:?}");
     assert!(early_lease.is_some() || late_lease.is_some(), "the key is not granted at all");
+}
+
+#[tokio::test]
+async fn a_renewal_that_was_sent_before_the_end_of_a_quarantine_does_not_count() {
+    let servers = RedlockHarness::with(3, &RedisOptions::default()).into_servers();
+    let proxies: Vec<_> =
+        servers.iter().map(|server| Proxy::start(server.address(), Resp).unwrap()).collect();
+    let hosts: Vec<_> = proxies.iter().map(|proxy| proxy.address().to_string()).collect();
+    let options = Redlock::options(&format!("redlock://{}", hosts.join(","))).unwrap().request_limit(HANG);
+    let redlock = options.connect(&Background::threads().unwrap()).await.unwrap();
+    redlock.declare_new().await.unwrap();
+    let request = AcquireRequest { term: Duration::from_secs(30), ..attempt("k", 1, Mode::Exclusive) };
+    redlock.granted(&request).await;
+    redlock.kept(&request).await;
+
+    let is_renewal = |message: &Message<'_>| message.holds("EVALSHA");
+    let stalls = [0, 1].map(|index| proxies[index].stall(Direction::Request, is_renewal));
+    let entries = [request.lock_entry()];
+    let ending_quarantines = async {
+        for (server, stall) in servers.iter().zip(&stalls) {
+            until("the renewal was sent", HANG, async || stall.held_for().is_some()).await;
+            end_quarantine_now(server);
+            stall.deliver().await;
+        }
+    };
+    let (renewed, ()) = tokio::join!(redlock.renew(&entries), ending_quarantines);
+    assert!(matches!(renewed[..], [Renewed::Unknown(_)]), "{renewed:?}");
+    redlock.kept(&request).await;
+}
+
+/// Stores the state that a server has immediately after a quarantine.
+fn end_quarantine_now(server: &RedisServer) {
+    let state = ask(server, &["GET", "tenure:voter"]).text().unwrap();
+    let (run_id_and_floor, _) = state.rsplit_once(':').unwrap();
+    let time = ask(server, &["TIME"]).texts();
+    ask(server, &["SET", "tenure:voter", &format!("{run_id_and_floor}:{}{:0>6}", time[0], time[1])]);
 }

@@ -119,6 +119,22 @@ async fn a_user_without_the_optional_permissions_is_denied_only_once() {
 }
 
 #[tokio::test]
+async fn a_forbidden_key_neither_fails_its_batch_nor_ends_merging() {
+    let server = server(&[]);
+    run(&server, "ACL SETUSER bob on >s3cret ~orders/* ~tenure:* &* +@all");
+    let redis = batching_client(&format!("redis://bob:s3cret@{}", server.address())).await;
+    let mut requests = attempts(1);
+    requests.push(attempt("forbidden", 999, ALONE));
+    let mut answers = join_all(requests.iter().map(|request| redis.claim(request))).await;
+    assert_eq!(answers.pop().unwrap().unwrap_err().kind(), ErrorKind::Denied);
+    assert!(answers.iter().all(|answer| matches!(answer, Ok(Answer::Granted(_)))), "{answers:?}");
+
+    run(&server, "CONFIG RESETSTAT");
+    acquire_all(&redis, &attempts(2)).await;
+    assert_eq!(calls(&server, "incrby"), 1);
+}
+
+#[tokio::test]
 async fn a_lost_reply_makes_every_merged_acquire_unknown() {
     let server = server(&[]);
     let proxy = Proxy::start(server.address(), Resp).unwrap();

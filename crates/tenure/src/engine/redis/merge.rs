@@ -184,6 +184,8 @@ impl Merger {
         // A request whose lock could not be read is confirmed by the acquire script.
         let mut stored = match locks {
             Value::List(values) => values.into_iter(),
+            // One key that the user may not access fails the whole MGET, which says nothing about later batches.
+            _ if sets.iter().any(|set| matches!(set, Value::Error(_))) => Vec::new().into_iter(),
             failure => {
                 self.acquires.back_off(&failure);
                 Vec::new().into_iter()

@@ -69,6 +69,7 @@ missing_for_nightly() {
     command -v nft >/dev/null 2>&1 || echo nftables
     command -v tini >/dev/null 2>&1 || echo tini
     command -v curl >/dev/null 2>&1 || echo curl
+    command -v spin >/dev/null 2>&1 || echo spin
     command -v go >/dev/null 2>&1 || echo golang-go
 }
 

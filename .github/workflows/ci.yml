@@ -50,7 +50,7 @@ jobs:
       fail-fast: false
       matrix:
         check: [nightly]
-        stage: [static, quick, suite, faults, network, load, search, compatibility, rotation]
+        stage: [static, quick, suite, faults, network, load, search, models, compatibility, rotation]
     runs-on: ubuntu-latest
     container: *with-servers
     steps: &one-stage

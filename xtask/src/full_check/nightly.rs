@@ -54,6 +54,12 @@ pub(crate) const CHECK: Check = Check {
             plan: |workspace| workspace.tests(Kind::Search).flat_map(Tests::separately).collect(),
         },
         Stage {
+            name: "models",
+            summary: "The models of Redlock and of a lease",
+            concurrency: 1,
+            plan: |_| vec![Job::xtask(&["check", "models"])],
+        },
+        Stage {
             name: "compatibility",
             summary: "Releases, and other languages",
             concurrency: 3,

@@ -276,6 +276,13 @@ impl Error {
         self.with(|inner| inner.what.insert_str(0, words))
     }
 
+    /// Names the caller's `whole` wait in the error of a step that had only `part` of it.
+    pub(crate) fn for_whole_wait(self, part: std::time::Duration, whole: std::time::Duration) -> Error {
+        self.with(|inner| {
+            inner.what = inner.what.replace(&format!("within {part:?}"), &format!("within {whole:?}"))
+        })
+    }
+
     /// Adds words to the end of the cause.
     pub(crate) fn suffixed(self, words: &str) -> Error {
         self.with(|inner| inner.what.push_str(words))

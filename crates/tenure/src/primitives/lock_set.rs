@@ -254,7 +254,6 @@ impl LockSet {
         let locks = self.locks.as_ref().map_err(Clone::clone)?;
         let now = || locks.first().map_or_else(Moment::default, |lock| lock.tenure().core().background.now());
         let began = now();
-        // The first lock gets the whole wait, so that its error shows the duration that the caller passed.
         let mut remaining = wait;
         let remaining_wait = || wait.map(|wait| wait.saturating_sub(now().since(began)));
         'restart: loop {
@@ -278,14 +277,17 @@ impl LockSet {
                         continue 'restart;
                     }
                 };
-                remaining = remaining_wait();
                 match next {
                     Ok(lease) => leases.leases.push(lease),
                     Err(error) => {
                         leases.release_partial().await;
-                        return Err(error);
+                        return Err(match (remaining, wait) {
+                            (Some(remaining), Some(wait)) => error.for_whole_wait(remaining, wait),
+                            _ => error,
+                        });
                     }
                 }
+                remaining = remaining_wait();
             }
             if leases.is_held() {
                 return Ok(leases);
@@ -305,10 +307,16 @@ impl LeaseSet {
         LeaseSet { leases: self.leases.iter().map(Lease::share_with_work).collect(), numbered: self.numbered }
     }
 
+    /// Returns the lease of `key`, which a [fence](crate::fence) needs, or `None` if the key is not in the set.
+    #[must_use]
+    pub fn lease(&self, key: &str) -> Option<&Lease> {
+        self.leases.iter().find(|lease| lease.key().as_str() == key)
+    }
+
     /// Returns the fencing token of `key`, or `None` if the key is not in the set.
     #[must_use]
     pub fn token(&self, key: &str) -> Option<Token> {
-        self.leases.iter().find(|lease| lease.key().as_str() == key).map(Lease::token)
+        self.lease(key).map(Lease::token)
     }
 
     /// Returns the slot number of [numbered](Lock::numbered) permits and the slot's lease, or `None` if the set is not

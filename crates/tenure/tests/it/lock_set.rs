@@ -90,3 +90,29 @@ async fn a_set_remains_valid_for_as_long_as_its_shortest_lease() {
     let set = tenure.lock_set([tenure.mutex("a"), tenure.mutex("b").ttl(ms(1000))]);
     assert_eq!(set.acquire().await.unwrap().remaining(), ms(978));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_set_returns_the_lease_of_each_key() {
+    let (tenure, _, _memory) = two_clients();
+    let keys = ["account/9", "account/10"];
+    let leases = tenure.lock_set(keys.map(|key| tenure.mutex(key))).acquire().await.unwrap();
+    for key in keys {
+        assert_eq!(leases.lease(key).unwrap().key().as_str(), key);
+    }
+    assert!(leases.lease("account/1").is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_timeout_of_a_later_lock_names_the_wait_of_the_caller() {
+    let (one, other, _memory) = two_clients();
+    let first = other.mutex("a").acquire().await.unwrap();
+    let _second = other.mutex("b").acquire().await.unwrap();
+    let set = one.lock_set(["a", "b"].map(|key| one.mutex(key)));
+    let releasing = async {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        first.release().await.unwrap();
+    };
+    let (acquired, ()) = tokio::join!(set.acquire_within(Duration::from_secs(5)), releasing);
+    let message = acquired.unwrap_err().to_string();
+    assert!(message.contains("\"b\"") && message.contains("not granted within 5s"), "{message}");
+}

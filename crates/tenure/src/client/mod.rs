@@ -198,7 +198,7 @@ impl Tenure {
                         "drop the future of `run` before closing; the lock stays held until the work ends",
                     )
                 } else {
-                    ("a lock could not be released in time", "it expires with its TTL")
+                    ("a lock or a queue entry could not be released in time", "it expires with its TTL")
                 };
                 let error = Error::new(ErrorKind::Unavailable, what).advice(advice);
                 return Err(error.operation("close").engine(core.guarantees.engine));

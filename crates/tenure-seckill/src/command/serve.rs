@@ -220,7 +220,10 @@ impl Serve {
         let secret =
             |name: &str| std::env::var(name).ok().filter(|value| !Secrets::unwrapped(value).is_empty());
         match (secret("SECKILL_SECRET"), secret("SECKILL_ADMIN_TOKEN")) {
-            (Some(buyers), Some(admin)) => Ok(Secrets { buyers: Some(buyers), admin: Some(admin) }),
+            (Some(buyers), Some(admin)) => {
+                warn_of_weak_secrets(Secrets::unwrapped(&buyers), Secrets::unwrapped(&admin));
+                Ok(Secrets { buyers: Some(buyers), admin: Some(admin) })
+            }
             _ => Err(
                 "set SECKILL_SECRET and SECKILL_ADMIN_TOKEN, or pass --dev to try the service without them"
                     .into(),
@@ -244,5 +247,21 @@ async fn run_metrics_upkeep(metrics: PrometheusHandle) {
     loop {
         sleep(Duration::from_secs(5)).await;
         metrics.run_upkeep();
+    }
+}
+
+/// Every buyer holds a message and its signature, and can therefore guess a short secret offline.
+fn warn_of_weak_secrets(buyers: &str, admin: &str) {
+    const MIN_BYTES: usize = 16;
+    const REMEDY: &str = "create each value with `openssl rand -hex 32`";
+    for (name, value) in [("SECKILL_SECRET", buyers), ("SECKILL_ADMIN_TOKEN", admin)] {
+        if value.len() < MIN_BYTES {
+            tracing::warn!("{name} is shorter than {MIN_BYTES} bytes, so it can be guessed; {REMEDY}");
+        }
+    }
+    if buyers == admin {
+        tracing::warn!(
+            "SECKILL_SECRET and SECKILL_ADMIN_TOKEN are equal, so whoever knows one has both; {REMEDY}"
+        );
     }
 }

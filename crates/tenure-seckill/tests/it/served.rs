@@ -8,7 +8,8 @@ use tenure_testkit::patience::HANG;
 use tenure_testkit::server::{PgBouncer, PostgresOptions, PostgresServer};
 
 use crate::support::served::{
-    FAR_FUTURE, OPERATOR, Served, assert_failed, buyer_header, new_sale, report, seckill, serve, wait_until,
+    FAR_FUTURE, Log, OPERATOR, Served, assert_failed, buyer_header, new_sale, report, seckill, serve,
+    wait_until,
 };
 use crate::support::{Database, redis, redis_url, with_long_timeout};
 
@@ -192,7 +193,28 @@ fn a_node_sells_even_if_it_cannot_fill_its_connection_pool() {
     let server = PostgresServer::start(options).unwrap();
     let served = Served::start(&server.url(), "memory");
     served.open(1);
-    assert_eq!(served.buy("ann").unwrap().0, 201);
+    assert_eq!(served.buy_until_decided("ann").0, 201);
+}
+
+#[test]
+fn a_node_warns_of_a_short_secret_and_of_equal_secrets_but_starts() {
+    const LONG: &str = "0123456789abcdef";
+    const WARNINGS: [&str; 3] = ["SECKILL_SECRET is shorter", "SECKILL_ADMIN_TOKEN is shorter", "are equal"];
+    let cases = [
+        (LONG, "fedcba9876543210", [false, false, false]),
+        ("'0123456789abcde'\n", LONG, [true, false, false]),
+        (LONG, "boss", [false, true, false]),
+        (LONG, "\"0123456789abcdef\"", [false, false, true]),
+    ];
+    let database = Database::sqlite();
+    for (buyers, admin, expected) in cases {
+        let mut command = serve(&database.url(), "memory");
+        let log = Log::of(command.env("SECKILL_SECRET", buyers).env("SECKILL_ADMIN_TOKEN", admin));
+        let _served = Served::ready(&mut command);
+        let text = log.text();
+        assert_eq!(WARNINGS.map(|warning| text.contains(warning)), expected, "{text}");
+        assert!(!text.contains("0123456789") && !text.contains("boss"), "{text}");
+    }
 }
 
 #[test]

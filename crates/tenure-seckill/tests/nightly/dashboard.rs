@@ -85,6 +85,14 @@ fn the_dashboard_follows_a_sale_and_controls_it() {
         true,
         "it is wider than the screen"
     );
+    let broken_headings = format!(
+        "[...{CARD}.querySelectorAll('.items thead th')].filter(heading => {{
+            const text = new Range();
+            text.selectNodeContents(heading);
+            return text.getClientRects().length > 1 || heading.scrollWidth > heading.clientWidth;
+        }}).map(heading => heading.textContent)"
+    );
+    assert_eq!(browser.evaluate(&broken_headings), json!([]));
     assert_eq!(browser.evaluate("getComputedStyle(document.body).color"), "rgb(255, 255, 255)");
     let home = node.url.clone();
     drop(node);

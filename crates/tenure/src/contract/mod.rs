@@ -100,7 +100,7 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
     /// the new mode, or because the request may have created a lock. After any other error, the lease remains valid.
     #[doc(alias = "proclaim", alias = "convert")]
     async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
-        update::by_claim(self, entry, value).await
+        update::by_acquire(self, entry, value).await
     }
 
     /// Renews locks and refreshes queue entries. Returns one reply per entry, in order.

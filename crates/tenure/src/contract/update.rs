@@ -18,7 +18,7 @@ pub(crate) fn grant_of(answer: Answer) -> Result<Grant> {
 }
 
 /// Updates a lock with an ordinary acquire request, for a store that has no request that is limited to the holder.
-pub(crate) async fn by_claim(
+pub(crate) async fn by_acquire(
     engine: &(impl Engine + ?Sized),
     entry: &LockEntry,
     value: &[u8],

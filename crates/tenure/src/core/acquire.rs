@@ -193,7 +193,7 @@ impl<W: Waiters> Acquisition<'_, W> {
     }
 
     async fn attempt(&self, probe: Option<Probe<'_>>) -> Result<Step> {
-        let acquire = self.claim();
+        let acquire = self.acquire_request();
         let may_meet_leftover = !acquire.join && self.core.undos.has_any(&acquire.key);
         let sent = self.now();
         self.waiters.report(Report::Sent(acquire.owner, sent));
@@ -257,7 +257,7 @@ impl<W: Waiters> Acquisition<'_, W> {
     }
 
     /// Returns the acquire request of a new owner.
-    fn claim(&self) -> AcquireRequest {
+    fn acquire_request(&self) -> AcquireRequest {
         AcquireRequest {
             key: self.key.clone(),
             owner: self.core.background.owner(),

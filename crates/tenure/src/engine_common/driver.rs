@@ -23,10 +23,10 @@ use crate::contract::{
 /// The store-specific part of an [`Engine`], with the same contract. Every `Driver` is an `Engine`, and the blanket
 /// implementation adds the operation, the key and the engine's name to its errors.
 pub(crate) trait Driver: Debug + Any + Send + Sync {
-    fn promises(&self) -> Guarantees;
+    fn guarantees(&self) -> Guarantees;
 
     /// Tries to acquire a key. The caller has already validated the TTL and the mode.
-    fn claim(&self, request: &AcquireRequest) -> impl Future<Output = Result<Answer>> + Send;
+    fn acquire(&self, request: &AcquireRequest) -> impl Future<Output = Result<Answer>> + Send;
 
     /// Changes the mode and the value of a held lock. It has no default, because no built-in engine may create a lock
     /// here.
@@ -45,13 +45,13 @@ pub(crate) trait Driver: Debug + Any + Send + Sync {
 
     fn release(&self, entry: &LockEntry) -> impl Future<Output = Result<Released>> + Send;
 
-    fn note(&self, entry: &LockEntry, record: &Record) -> impl Future<Output = Result<()>> + Send;
+    fn write_record(&self, entry: &LockEntry, record: &Record) -> impl Future<Output = Result<()>> + Send;
 
-    fn look(&self, key: &Key) -> impl Future<Output = Result<View>> + Send;
+    fn inspect(&self, key: &Key) -> impl Future<Output = Result<View>> + Send;
 
-    /// Calls `look` by default, which suits a store that has no queue, or cannot read its holders alone.
+    /// Calls `inspect` by default, which suits a store that has no queue, or cannot read its holders alone.
     fn inspect_holders(&self, key: &Key) -> impl Future<Output = Result<View>> + Send {
-        Driver::look(self, key)
+        Driver::inspect(self, key)
     }
 
     fn list(&self, starts_with: &str, after: Option<Cursor>) -> impl Future<Output = Result<Page>> + Send;
@@ -84,7 +84,7 @@ pub(crate) trait Driver: Debug + Any + Send + Sync {
     }
 
     /// Ignores the callback for loss hints by default, because most stores detect a loss only through renewals.
-    fn on_doubt(&self, _hints: LossHints) {}
+    fn on_loss_hint(&self, _hints: LossHints) {}
 }
 
 // Rustdoc would show this implementation with a trait that programs cannot see.
@@ -92,14 +92,14 @@ pub(crate) trait Driver: Debug + Any + Send + Sync {
 #[async_trait]
 impl<D: Driver> Engine for D {
     fn promises(&self) -> Guarantees {
-        Driver::promises(self)
+        Driver::guarantees(self)
     }
 
     async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
         let with_context = with_context(self, "claim", &request.key);
-        check_ttl(request.term, &Driver::promises(self)).map_err(&with_context)?;
+        check_ttl(request.term, &Driver::guarantees(self)).map_err(&with_context)?;
         check_permits(request.mode).map_err(&with_context)?;
-        Driver::claim(self, request).await.map_err(with_context)
+        Driver::acquire(self, request).await.map_err(with_context)
     }
 
     async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
@@ -135,11 +135,11 @@ impl<D: Driver> Engine for D {
     }
 
     async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
-        Driver::note(self, entry, record).await.map_err(with_context(self, "note", &entry.key))
+        Driver::write_record(self, entry, record).await.map_err(with_context(self, "note", &entry.key))
     }
 
     async fn look(&self, key: &Key) -> Result<View> {
-        Driver::look(self, key).await.map_err(with_context(self, "look", key))
+        Driver::inspect(self, key).await.map_err(with_context(self, "look", key))
     }
 
     async fn inspect_holders(&self, key: &Key) -> Result<View> {
@@ -148,17 +148,17 @@ impl<D: Driver> Engine for D {
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
         let page = Driver::list(self, starts_with, after).await;
-        page.map_err(|error| error.operation("list").within(Driver::promises(self).engine))
+        page.map_err(|error| error.operation("list").within(Driver::guarantees(self).engine))
     }
 
     async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<RecordPage> {
         let page = Driver::list_records(self, starts_with, after).await;
-        page.map_err(|error| error.operation("list").within(Driver::promises(self).engine))
+        page.map_err(|error| error.operation("list").within(Driver::guarantees(self).engine))
     }
 
     async fn prune(&self, idle: Duration, after: Option<Cursor>) -> Result<PrunePage> {
         let page = Driver::prune(self, idle, after).await;
-        page.map_err(|error| error.operation("prune").within(Driver::promises(self).engine))
+        page.map_err(|error| error.operation("prune").within(Driver::guarantees(self).engine))
     }
 
     async fn rate_limit(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
@@ -176,7 +176,7 @@ impl<D: Driver> Engine for D {
     }
 
     fn on_doubt(&self, hints: LossHints) {
-        Driver::on_doubt(self, hints);
+        Driver::on_loss_hint(self, hints);
     }
 }
 
@@ -221,7 +221,7 @@ fn one_reply_each(driver: &impl Driver, entries: &[LockEntry], batch: Result<Vec
 
 /// Returns a function that adds the operation, the key and the engine's name to an error.
 fn with_context(driver: &impl Driver, operation: &'static str, key: &Key) -> impl Fn(Error) -> Error {
-    move |error| error.operation(operation).key(key).within(Driver::promises(driver).engine)
+    move |error| error.operation(operation).key(key).within(Driver::guarantees(driver).engine)
 }
 
 /// Rejects a value that is too large for a store with a message size limit.

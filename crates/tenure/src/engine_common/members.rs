@@ -13,10 +13,10 @@ use crate::base::lookup::resolve;
 
 /// A position among the hosts of a URL and their addresses.
 ///
-/// Turns are numbered. Consecutive turns go to consecutive hosts, and each round of the hosts begins one address
-/// further. A client therefore leaves a member by adding one to the number of its turn.
+/// Positions are numbers. Consecutive positions are at consecutive hosts, and each round of the hosts begins one
+/// address further. A client therefore leaves a member by adding one to its position.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Turn {
+pub(crate) struct HostCursor {
     first: usize,
     host_count: usize,
     /// How many of the host's addresses have been passed over.
@@ -25,12 +25,12 @@ pub(crate) struct Turn {
     remaining: usize,
 }
 
-impl Turn {
-    pub(crate) fn new(number: usize, host_count: usize) -> Turn {
-        Turn { first: number, host_count, skipped: 0, remaining: 0 }
+impl HostCursor {
+    pub(crate) fn new(position: usize, host_count: usize) -> HostCursor {
+        HostCursor { first: position, host_count, skipped: 0, remaining: 0 }
     }
 
-    pub(crate) fn number(self) -> usize {
+    pub(crate) fn position(self) -> usize {
         self.first + self.skipped * self.host_count
     }
 
@@ -39,12 +39,12 @@ impl Turn {
         self.first % self.host_count
     }
 
-    /// Returns the host's addresses from this turn on, each with its own turn.
-    pub(crate) async fn addresses(self, host: &str, port: u16) -> io::Result<Vec<(Turn, SocketAddr)>> {
+    /// Returns the host's addresses from this position on, each with its own cursor.
+    pub(crate) async fn addresses(self, host: &str, port: u16) -> io::Result<Vec<(HostCursor, SocketAddr)>> {
         self.arrange(resolve(host, port).await?)
     }
 
-    fn arrange(self, mut addresses: Vec<SocketAddr>) -> io::Result<Vec<(Turn, SocketAddr)>> {
+    fn arrange(self, mut addresses: Vec<SocketAddr>) -> io::Result<Vec<(HostCursor, SocketAddr)>> {
         // Name servers shuffle their answers.
         addresses.sort_unstable();
         addresses.dedup();
@@ -53,17 +53,18 @@ impl Turn {
             return Err(io::Error::other("the host name resolves to no further address"));
         }
         addresses.rotate_left(self.first / self.host_count % count);
-        let turn = |skipped| Turn { skipped, remaining: count - skipped - 1, ..self };
-        Ok((self.skipped..count).map(|skipped| (turn(skipped), addresses[skipped])).collect())
+        let cursor = |skipped| HostCursor { skipped, remaining: count - skipped - 1, ..self };
+        Ok((self.skipped..count).map(|skipped| (cursor(skipped), addresses[skipped])).collect())
     }
 
     /// Connects to the first address that responds, and moves to it.
     pub(crate) async fn dial(&mut self, host: &str, port: u16) -> io::Result<TcpStream> {
         self.remaining = 0;
-        let attempt = |(turn, address)| async move { io::Result::Ok((turn, dial_address(address).await?)) };
+        let attempt =
+            |(cursor, address)| async move { io::Result::Ok((cursor, dial_address(address).await?)) };
         let attempts = self.addresses(host, port).await?.into_iter().map(attempt).collect();
-        let (turn, stream) = race(attempts, HEAD_START).await.map_err(address_error)?;
-        *self = turn;
+        let (cursor, stream) = race(attempts, HEAD_START).await.map_err(address_error)?;
+        *self = cursor;
         Ok(stream)
     }
 
@@ -80,21 +81,21 @@ impl Turn {
 mod tests {
     use super::*;
 
-    fn order(turn: Turn, answer: &[u16]) -> Vec<(usize, u16)> {
+    fn order(cursor: HostCursor, answer: &[u16]) -> Vec<(usize, u16)> {
         let addresses = answer.iter().map(|port| SocketAddr::from(([127, 0, 0, 1], *port))).collect();
-        let arranged = turn.arrange(addresses).unwrap();
-        arranged.into_iter().map(|(turn, address)| (turn.number(), address.port())).collect()
+        let arranged = cursor.arrange(addresses).unwrap();
+        arranged.into_iter().map(|(cursor, address)| (cursor.position(), address.port())).collect()
     }
 
     #[test]
-    fn the_next_turn_begins_with_another_address_however_the_answer_is_shuffled() {
-        assert_eq!(order(Turn::new(0, 1), &[3, 1, 2]), [(0, 1), (1, 2), (2, 3)]);
-        assert_eq!(order(Turn::new(1, 1), &[2, 1, 3, 1]), [(1, 2), (2, 3), (3, 1)]);
+    fn the_next_position_begins_with_another_address_however_the_answer_is_shuffled() {
+        assert_eq!(order(HostCursor::new(0, 1), &[3, 1, 2]), [(0, 1), (1, 2), (2, 3)]);
+        assert_eq!(order(HostCursor::new(1, 1), &[2, 1, 3, 1]), [(1, 2), (2, 3), (3, 1)]);
     }
 
     #[test]
     fn each_round_of_the_hosts_begins_one_address_further() {
-        assert_eq!(order(Turn::new(1, 2), &[1, 2]), [(1, 1), (3, 2)]);
-        assert_eq!(order(Turn::new(3, 2), &[1, 2]), [(3, 2), (5, 1)]);
+        assert_eq!(order(HostCursor::new(1, 2), &[1, 2]), [(1, 1), (3, 2)]);
+        assert_eq!(order(HostCursor::new(3, 2), &[1, 2]), [(3, 2), (5, 1)]);
     }
 }

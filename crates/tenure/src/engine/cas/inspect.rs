@@ -19,7 +19,7 @@ const CONCURRENT_READS: usize = 16;
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(1)];
 
 impl Client {
-    pub(super) async fn look(&self, key: &Key) -> Result<View> {
+    pub(super) async fn inspect(&self, key: &Key) -> Result<View> {
         let cell = self.cell_of(key);
         self.read(&cell, Lane::Others).await?;
         let full_key = self.full_key(key);

@@ -125,17 +125,17 @@ impl fmt::Debug for CasEngine {
 }
 
 impl driver::Driver for CasEngine {
-    fn promises(&self) -> Guarantees {
+    fn guarantees(&self) -> Guarantees {
         let guarantees = self.0.profile.promises();
         let max_ttl = guarantees.longest_term.min(self.0.options.max_ttl.unwrap_or(Duration::MAX));
         Guarantees { longest_term: max_ttl, ..guarantees }
     }
 
-    fn on_doubt(&self, hints: LossHints) {
+    fn on_loss_hint(&self, hints: LossHints) {
         self.0.events.register(hints);
     }
 
-    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
+    async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
         check_mode(request.mode)?;
         driver::check_value(request)?;
         let cell = self.0.cell_of(&request.key);
@@ -175,14 +175,14 @@ impl driver::Driver for CasEngine {
         self.spawn(|client| async move { client.release(&cell, &entry).await }).await?
     }
 
-    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+    async fn write_record(&self, entry: &LockEntry, record: &Record) -> Result<()> {
         let (entry, record) = (entry.clone(), record.clone());
         self.spawn(|client| async move { client.store_record(&entry, &record).await }).await?
     }
 
-    async fn look(&self, key: &Key) -> Result<View> {
+    async fn inspect(&self, key: &Key) -> Result<View> {
         let key = key.clone();
-        self.spawn(|client| async move { client.look(&key).await }).await?
+        self.spawn(|client| async move { client.inspect(&key).await }).await?
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {

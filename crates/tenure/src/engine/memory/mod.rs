@@ -202,16 +202,16 @@ pub(crate) fn guarantees() -> Guarantees {
 }
 
 impl driver::Driver for Memory {
-    fn promises(&self) -> Guarantees {
+    fn guarantees(&self) -> Guarantees {
         guarantees()
     }
 
-    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
+    async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
         self.store.with_queue(&request.key, |queue, counter, now| {
             let all = queue.entries().map(|entry| (entry.owner, entry.mode));
             admission::check(request.mode, admission::in_use(all, request.owner))?;
             if let Some(held) = queue.holders.iter().position(|held| held.owner == request.owner) {
-                return Ok(queue.claim_again(held, request, counter, now));
+                return Ok(queue.acquire_again(held, request, counter, now));
             }
             let new = |expires_at, raw| Entry::of(request, self.host.clone(), expires_at, raw);
             let position = match queue.position(request.owner) {
@@ -239,7 +239,7 @@ impl driver::Driver for Memory {
             let held = held.ok_or_else(not_held)?;
             let all = queue.entries().map(|entry| (entry.owner, entry.mode));
             admission::check(lock_entry.mode, admission::in_use(all, lock_entry.owner))?;
-            update::grant_of(queue.claim_again(held, &update::as_request(lock_entry, value), counter, now))
+            update::grant_of(queue.acquire_again(held, &update::as_request(lock_entry, value), counter, now))
         })
     }
 
@@ -259,7 +259,7 @@ impl driver::Driver for Memory {
         Ok(if was_present { Released::Released } else { Released::WasLost })
     }
 
-    async fn note(&self, lock_entry: &LockEntry, record: &Record) -> Result<()> {
+    async fn write_record(&self, lock_entry: &LockEntry, record: &Record) -> Result<()> {
         self.store.with_queue(&lock_entry.key, |queue, _, now| {
             if !queue.holders.iter().any(|held| held.owner == lock_entry.owner) {
                 return Err(not_held());
@@ -272,7 +272,7 @@ impl driver::Driver for Memory {
         })
     }
 
-    async fn look(&self, key: &Key) -> Result<View> {
+    async fn inspect(&self, key: &Key) -> Result<View> {
         self.view(key, Waiters::Listed)
     }
 

@@ -147,7 +147,7 @@ impl Queue {
     ///
     /// The holder gets a new value and a new fencing token, but keeps its expiry. If the mode differs, the lock is
     /// either converted atomically or left unchanged.
-    pub(super) fn claim_again(
+    pub(super) fn acquire_again(
         &mut self,
         held: usize,
         request: &AcquireRequest,

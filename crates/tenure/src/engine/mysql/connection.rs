@@ -14,7 +14,9 @@ use super::options::Options;
 use super::retry::MissingProcedureRetry;
 use super::revision::are_procedures_current;
 use super::schema::{Replacement, VERSION};
-use super::tables::{BATCH, INSPECT_HOLDERS, NOTE, POLL, RATE_BATCH, RENEW, RENEW_ALONE, UPDATE_LOCK};
+use super::tables::{
+    BATCH, INSPECT_HOLDERS, POLL, RATE_BATCH, RENEW, RENEW_ALONE, UPDATE_LOCK, WRITE_RECORD,
+};
 use super::writable::{self, is_off, was_demoted};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::unpoisoned::Mutex;
@@ -152,7 +154,7 @@ impl MysqlDriver {
             }
         };
         // A write that committed on a demoted primary may be missing on the new one, so its result cannot be trusted.
-        if [BATCH, UPDATE_LOCK, RENEW, RENEW_ALONE, NOTE].contains(&call.sql)
+        if [BATCH, UPDATE_LOCK, RENEW, RENEW_ALONE, WRITE_RECORD].contains(&call.sql)
             && was_demoted(&rows, &mut connection).await.unwrap_or(true)
         {
             let error =

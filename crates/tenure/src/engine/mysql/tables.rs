@@ -45,12 +45,12 @@ pub(super) const BATCH: &str = guarded_call!("tenure_fly", ", ?, ?");
 pub(super) const UPDATE_LOCK: &str = guarded_call!("tenure_update_lock", ", ?, ?");
 pub(super) const RENEW: &str = guarded_call!("tenure_renew", "");
 pub(super) const RENEW_ALONE: &str = guarded_call!("tenure_renew_alone", "");
-pub(super) const NOTE: &str = guarded_call!("tenure_note", ", ?, ?");
+pub(super) const WRITE_RECORD: &str = guarded_call!("tenure_note", ", ?, ?");
 pub(super) const POLL: &str = guarded_call!("tenure_poll", "");
 pub(super) const INSPECT_HOLDERS: &str = guarded_call!("tenure_inspect", ", false");
 pub(super) const RATE_BATCH: &str = guarded_call!("tenure_rate_batch", "");
 const RATE_LIMIT: &str = guarded_call!("tenure_rate_limit", ", ?, ?");
-const LOOK: &str = guarded_call!("tenure_look", "");
+const INSPECT: &str = guarded_call!("tenure_look", "");
 const LIST: &str = guarded_call!("tenure_list", ", ?, ?");
 const RECORD_PAGE: &str = guarded_call!("tenure_record_page", ", ?, ?");
 
@@ -165,7 +165,7 @@ impl Tables {
 
 #[async_trait]
 impl Database for Tables {
-    fn promises(&self) -> Guarantees {
+    fn guarantees(&self) -> Guarantees {
         Guarantees { longest_term: self.max_ttl, ..super::guarantees() }
     }
 
@@ -183,7 +183,7 @@ impl Database for Tables {
                 MIN_CONCURRENT_REQUESTS
             },
             of_a_key: MAX_REQUESTS_PER_KEY,
-            ends_with_a_claim: false,
+            ends_with_an_acquire: false,
         }
     }
 
@@ -228,14 +228,14 @@ impl Database for Tables {
         codec::renew_replies(&lines(&rows)?, entries.len())
     }
 
-    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<bool> {
+    async fn write_record(&self, entry: &LockEntry, record: &Record) -> Result<bool> {
         let name = Value::Bytes(self.name(&entry.key).into_bytes());
         let values = vec![name, Value::Bytes(owner_bytes(entry.owner)), Value::Bytes(record.0.clone())];
-        Ok(codec::single_number(&self.call(NOTE, values).await?)? > 0)
+        Ok(codec::single_number(&self.call(WRITE_RECORD, values).await?)? > 0)
     }
 
-    async fn look(&self, key: &Key) -> Result<Snapshot> {
-        self.snapshot(LOOK, key).await
+    async fn inspect(&self, key: &Key) -> Result<Snapshot> {
+        self.snapshot(INSPECT, key).await
     }
 
     async fn inspect_holders(&self, key: &Key) -> Result<Snapshot> {
@@ -266,7 +266,7 @@ impl Database for Tables {
         Ok(codec::duration(codec::single_number(&self.call(sql, Vec::new()).await?)?))
     }
 
-    fn on_doubt(&self, hints: LossHints) {
+    fn on_loss_hint(&self, hints: LossHints) {
         self.pools.requests.driver.server.events.register(hints);
     }
 }

@@ -15,7 +15,7 @@ pub(super) async fn check_blocked(database: &impl Database, request: &AcquireReq
         return Ok(());
     }
     // Waiting is safe, so a failed read rejects nothing.
-    let Ok(snapshot) = database.look(&request.key).await else { return Ok(()) };
+    let Ok(snapshot) = database.inspect(&request.key).await else { return Ok(()) };
     let is_granted = snapshot.holders.iter().any(|holder| holder.owner == Some(request.owner));
     let is_behind_a_waiter = snapshot.waiters.first().is_some_and(|first| *first != request.owner);
     if snapshot.holders.is_empty() || is_granted || is_behind_a_waiter {

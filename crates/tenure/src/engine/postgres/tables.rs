@@ -80,7 +80,7 @@ impl Tables {
 
 #[async_trait]
 impl Database for Tables {
-    fn promises(&self) -> Guarantees {
+    fn guarantees(&self) -> Guarantees {
         let wakes = if self.statements.channel.is_empty() { Wakes::Poll } else { Wakes::Push };
         Guarantees { longest_term: self.statements.options.max_ttl, wakes, ..super::guarantees() }
     }
@@ -95,7 +95,7 @@ impl Database for Tables {
             requests: MAX_BATCH_REQUESTS,
             min_concurrent_requests: MAX_BATCH_REQUESTS,
             of_a_key: 1,
-            ends_with_a_claim: false,
+            ends_with_an_acquire: false,
         }
     }
 
@@ -139,7 +139,7 @@ impl Database for Tables {
         codec::renew_replies(&rows, entries.len())
     }
 
-    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<bool> {
+    async fn write_record(&self, entry: &LockEntry, record: &Record) -> Result<bool> {
         let values = vec![
             value(self.statements.options.row(&entry.key), Type::TEXT),
             value(owner_bytes(entry.owner), Type::BYTEA),
@@ -149,7 +149,7 @@ impl Database for Tables {
         Ok(codec::single_number(&rows)? != 0)
     }
 
-    async fn look(&self, key: &Key) -> Result<Snapshot> {
+    async fn inspect(&self, key: &Key) -> Result<Snapshot> {
         self.snapshot("select * from @.look($1)", key).await
     }
 
@@ -184,7 +184,7 @@ impl Database for Tables {
         Ok(codec::duration(codec::single_number(&rows)?))
     }
 
-    fn on_doubt(&self, hints: LossHints) {
+    fn on_loss_hint(&self, hints: LossHints) {
         self.pools.requests.driver.server.events.register(hints);
     }
 }

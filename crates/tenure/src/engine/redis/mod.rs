@@ -243,52 +243,52 @@ impl Redis {
     }
 
     /// Acquires a key on the server, without waiting for replicas. An exclusive request tries the fast path first.
-    async fn claim_on_server(&self, acquire: &AcquireRequest) -> Result<Answer> {
-        let names = self.names(&acquire.key)?;
-        if acquire.mode != Mode::Exclusive {
-            return Box::pin(self.claim_by_script(acquire, names, AcquireKind::Ordinary)).await;
+    async fn acquire_on_server(&self, request: &AcquireRequest) -> Result<Answer> {
+        let names = self.names(&request.key)?;
+        if request.mode != Mode::Exclusive {
+            return Box::pin(self.acquire_by_script(request, names, AcquireKind::Ordinary)).await;
         }
         let encode = |value: &[&[u8]]| {
-            requests::claim_free(names, acquire, value, &self.counter(&names, &self.commands))
+            requests::acquire_free(names, request, value, &self.counter(&names, &self.commands))
         };
-        let request =
-            value::encode_parts(acquire.owner, &self.process, value::unix_ms(), &acquire.value, encode);
-        let replies = self.commands.request(request).await?;
+        let encoded =
+            value::encode_parts(request.owner, &self.process, value::unix_ms(), &request.value, encode);
+        let replies = self.commands.request(encoded).await?;
         let replies = replies.list()?;
         // A server that is out of memory rejects SET even if the owner was handed the lock and only needs its token.
         // The script can still serve that owner.
-        if !acquire.join && replies.first().is_some_and(is_out_of_memory) {
-            return Box::pin(self.claim_by_script(acquire, names, AcquireKind::Ordinary)).await;
+        if !request.join && replies.first().is_some_and(is_out_of_memory) {
+            return Box::pin(self.acquire_by_script(request, names, AcquireKind::Ordinary)).await;
         }
-        let kind = match parse_fast_path(replies, acquire.owner)? {
+        let kind = match parse_fast_path(replies, request.owner)? {
             FastPath::Acquired { raw } if raw > self.commands.minimum() => {
                 // An unread handoff message for this owner is now stale, and must not cause this lock to be released.
-                self.mailboxes.accept(acquire.owner);
-                return Ok(Answer::Granted(Grant { raw, term: acquire.term, made: true }));
+                self.mailboxes.accept(request.owner);
+                return Ok(Answer::Granted(Grant { raw, term: request.term, made: true }));
             }
             FastPath::Acquired { .. } | FastPath::Unconfirmed => AcquireKind::AfterCreation,
             FastPath::Occupied => AcquireKind::Ordinary,
         };
-        self.group.events.send(StoreEvent::StepAnswered(acquire.owner));
+        self.group.events.send(StoreEvent::StepAnswered(request.owner));
         // Boxing keeps the future small on the fast path.
-        Box::pin(self.claim_by_script(acquire, names, kind)).await
+        Box::pin(self.acquire_by_script(request, names, kind)).await
     }
 
     /// Runs the acquire script, for shared and permit modes, for a holder, and whenever the fast path was not enough.
-    async fn claim_by_script(
+    async fn acquire_by_script(
         &self,
-        acquire: &AcquireRequest,
+        request: &AcquireRequest,
         names: Names<'_>,
         kind: AcquireKind,
     ) -> Result<Answer> {
-        let value = value::encode(acquire.owner, &self.process, value::unix_ms(), &acquire.value);
+        let value = value::encode(request.owner, &self.process, value::unix_ms(), &request.value);
         // The mailbox and the subscription must exist before the request, so that no wakeup is missed.
-        let mailbox = acquire.join.then(|| self.mailboxes.register(&acquire.key, acquire.owner));
+        let mailbox = request.join.then(|| self.mailboxes.register(&request.key, request.owner));
         // Once a step has granted the lock, no later failure is without effect.
         let mut has_lock = kind == AcquireKind::AfterCreation;
         let failure = |error: Error, has_lock| if has_lock { error.maybe() } else { error };
-        let channel = if acquire.join {
-            let subscribing = self.group.events.step(acquire.owner, self.ensure_subscribed(names.slot()));
+        let channel = if request.join {
+            let subscribing = self.group.events.step(request.owner, self.ensure_subscribed(names.slot()));
             subscribing.await.map_err(|error| failure(error.surely(), has_lock))?
         } else {
             Cow::default()
@@ -298,21 +298,21 @@ impl Redis {
             let kind =
                 if attempt > 0 && kind == AcquireKind::AfterCreation { AcquireKind::Ordinary } else { kind };
             let counter = self.counter(&names, &self.commands);
-            let request = requests::claim(names, acquire, &value, &counter, &channel, minimum, kind);
-            let reply = self.commands.request(request).await.and_then(|reply| parse_reply(&reply));
+            let encoded = requests::acquire(names, request, &value, &counter, &channel, minimum, kind);
+            let reply = self.commands.request(encoded).await.and_then(|reply| parse_reply(&reply));
             match reply.map_err(|error| failure(error, has_lock))? {
                 // The counter was lost between two requests. The next attempt gets a new token while the lock is held.
                 Reply::Granted(grant) if grant.raw <= self.commands.minimum() => has_lock = true,
                 Reply::Granted(grant) => {
-                    self.mailboxes.accept(acquire.owner);
+                    self.mailboxes.accept(request.owner);
                     return Ok(Answer::Granted(grant));
                 }
                 Reply::Busy(blocker) => {
                     let wake = mailbox.map_or_else(Wake::never, mailboxes::Registration::into_wake);
-                    return Ok(Answer::Busy(self.busy(blocker, acquire.term, wake)));
+                    return Ok(Answer::Busy(self.busy(blocker, request.term, wake)));
                 }
                 Reply::ModeConflict(mode) => {
-                    admission::check(acquire.mode, Some(mode)).map_err(|error| failure(error, has_lock))?;
+                    admission::check(request.mode, Some(mode)).map_err(|error| failure(error, has_lock))?;
                 }
                 Reply::Lost if kind == AcquireKind::HolderOnly => return Err(not_held()),
                 Reply::Kept(_) | Reply::Lost => return Err(unexpected(&[])),
@@ -330,7 +330,7 @@ impl Redis {
 
     async fn view(&self, key: &Key, waiters: Waiters) -> Result<View> {
         let names = self.names(key)?;
-        let reply = self.commands.request(requests::look(names, waiters)).await?;
+        let reply = self.commands.request(requests::inspect(names, waiters)).await?;
         parse_view(&reply, names, crate::engine_common::polling::poll_again(&self.background))
     }
 }
@@ -379,14 +379,14 @@ pub(crate) fn guarantees() -> Guarantees {
 }
 
 impl driver::Driver for Redis {
-    fn promises(&self) -> Guarantees {
+    fn guarantees(&self) -> Guarantees {
         Guarantees { longest_term: self.options.max_ttl, ..guarantees() }
     }
 
     /// With `min_replicas`, a grant counts only after the replicas have acknowledged it.
-    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
+    async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
         let server_changes = self.group.server_changes();
-        let answer = self.claim_on_server(request).await?;
+        let answer = self.acquire_on_server(request).await?;
         let Answer::Granted(grant) = answer else { return Ok(answer) };
         if self.acks.is_some() {
             // Boxing keeps the future small for clients that need no acknowledgment.
@@ -399,7 +399,8 @@ impl driver::Driver for Redis {
         self.mailboxes.check_not_finished(entry)?;
         let server_changes = self.group.server_changes();
         let request = update::as_request(entry, value);
-        let answer = self.claim_by_script(&request, self.names(&entry.key)?, AcquireKind::HolderOnly).await?;
+        let answer =
+            self.acquire_by_script(&request, self.names(&entry.key)?, AcquireKind::HolderOnly).await?;
         let grant = update::grant_of(answer)?;
         self.await_replicas(server_changes, &entry.key).await.map_err(Error::maybe)?;
         Ok(grant)
@@ -420,16 +421,16 @@ impl driver::Driver for Redis {
         Ok(if was_held(&answered.await?)? { Released::Released } else { Released::WasLost })
     }
 
-    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+    async fn write_record(&self, entry: &LockEntry, record: &Record) -> Result<()> {
         let names = self.names(&entry.key)?;
         let server_changes = self.group.server_changes();
-        if !was_held(&self.commands.request(requests::note(names, entry.owner, &record.0)).await?)? {
+        if !was_held(&self.commands.request(requests::write_record(names, entry.owner, &record.0)).await?)? {
             return Err(not_held());
         }
         self.await_replicas(server_changes, &entry.key).await.map_err(Error::maybe)
     }
 
-    async fn look(&self, key: &Key) -> Result<View> {
+    async fn inspect(&self, key: &Key) -> Result<View> {
         self.view(key, Waiters::Listed).await
     }
 
@@ -481,7 +482,7 @@ impl driver::Driver for Redis {
         self.commands.request(Request::command(&[b"TIME"])).await?.time()
     }
 
-    fn on_doubt(&self, hints: LossHints) {
+    fn on_loss_hint(&self, hints: LossHints) {
         self.group.events.register(hints);
     }
 }

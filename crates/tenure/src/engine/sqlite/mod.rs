@@ -323,11 +323,11 @@ pub(crate) fn guarantees() -> Guarantees {
 }
 
 impl driver::Driver for Sqlite {
-    fn promises(&self) -> Guarantees {
+    fn guarantees(&self) -> Guarantees {
         Guarantees { longest_term: self.max_ttl, ..guarantees() }
     }
 
-    async fn claim(&self, acquire: &AcquireRequest) -> Result<Answer> {
+    async fn acquire(&self, acquire: &AcquireRequest) -> Result<Answer> {
         let mailbox = acquire.join.then(|| self.shared.register(&acquire.key, acquire.owner));
         let request = acquire.clone();
         let owner = acquire.owner;
@@ -338,7 +338,7 @@ impl driver::Driver for Sqlite {
             if shared.queue.is_leaving() {
                 return Err(closed().into());
             }
-            transaction.claim(&request, || shared.listen())
+            transaction.acquire(&request, || shared.listen())
         };
         match self.submit(Priority::Normal, work).await? {
             (Answer::Busy(busy), blockers) => {
@@ -390,14 +390,14 @@ impl driver::Driver for Sqlite {
         self.submit(Priority::Normal, release).await
     }
 
-    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+    async fn write_record(&self, entry: &LockEntry, record: &Record) -> Result<()> {
         let request = entry.clone();
         let record = record.clone();
-        self.submit(Priority::Normal, move |transaction| transaction.note(&request, &record)).await?;
+        self.submit(Priority::Normal, move |transaction| transaction.write_record(&request, &record)).await?;
         self.flush_log().await.map_err(Error::maybe)
     }
 
-    async fn look(&self, key: &Key) -> Result<View> {
+    async fn inspect(&self, key: &Key) -> Result<View> {
         self.view(key, Waiters::Listed).await
     }
 

@@ -85,7 +85,7 @@ impl Fixture {
         Sqlite::start(Boot(boot.into()), options, &self.background).await.unwrap()
     }
 
-    fn claim(&self) -> AcquireRequest {
+    fn acquire(&self) -> AcquireRequest {
         let key = Key::new("a/key").unwrap();
         let owner = self.background.owner();
         AcquireRequest { key, owner, mode: Mode::Exclusive, term: LONG, value: Vec::new(), join: false }
@@ -117,7 +117,7 @@ async fn r1_ttls_elapse_while_the_machine_is_suspended() {
     let holder = Tenure::with_background(engine.clone(), fixture.background.clone());
     let lease = holder.mutex("a/key").ttl(LONG).acquire().await.unwrap();
     let other = fixture.open().await;
-    let request = fixture.claim();
+    let request = fixture.acquire();
     // Less than a third of the TTL passes, so no renewal is due yet.
     fixture.clock.sleep(LONG / 4);
     assert!(lease.is_held());
@@ -131,17 +131,17 @@ async fn r1_ttls_elapse_while_the_machine_is_suspended() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn max_ttl_bounds_claims_but_not_what_was_renewed() {
+async fn max_ttl_bounds_acquires_but_not_what_was_renewed() {
     let fixture = Fixture::without_time_limits();
     let options = Options { max_ttl: LONG, ..Options::at(fixture.path()) };
     let engine = Sqlite::connect(options, &fixture.background).await.unwrap();
-    let held = fixture.claim();
-    let error = engine.claim(&AcquireRequest { term: LONG * 2, ..fixture.claim() }).await.unwrap_err();
+    let held = fixture.acquire();
+    let error = engine.claim(&AcquireRequest { term: LONG * 2, ..fixture.acquire() }).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
     granted(&engine, &held).await;
     assert!(matches!(engine.renew(&[held.lock_entry()]).await[..], [Renewed::Kept(_)]));
     fixture.clock.sleep(LONG * 2);
-    assert!(is_busy(&engine, &fixture.claim()).await, "a suspended machine lost its lock");
+    assert!(is_busy(&engine, &fixture.acquire()).await, "a suspended machine lost its lock");
 }
 
 /// Inserts a lock like one left behind by a process that died with the machine.
@@ -157,12 +157,12 @@ fn leave_behind(fixture: &Fixture, key: &str, client: u128) {
 async fn what_was_held_in_another_boot_is_over() {
     let fixture = Fixture::without_time_limits();
     let before = fixture.open_in("before").await;
-    let first = granted(&before, &fixture.claim()).await;
+    let first = granted(&before, &fixture.acquire()).await;
     drop(before);
     leave_behind(&fixture, "a/key", 7);
     std::fs::write(fixture.clients().join(format!("{:032x}", 7)), "").unwrap();
     let after = fixture.open_in("after").await;
-    let next = granted(&after, &fixture.claim()).await;
+    let next = granted(&after, &fixture.acquire()).await;
     assert!(next.raw > first.raw, "{next:?} after {first:?}");
 }
 
@@ -175,7 +175,7 @@ async fn a_client_whose_liveness_is_unknown_keeps_its_locks() {
     let file = fixture.clients().join(format!("{:032x}", 7));
     std::os::unix::fs::symlink(&file, &file).unwrap();
     let after = fixture.open_in("after").await;
-    assert!(is_busy(&after, &fixture.claim()).await);
+    assert!(is_busy(&after, &fixture.acquire()).await);
 }
 
 /// The rows of a key are ordered by owner. In this test, a whole page of dead or expired holders precedes the live one.
@@ -186,7 +186,7 @@ async fn a_key_is_listed_whose_live_holder_comes_after_many_expired_or_dead_ones
     let keys = ["dead", "expired"].map(|name| Key::new(name).unwrap());
     for key in keys.clone() {
         let last =
-            AcquireRequest { key, owner: Owner::from_id(u128::MAX), mode: Mode::Shared, ..fixture.claim() };
+            AcquireRequest { key, owner: Owner::from_id(u128::MAX), mode: Mode::Shared, ..fixture.acquire() };
         granted(&engine, &last).await;
     }
     // No process has locked the file of client 0, so it is dead. Client 1 has no file, so only its expiry times count.
@@ -208,10 +208,10 @@ async fn containers_with_boot_ids_of_their_own_share_a_file() {
     let fixture = Fixture::without_time_limits();
     let mut engine = fixture.open_in("0").await;
     for round in 1..20 {
-        let held = fixture.claim();
+        let held = fixture.acquire();
         granted(&engine, &held).await;
         let other = fixture.open_in(&round.to_string()).await;
-        assert!(is_busy(&other, &fixture.claim()).await, "two hold in round {round}");
+        assert!(is_busy(&other, &fixture.acquire()).await, "two hold in round {round}");
         assert!(matches!(engine.renew(&[held.lock_entry()]).await[..], [Renewed::Kept(_)]));
         assert_eq!(engine.release(&held.lock_entry()).await.unwrap(), Released::Released);
         engine = other;
@@ -224,7 +224,7 @@ async fn r6_numbers_grow_whatever_becomes_of_the_file() {
     let mut last = 0;
     let mut engine = fixture.open().await;
     for round in 0..12 {
-        let request = fixture.claim();
+        let request = fixture.acquire();
         let raw = granted(&engine, &request).await.raw;
         assert!(raw > last, "{raw} after {last} in round {round}");
         last = raw;
@@ -247,11 +247,11 @@ async fn a_deleted_file_is_reported_as_a_loss_and_recreated() {
     let fixture = Fixture::without_time_limits();
     let one = fixture.open().await;
     let two = fixture.open().await;
-    let held = fixture.claim();
+    let held = fixture.acquire();
     let first = granted(&one, &held).await;
     fixture.delete();
     assert!(matches!(one.renew(&[held.lock_entry()]).await[..], [Renewed::Lost]));
-    let next = fixture.claim();
+    let next = fixture.acquire();
     assert!(granted(&two, &next).await.raw > first.raw);
     // Both clients see the same new file.
     assert!(is_busy(&one, &held).await);
@@ -264,22 +264,22 @@ async fn requests_fail_until_the_file_can_be_recreated() {
     let engine = fixture.open().await;
     let away = fixture.folder.path().with_extension("away");
     std::fs::rename(fixture.folder.path(), &away).unwrap();
-    let error = engine.claim(&fixture.claim()).await.unwrap_err();
+    let error = engine.claim(&fixture.acquire()).await.unwrap_err();
     assert!(
         error.to_string().starts_with("claim \"a/key\" on sqlite: cannot access the directory"),
         "{error}"
     );
     assert!(!error.may_have_taken_effect());
     std::fs::rename(&away, fixture.folder.path()).unwrap();
-    granted(&engine, &fixture.claim()).await;
+    granted(&engine, &fixture.acquire()).await;
 }
 
 /// While another connection writes, more than one batch of acquire requests is queued ahead of the renewal.
 #[tokio::test(start_paused = true)]
-async fn r16_a_renewal_passes_claims_that_wait() {
+async fn r16_a_renewal_passes_acquires_that_wait() {
     let fixture = Fixture::without_time_limits();
     let engine = Arc::new(fixture.open().await);
-    let held = fixture.claim();
+    let held = fixture.acquire();
     granted(&engine, &held).await;
     let slow = fixture.after("BEGIN IMMEDIATE");
     // Tasks resume in the order of their replies, however slow the machine is.
@@ -288,7 +288,7 @@ async fn r16_a_renewal_passes_claims_that_wait() {
     for number in 0..600 {
         let engine = engine.clone();
         let key = Key::new(format!("behind/{number}")).unwrap();
-        let request = AcquireRequest { key, ..fixture.claim() };
+        let request = AcquireRequest { key, ..fixture.acquire() };
         let answered = answered.clone();
         requests.push(tokio::spawn(async move {
             let _ = engine.claim(&request).await;
@@ -312,13 +312,13 @@ async fn r3_a_request_that_nobody_could_take_up_is_given_up_for_certain() {
     let fixture = Fixture::new();
     let engine = fixture.open().await;
     let slow = fixture.after("BEGIN IMMEDIATE");
-    let request = fixture.claim();
+    let request = fixture.acquire();
     let error = engine.claim(&request).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert!(!error.may_have_taken_effect() && error.to_string().contains("could not be written"), "{error}");
     slow.execute_batch("ROLLBACK").unwrap();
     let other = fixture.open().await;
-    granted(&other, &fixture.claim()).await;
+    granted(&other, &fixture.acquire()).await;
     assert_eq!(engine.release(&request.lock_entry()).await.unwrap(), Released::WasLost);
 }
 
@@ -331,7 +331,7 @@ async fn r16_a_failed_batch_changes_nothing_and_its_requests_are_retried_alone()
     let slow = fixture.after(&format!("{refuse}; BEGIN IMMEDIATE"));
     let asked = ["good", "bad", "well"].map(|key| {
         let engine = engine.clone();
-        let request = AcquireRequest { key: Key::new(key).unwrap(), ..fixture.claim() };
+        let request = AcquireRequest { key: Key::new(key).unwrap(), ..fixture.acquire() };
         tokio::spawn(async move { engine.claim(&request).await })
     });
     tokio::time::sleep(Duration::from_millis(20)).await;
@@ -353,8 +353,8 @@ async fn without_the_clients_files_ttls_and_refreshes_decide() {
     let fixture = Fixture::without_time_limits();
     let one = fixture.open().await;
     let two = fixture.open().await;
-    let held = fixture.claim();
-    let waits = AcquireRequest { join: true, ..fixture.claim() };
+    let held = fixture.acquire();
+    let waits = AcquireRequest { join: true, ..fixture.acquire() };
     granted(&one, &held).await;
     let Ok(Answer::Busy(_busy)) = two.claim(&waits).await else { panic!("it is held") };
     std::fs::remove_dir_all(fixture.clients()).unwrap();
@@ -363,15 +363,15 @@ async fn without_the_clients_files_ttls_and_refreshes_decide() {
     assert_eq!(one.release(&held.lock_entry()).await.unwrap(), Released::Released);
     assert!(matches!(two.renew(&[waits.lock_entry()]).await[..], [Renewed::Kept(_)]));
     // A new client recreates the folder.
-    assert!(is_busy(&fixture.open().await, &fixture.claim()).await);
+    assert!(is_busy(&fixture.open().await, &fixture.acquire()).await);
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_first_wait_succeeds_after_the_client_directory_was_deleted() {
     let fixture = Fixture::without_time_limits();
     let engine = fixture.open().await;
-    let held = AcquireRequest { join: true, ..fixture.claim() };
-    let waits = AcquireRequest { join: true, ..fixture.claim() };
+    let held = AcquireRequest { join: true, ..fixture.acquire() };
+    let waits = AcquireRequest { join: true, ..fixture.acquire() };
     granted(&engine, &held).await;
     assert_eq!(std::fs::read_dir(fixture.clients()).unwrap().count(), 1, "a free lock needs no pipe");
     std::fs::remove_dir_all(fixture.clients()).unwrap();
@@ -384,9 +384,9 @@ async fn the_first_wait_succeeds_after_the_client_directory_was_deleted() {
 async fn a_client_with_nothing_left_removes_its_files_though_a_copy_of_its_liveness_is_open() {
     let fixture = Fixture::without_time_limits();
     let engine = fixture.open().await;
-    let request = AcquireRequest { join: true, ..fixture.claim() };
+    let request = AcquireRequest { join: true, ..fixture.acquire() };
     granted(&engine, &request).await;
-    assert!(is_busy(&engine, &AcquireRequest { join: true, ..fixture.claim() }).await);
+    assert!(is_busy(&engine, &AcquireRequest { join: true, ..fixture.acquire() }).await);
     let copy = engine.liveness().try_clone_to_owned().unwrap();
     assert_eq!(std::fs::read_dir(fixture.clients()).unwrap().count(), 2);
     for owner in engine.look(&request.key).await.unwrap().waiters {
@@ -405,14 +405,14 @@ async fn a_client_with_nothing_left_removes_its_files_though_a_copy_of_its_liven
 
 /// Another client sees this one as dead and removes its files before its queued acquire request runs.
 #[tokio::test]
-async fn a_claim_that_is_queued_when_the_client_ends_is_not_made() {
+async fn an_acquire_that_is_queued_when_the_client_ends_is_not_sent() {
     let fixture = Fixture::new();
     let engine = Arc::new(fixture.open().await);
     let folder = engine.shared.me.folder.clone();
     let shared = engine.shared.clone();
     let slow = fixture.after("BEGIN IMMEDIATE");
     let claiming = engine.clone();
-    let request = fixture.claim();
+    let request = fixture.acquire();
     let asked = tokio::spawn(async move { claiming.claim(&request).await });
     tokio::time::sleep(Duration::from_millis(20)).await;
     asked.abort();
@@ -434,8 +434,8 @@ async fn a_pipe_that_was_made_before_something_failed_is_taken_again() {
     let fixture = Fixture::without_time_limits();
     let engine = fixture.open().await;
     drop(engine.shared.me.folder.create_pipe(engine.shared.me.id).unwrap());
-    let held = fixture.claim();
-    let waits = AcquireRequest { join: true, ..fixture.claim() };
+    let held = fixture.acquire();
+    let waits = AcquireRequest { join: true, ..fixture.acquire() };
     granted(&engine, &held).await;
     assert!(is_busy(&engine, &waits).await);
 }
@@ -462,7 +462,7 @@ async fn a_client_that_is_being_made_is_not_taken_for_dead() {
     stop.store(true, Ordering::SeqCst);
     sweeping.join().unwrap();
     let owner = Owner::from_id(1);
-    granted(&engine, &AcquireRequest { owner, ..fixture.claim() }).await;
+    granted(&engine, &AcquireRequest { owner, ..fixture.acquire() }).await;
     folder.dead().into_iter().for_each(|client| folder.remove(client));
     assert_eq!(std::fs::read_dir(fixture.clients()).unwrap().count(), 1);
 }

@@ -253,7 +253,7 @@ impl<'a> Transaction<'a> {
     }
 
     /// Handles an acquire request. `listen` prepares this client for notifications, and is called only if it must wait.
-    pub(super) fn claim(
+    pub(super) fn acquire(
         &mut self,
         request: &AcquireRequest,
         listen: impl FnOnce() -> io::Result<()>,
@@ -267,7 +267,7 @@ impl<'a> Transaction<'a> {
         settled.check(request)?;
         if settled.admits(request, held.as_ref()) {
             let grant = match held {
-                Some(held) => self.claim_again(request, &held)?,
+                Some(held) => self.acquire_again(request, &held)?,
                 None => self.grant(request)?,
             };
             return Ok((Answer::Granted(grant), Vec::new()));
@@ -292,7 +292,7 @@ impl<'a> Transaction<'a> {
             return Ok(None);
         };
         settled.check(request)?;
-        settled.admits(request, Some(&held)).then(|| self.claim_again(request, &held)).transpose()
+        settled.admits(request, Some(&held)).then(|| self.acquire_again(request, &held)).transpose()
     }
 
     fn grant(&mut self, request: &AcquireRequest) -> Step<Grant> {
@@ -309,7 +309,7 @@ impl<'a> Transaction<'a> {
 
     /// Handles an acquire request from a current holder, which gets a new value and a new token but keeps its expiry.
     /// If the mode differs, the lock is converted atomically.
-    fn claim_again(&mut self, request: &AcquireRequest, held: &Entry) -> Step<Grant> {
+    fn acquire_again(&mut self, request: &AcquireRequest, held: &Entry) -> Step<Grant> {
         let raw = self.mint()?;
         let (mode, take, total) = mode_numbers(request.mode);
         // The column `client` is unchanged, so the lock stays tied to the same process.

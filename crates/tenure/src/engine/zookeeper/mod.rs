@@ -108,11 +108,11 @@ impl Zookeeper {
 }
 
 impl Driver for Zookeeper {
-    fn promises(&self) -> Guarantees {
-        self.0.promises()
+    fn guarantees(&self) -> Guarantees {
+        self.0.guarantees()
     }
 
-    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
+    async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
         driver::check_value(request)?;
         let (node, guard) = self.0.node_for(request);
         run_detached(self.0.background(), self.0.clone().acquire(request.clone(), node, guard)).await
@@ -136,11 +136,11 @@ impl Driver for Zookeeper {
         run_detached(self.0.background(), self.0.clone().release(entry.clone())).await
     }
 
-    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+    async fn write_record(&self, entry: &LockEntry, record: &Record) -> Result<()> {
         run_detached(self.0.background(), self.0.clone().write_record(entry.clone(), record.clone())).await
     }
 
-    async fn look(&self, key: &Key) -> Result<View> {
+    async fn inspect(&self, key: &Key) -> Result<View> {
         run_detached(self.0.background(), self.0.clone().inspect(key.clone())).await
     }
 
@@ -160,7 +160,7 @@ impl Driver for Zookeeper {
         run_detached(self.0.background(), self.0.clone().server_time()).await
     }
 
-    fn on_doubt(&self, hints: LossHints) {
+    fn on_loss_hint(&self, hints: LossHints) {
         self.0.set_loss_hints(hints);
     }
 }

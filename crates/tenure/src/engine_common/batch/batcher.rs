@@ -172,7 +172,7 @@ impl Batcher {
             state.scheduled = false;
             return None;
         }
-        let Capacity { of_a_key, ends_with_a_claim, .. } = self.capacity;
+        let Capacity { of_a_key, ends_with_an_acquire, .. } = self.capacity;
         let max_requests = state.batch_size(self.capacity);
         let mut batch = Vec::new();
         let mut skipped = VecDeque::new();
@@ -190,7 +190,7 @@ impl Batcher {
                 .entry(pending.key().clone())
                 .or_insert_with_key(|key| if state.keys_in_flight.contains_key(key) { 0 } else { of_a_key });
             if *room > 0 {
-                let is_last = ends_with_a_claim && matches!(pending.request, Request::Acquire(_));
+                let is_last = ends_with_an_acquire && matches!(pending.request, Request::Acquire(_));
                 *room = if is_last { 0 } else { *room - 1 };
                 *state.keys_in_flight.entry(pending.key().clone()).or_default() += 1;
                 batch.push(pending);

@@ -39,7 +39,7 @@ struct Scripted {
 
 #[async_trait]
 impl Database for Scripted {
-    fn promises(&self) -> Guarantees {
+    fn guarantees(&self) -> Guarantees {
         crate::engine::memory::guarantees()
     }
 
@@ -52,7 +52,7 @@ impl Database for Scripted {
             requests: 1,
             min_concurrent_requests: 1,
             of_a_key: 1,
-            ends_with_a_claim: false,
+            ends_with_an_acquire: false,
         }
     }
 
@@ -86,11 +86,11 @@ impl Database for Scripted {
         unreachable!()
     }
 
-    async fn note(&self, _: &LockEntry, _: &Record) -> Result<bool> {
+    async fn write_record(&self, _: &LockEntry, _: &Record) -> Result<bool> {
         unreachable!()
     }
 
-    async fn look(&self, _: &Key) -> Result<Snapshot> {
+    async fn inspect(&self, _: &Key) -> Result<Snapshot> {
         unreachable!()
     }
 
@@ -102,7 +102,7 @@ impl Database for Scripted {
         unreachable!()
     }
 
-    fn on_doubt(&self, _: LossHints) {}
+    fn on_loss_hint(&self, _: LossHints) {}
 }
 
 /// Passes an acquire request's error on late, so that a task can join between a discard and the end of its acquisition.

@@ -187,7 +187,7 @@ pub(crate) struct Capacity {
     /// order.
     pub(crate) of_a_key: usize,
     /// Whether an acquire request must be the last request for its key in a batch.
-    pub(crate) ends_with_a_claim: bool,
+    pub(crate) ends_with_an_acquire: bool,
 }
 
 /// A store that executes batches.
@@ -197,7 +197,7 @@ pub(crate) struct Capacity {
 #[async_trait]
 pub(crate) trait Database: fmt::Debug + Send + Sync + 'static {
     /// Returns the engine's guarantees on this database.
-    fn promises(&self) -> Guarantees;
+    fn guarantees(&self) -> Guarantees;
 
     /// Returns the limits for batches.
     fn capacity(&self) -> Capacity;
@@ -245,14 +245,14 @@ pub(crate) trait Database: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Stores a run record if the entry holds the lock, and returns whether it did.
-    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<bool>;
+    async fn write_record(&self, entry: &LockEntry, record: &Record) -> Result<bool>;
 
     /// Reads the state of a key without changing it.
-    async fn look(&self, key: &Key) -> Result<Snapshot>;
+    async fn inspect(&self, key: &Key) -> Result<Snapshot>;
 
-    /// Like [`look`](Database::look), but may omit the waiters.
+    /// Like [`inspect`](Database::inspect), but may omit the waiters.
     async fn inspect_holders(&self, key: &Key) -> Result<Snapshot> {
-        self.look(key).await
+        self.inspect(key).await
     }
 
     /// Returns one page of the keys that are held.
@@ -277,7 +277,7 @@ pub(crate) trait Database: fmt::Debug + Send + Sync + 'static {
     async fn time(&self) -> Result<Duration>;
 
     /// Registers the callbacks for loss hints and for events of the store.
-    fn on_doubt(&self, hints: LossHints);
+    fn on_loss_hint(&self, hints: LossHints);
 }
 
 /// An engine that sends its requests to a database in batches. Use it through the [`Engine`](crate::contract::Engine)
@@ -305,7 +305,7 @@ impl fmt::Debug for Batched {
 impl Batched {
     /// Creates an engine for a connected database. Keys in the database's notifications start with `prefix`.
     pub(crate) fn new(database: Arc<dyn Database>, prefix: &str, background: &Background) -> Batched {
-        let guarantees = database.promises();
+        let guarantees = database.guarantees();
         let batcher = Arc::new(Batcher::new(database.clone(), background));
         let mailboxes = Arc::new(Mailboxes::new(prefix, release_unwanted(&batcher)));
         let renewals = Arc::new(Renewals::new(&database, batcher.solo_permits.clone(), background));
@@ -392,11 +392,11 @@ fn mismatched_reply() -> Error {
 }
 
 impl driver::Driver for Batched {
-    fn promises(&self) -> Guarantees {
+    fn guarantees(&self) -> Guarantees {
         self.guarantees.clone()
     }
 
-    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
+    async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
         // The limit keeps a full batch of maximum-size values at half of MariaDB's packet size limit.
         driver::check_value(request)?;
         let expects_notification = request.join && self.poller.is_none();
@@ -434,7 +434,7 @@ impl driver::Driver for Batched {
             self.mailboxes.check_not_finished(entry)?;
         }
         match self.update_routine.call(self.queries.run(self.batcher.database.update_lock(&request))).await? {
-            None => update::by_claim(self, entry, value).await,
+            None => update::by_acquire(self, entry, value).await,
             Some(Reply::Granted { raw, ttl, .. }) => Ok(Grant { raw, term: ttl, made: false }),
             Some(Reply::Busy(_)) => Err(not_held()),
             Some(Reply::Refused(error)) => Err(error),
@@ -471,13 +471,13 @@ impl driver::Driver for Batched {
         }
     }
 
-    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
-        let is_stored = self.queries.run(self.batcher.database.note(entry, record)).await?;
+    async fn write_record(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+        let is_stored = self.queries.run(self.batcher.database.write_record(entry, record)).await?;
         if is_stored { Ok(()) } else { Err(not_held()) }
     }
 
-    async fn look(&self, key: &Key) -> Result<View> {
-        let snapshot = self.queries.run(self.batcher.database.look(key)).await?;
+    async fn inspect(&self, key: &Key) -> Result<View> {
+        let snapshot = self.queries.run(self.batcher.database.inspect(key)).await?;
         Ok(snapshot.view(super::polling::poll_again(&self.batcher.background)))
     }
 
@@ -485,7 +485,7 @@ impl driver::Driver for Batched {
         let read = async { optional(self.queries.run(self.batcher.database.inspect_holders(key)).await) };
         match self.inspect_routine.call(read).await? {
             Some(snapshot) => Ok(snapshot.view(super::polling::poll_again(&self.batcher.background))),
-            None => driver::Driver::look(self, key).await,
+            None => driver::Driver::inspect(self, key).await,
         }
     }
 
@@ -509,9 +509,9 @@ impl driver::Driver for Batched {
         self.queries.run(self.batcher.database.time()).await
     }
 
-    fn on_doubt(&self, hints: LossHints) {
+    fn on_loss_hint(&self, hints: LossHints) {
         self.batcher.events.register(hints.clone());
-        self.batcher.database.on_doubt(hints);
+        self.batcher.database.on_loss_hint(hints);
     }
 }
 

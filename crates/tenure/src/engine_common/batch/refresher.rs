@@ -228,9 +228,9 @@ mod tests {
             unreachable!()
         }
 
-        fn on_doubt(&self, _: LossHints) {}
+        fn on_loss_hint(&self, _: LossHints) {}
 
-        fn promises(&self) -> Guarantees {
+        fn guarantees(&self) -> Guarantees {
             unreachable!()
         }
 
@@ -242,11 +242,11 @@ mod tests {
             unreachable!()
         }
 
-        async fn note(&self, _: &LockEntry, _: &Record) -> Result<bool> {
+        async fn write_record(&self, _: &LockEntry, _: &Record) -> Result<bool> {
             unreachable!()
         }
 
-        async fn look(&self, _: &Key) -> Result<Snapshot> {
+        async fn inspect(&self, _: &Key) -> Result<Snapshot> {
             unreachable!()
         }
 

@@ -7,7 +7,7 @@
 //!
 //! | State | Owner | Next state |
 //! | --- | --- | --- |
-//! | Connecting | A separate task | In use by the call that has claimed the login, idle if no call has, or closed if the login fails |
+//! | Connecting | A separate task | In use by the call that awaits the login, idle if no call does, or closed if the login fails |
 //! | In use | The task of a request | Idle after the reply, overdue after the timeout and the [`Interest`] have ended, or closed if the driver cannot reuse it |
 //! | Overdue | A separate task | Idle if the reply arrives within [`LATE_REPLY_FACTOR`] timeouts. It is closed otherwise, or if too many are overdue. |
 //! | Idle | [`Pool::idle`] | In use, or closed if it fails a ping, is surplus or is suspected to be dead |
@@ -20,7 +20,7 @@
 //!
 //! # Invariants
 //!
-//! - Only a call that has a permit and finds neither an idle connection nor an unclaimed login opens one, so the number
+//! - Only a call that has a permit and finds neither an idle connection nor an abandoned login opens one, so the number
 //!   of connections is bounded.
 //! - No call aborts a login that makes progress. Otherwise a slow server would never get a new connection, and MySQL
 //!   would block the host.
@@ -561,7 +561,7 @@ impl<D: SqlDriver> Pool<D> {
             if let Ok(Some(connection)) = tokio::time::timeout(self.timeout / 4, self.take_idle()).await {
                 return Ok(connection);
             }
-            if !self.logins.has_unclaimed() {
+            if !self.logins.has_abandoned() {
                 break connect_guard;
             }
         };
@@ -577,7 +577,7 @@ impl<D: SqlDriver> Pool<D> {
     /// Waits for the logins that earlier calls have left. Returns `None` if the caller must log in by itself.
     async fn inherit_login(&self) -> Option<Result<D::Connection>> {
         loop {
-            match self.logins.claim()?.outcome().await {
+            match self.logins.take_over()?.outcome().await {
                 // That login may have begun on a route that is dead by now.
                 Err(error) if error.is_outage() && !error.is_at_connection_limit() => {}
                 outcome => return Some(outcome),
@@ -586,7 +586,7 @@ impl<D: SqlDriver> Pool<D> {
     }
 
     fn start_login(self: &Arc<Self>) -> PendingLogin<D::Connection> {
-        let (login, claim) = self.logins.begin();
+        let (login, pending) = self.logins.begin();
         let pool = self.clone();
         tokio::spawn(async move {
             let outcome = pool.while_answered(pool.connect_within_limit()).await;
@@ -594,7 +594,7 @@ impl<D: SqlDriver> Pool<D> {
                 pool.put_idle(connection);
             }
         });
-        claim
+        pending
     }
 
     /// Opens a connection, and closes it again if its call would only join those that are blocked at the server.

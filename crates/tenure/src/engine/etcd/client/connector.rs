@@ -19,7 +19,7 @@ use crate::engine::etcd::options::{Member, Options};
 use crate::engine_common::dial::{HEAD_START, address_error, dial, dial_address, race, speaks_tls};
 use crate::engine_common::host_errors::HostErrors;
 use crate::engine_common::login::Steps;
-use crate::engine_common::members::Turn;
+use crate::engine_common::members::HostCursor;
 use crate::engine_common::tls;
 
 /// The members' head starts add up to the timeout, but each is at least this long.
@@ -28,29 +28,29 @@ const MIN_HEAD_START: Duration = Duration::from_millis(100);
 /// Why a member has failed. It is known as soon as one of its addresses has answered.
 type MemberFailure = Mutex<Option<Failure>>;
 
-/// Connects to the members in turn. Clones share their turns.
+/// Connects to the members in turn. Clones share their position.
 #[derive(Clone)]
 pub(super) struct Connector {
     pub(super) options: Options,
     background: Background,
-    /// The [`Turn`] with which the next attempt begins. It follows the one that was connected to last.
-    next_turn: Arc<AtomicUsize>,
+    /// The position at which the next attempt begins. It follows the one that was connected to last.
+    next_position: Arc<AtomicUsize>,
 }
 
 impl Connector {
     pub(super) fn new(options: &Options, background: &Background) -> Connector {
-        Connector { options: options.clone(), background: background.clone(), next_turn: Arc::default() }
+        Connector { options: options.clone(), background: background.clone(), next_position: Arc::default() }
     }
 
     /// Tries each member once. A slow member's attempt continues alongside that of the next.
     pub(super) async fn connect(&self) -> Result<Channel, Failure> {
         let Options { members, timeout, .. } = &self.options;
         let steps = &Steps::new();
-        let first = self.next_turn.fetch_add(1, Ordering::Relaxed);
+        let first = self.next_position.fetch_add(1, Ordering::Relaxed);
         let failures: &Vec<MemberFailure> = &members.iter().map(|_| MemberFailure::default()).collect();
         let attempt = |number| {
-            let turn = Turn::new(number, members.len());
-            self.connect_to(&members[turn.host()], turn, steps, &failures[turn.host()])
+            let cursor = HostCursor::new(number, members.len());
+            self.connect_to(&members[cursor.host()], cursor, steps, &failures[cursor.host()])
         };
         let attempts = (first..first + members.len()).map(attempt).collect();
         let attempts = async { Ok(race(attempts, self.head_start()).await) };
@@ -84,16 +84,16 @@ impl Connector {
     async fn connect_to(
         &self,
         member: &Member,
-        turn: Turn,
+        cursor: HostCursor,
         steps: &Steps,
         failure: &MemberFailure,
     ) -> Result<Channel, Failure> {
-        let attempt = |(turn, address): (Turn, _)| async move {
+        let attempt = |(cursor, address): (HostCursor, _)| async move {
             let socket = dial_address(address).await?;
             // The kernel of a frozen member accepts connections too, so only its replies count as progress.
             match steps.observe(self.handshake(member, socket)).await {
                 Ok(channel) => {
-                    self.next_turn.store(turn.number() + 1, Ordering::Relaxed);
+                    self.next_position.store(cursor.position() + 1, Ordering::Relaxed);
                     Ok(channel)
                 }
                 Err(failed) => {
@@ -103,7 +103,7 @@ impl Connector {
             }
         };
         let connecting = async {
-            let addresses = turn.addresses(&member.host, member.port).await?;
+            let addresses = cursor.addresses(&member.host, member.port).await?;
             race(addresses.into_iter().map(attempt).collect(), HEAD_START).await.map_err(address_error)
         };
         // A failed handshake says more than an address at which nothing listens.

@@ -26,7 +26,7 @@ use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::time::Moment;
 use crate::engine_common::host_errors::HostErrors;
-use crate::engine_common::members::Turn;
+use crate::engine_common::members::HostCursor;
 
 /// The resolution of the `Date` header.
 pub(super) const RESOLUTION: Duration = Duration::from_secs(1);
@@ -67,8 +67,8 @@ struct State {
     estimate: Option<Estimate>,
     /// When the members were last asked, and the error if none of them reported the time.
     last_check: Option<(Moment, Result<()>)>,
-    /// The [`Turn`] of the member that is asked first. Clients with the same URL normally read the same clock.
-    turn: usize,
+    /// The position of the member that is asked first. Clients with the same URL normally read the same clock.
+    position: usize,
 }
 
 impl Clock {
@@ -112,10 +112,10 @@ impl Clock {
         for remaining in (0..members.len()).rev() {
             // If no other member has answered in its share of the timeout, the whole cluster may be slow.
             let timeout = if remaining == 0 { share.max(self.options.timeout) } else { share };
-            let first = Turn::new(state.turn, members.len());
+            let first = HostCursor::new(state.position, members.len());
             match self.ask_host(first, timeout, state.estimate, accuracy).await {
-                Ok((turn, estimate)) => {
-                    state.turn = turn.number();
+                Ok((cursor, estimate)) => {
+                    state.position = cursor.position();
                     state.estimate = Some(estimate);
                     state.last_check = Some((self.background.now(), Ok(())));
                     return Ok(());
@@ -125,7 +125,7 @@ impl Clock {
                     errors.push(error);
                 }
             }
-            state.turn += 1;
+            state.position += 1;
         }
         // A member that could not be reached may have a clock, so the rejection is final only if no member has one.
         errors.sort_by_key(|error| error.kind() != ErrorKind::Unsupported);
@@ -137,20 +137,20 @@ impl Clock {
     /// Asks the addresses of one host in turn. If none reports the time, this returns the first error.
     async fn ask_host(
         &self,
-        mut turn: Turn,
+        mut cursor: HostCursor,
         timeout: Duration,
         known: Option<Estimate>,
         accuracy: Accuracy,
-    ) -> Result<(Turn, Estimate)> {
+    ) -> Result<(HostCursor, Estimate)> {
         let mut first_error = None;
         loop {
-            let mut client = VersionClient::new(&self.options, turn, timeout, &self.background);
+            let mut client = VersionClient::new(&self.options, cursor, timeout, &self.background);
             let error = match ask(&mut client, known, accuracy).await {
-                Ok(estimate) => return Ok((client.turn, estimate)),
+                Ok(estimate) => return Ok((client.cursor, estimate)),
                 Err(error) => first_error.take().unwrap_or(error),
             };
-            turn = client.turn;
-            if !turn.try_next_address() {
+            cursor = client.cursor;
+            if !cursor.try_next_address() {
                 return Err(error);
             }
             first_error = Some(error);

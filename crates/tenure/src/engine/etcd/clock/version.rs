@@ -18,7 +18,7 @@ use crate::engine::etcd::Options;
 use crate::engine::etcd::client::Connection;
 use crate::engine::etcd::options::Member;
 use crate::engine_common::login::while_answered;
-use crate::engine_common::members::Turn;
+use crate::engine_common::members::HostCursor;
 
 /// The maximum size of a reply. etcd's own has about 300 bytes.
 const MAX_REPLY_BYTES: usize = 16 << 10;
@@ -54,7 +54,7 @@ struct Head {
 pub(super) struct VersionClient<'a> {
     options: &'a Options,
     pub(super) member: &'a Member,
-    pub(super) turn: Turn,
+    pub(super) cursor: HostCursor,
     timeout: Duration,
     background: &'a Background,
     socket: Option<Box<dyn Socket>>,
@@ -63,14 +63,14 @@ pub(super) struct VersionClient<'a> {
 impl<'a> VersionClient<'a> {
     pub(super) fn new(
         options: &'a Options,
-        turn: Turn,
+        cursor: HostCursor,
         timeout: Duration,
         background: &'a Background,
     ) -> Self {
         VersionClient {
             options,
-            member: &options.members[turn.host()],
-            turn,
+            member: &options.members[cursor.host()],
+            cursor,
             timeout,
             background,
             socket: None,
@@ -136,7 +136,7 @@ impl<'a> VersionClient<'a> {
 
     async fn connect(&mut self) -> Result<Box<dyn Socket>, Problem> {
         let unreachable = |error: io::Error| Problem::Unreachable(error.to_string());
-        let socket = self.turn.dial(&self.member.host, self.member.port).await.map_err(unreachable)?;
+        let socket = self.cursor.dial(&self.member.host, self.member.port).await.map_err(unreachable)?;
         let Some(config) = &self.options.tls else { return Ok(Box::new(socket)) };
         let mut config = Arc::unwrap_or_clone(config.current(self.timeout).await);
         // Without ALPN, a server that speaks HTTP/1 assumes it.

@@ -201,7 +201,7 @@ async fn probe_min_ttl(connection: &Arc<Connection>) -> Result<Duration, Failure
 
 #[async_trait]
 impl Database for Store {
-    fn promises(&self) -> Guarantees {
+    fn guarantees(&self) -> Guarantees {
         self.guarantees.clone()
     }
 
@@ -215,7 +215,7 @@ impl Database for Store {
             min_concurrent_requests: MAX_BATCH_REQUESTS,
             of_a_key: MAX_BATCH_REQUESTS,
             // Two acquire requests for one key in one transaction would both succeed, with the same create revision.
-            ends_with_a_claim: true,
+            ends_with_an_acquire: true,
         }
     }
 
@@ -241,7 +241,7 @@ impl Database for Store {
         }
     }
 
-    async fn note(&self, lock_entry: &LockEntry, record: &Record) -> Result<bool> {
+    async fn write_record(&self, lock_entry: &LockEntry, record: &Record) -> Result<bool> {
         self.write_record(lock_entry, record).await
     }
 
@@ -253,7 +253,7 @@ impl Database for Store {
         self.prune_page(after).await
     }
 
-    async fn look(&self, key: &Key) -> Result<Snapshot> {
+    async fn inspect(&self, key: &Key) -> Result<Snapshot> {
         self.snapshot(key).await
     }
 
@@ -265,7 +265,7 @@ impl Database for Store {
         self.list_record_page(starts_with, after).await
     }
 
-    fn on_doubt(&self, loss_hints: LossHints) {
+    fn on_loss_hint(&self, loss_hints: LossHints) {
         self.events.register(loss_hints);
     }
 }

@@ -41,7 +41,7 @@ pub(super) struct Session {
     /// The value of the token counter when the session was opened. Every valid grant has a higher token.
     minimum: i64,
     // The frequent calls are prepared, so that the server parses them only once per session.
-    claim: Statement,
+    acquire: Statement,
     release: Statement,
     renew: Statement,
     refresh: Statement,
@@ -110,7 +110,7 @@ impl SessionConnection {
 impl Session {
     /// Sends an acquire request. `may_take` must be false if another owner in this session has the lock, because the
     /// server would grant it to the same session again.
-    pub(super) async fn claim(
+    pub(super) async fn acquire(
         self: Arc<Self>,
         lock: i64,
         request: AcquireRequest,
@@ -143,7 +143,7 @@ impl Session {
             &entry_ttl,
             &max_queue_length,
         ];
-        let row = self.call(&self.claim, &values).await?;
+        let row = self.call(&self.acquire, &values).await?;
         Ok(match get::<Option<i16>>(&row, "verdict")? {
             Some(1) => AcquireReply::Granted { raw: unsigned(get(&row, "raw")?)? },
             Some(2) => AcquireReply::Busy(row.blocker(3, 4, 5)?),
@@ -212,7 +212,7 @@ impl Session {
     }
 
     /// Stores a run record if this session holds the lock, and returns whether it did.
-    pub(super) async fn note(
+    pub(super) async fn write_record(
         self: Arc<Self>,
         lock: i64,
         key: Key,
@@ -289,7 +289,7 @@ async fn set_up(shared: Arc<Shared>, client: Arc<Client>, idle_timeout: Duration
     client.batch_execute(&setup).await.map_err(failure)?;
     let (backend, minimum) = backend_of(&client, &shared.options.sql("@.session_raise(false)")).await?;
     let call = async |text| client.prepare(&shared.options.sql(text)).await.map_err(failure);
-    let claim = call(
+    let acquire = call(
         "select * from @.session_claim($1::int2, $2::bool, $3::int8, $4::text, $5::bytea, $6::int8, $7::text, \
          $8::text, $9::int8, $10::bytea, $11::int8, $12::int8, $13::int4)",
     );
@@ -297,8 +297,8 @@ async fn set_up(shared: Arc<Shared>, client: Arc<Client>, idle_timeout: Duration
     let renew = call("select @.session_renew($1::int8[], $2::text[], $3::bytea[], $4::int8[]) as pid");
     let refresh =
         call("select * from @.session_refresh($1::int8[], $2::bytea[], $3::int8[], $4::int8, $5::text)");
-    let (claim, release, renew, refresh) = tokio::try_join!(claim, release, renew, refresh)?;
-    Ok(Session { client, shared, backend, minimum, claim, release, renew, refresh })
+    let (acquire, release, renew, refresh) = tokio::try_join!(acquire, release, renew, refresh)?;
+    Ok(Session { client, shared, backend, minimum, acquire, release, renew, refresh })
 }
 
 /// Identifies the server process of a connection, and evaluates the SQL expression `number` in the same query.

@@ -333,11 +333,11 @@ fn worker_ended<T>(_: T) -> Error {
 }
 
 impl driver::Driver for Sessions {
-    fn promises(&self) -> Guarantees {
+    fn guarantees(&self) -> Guarantees {
         self.guarantees.clone()
     }
 
-    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
+    async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
         check_mode(request.mode)?;
         self.check_renewals().await?;
         self.until_not_stalled(&request.key).await?;
@@ -384,13 +384,13 @@ impl driver::Driver for Sessions {
         self.shared.background.requests().spawn(revoking).await.map_err(worker_ended)?
     }
 
-    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
-        let reply = self.request(&entry.key, entry.owner, |done| Request::Note(record.clone(), done));
+    async fn write_record(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+        let reply = self.request(&entry.key, entry.owner, |done| Request::WriteRecord(record.clone(), done));
         let is_stored = reply.await?;
         if is_stored { Ok(()) } else { Err(not_held()) }
     }
 
-    async fn look(&self, key: &Key) -> Result<View> {
+    async fn inspect(&self, key: &Key) -> Result<View> {
         self.view("@.session_look($1, $2)", key).await
     }
 
@@ -399,7 +399,7 @@ impl driver::Driver for Sessions {
             async { optional(self.view("@.session_inspect($1, $2, p_with_waiters => false)", key).await) };
         match self.inspect_routine.call(read).await? {
             Some(view) => Ok(view),
-            None => driver::Driver::look(self, key).await,
+            None => driver::Driver::inspect(self, key).await,
         }
     }
 
@@ -429,7 +429,7 @@ impl driver::Driver for Sessions {
         codec::single_number(&self.shared.query("select @.session_now()", &[]).await?).map(codec::duration)
     }
 
-    fn on_doubt(&self, hints: LossHints) {
+    fn on_loss_hint(&self, hints: LossHints) {
         self.shared.events.register(hints);
     }
 }

@@ -324,15 +324,15 @@ impl Cluster {
 }
 
 impl driver::Driver for Cluster {
-    fn promises(&self) -> Guarantees {
+    fn guarantees(&self) -> Guarantees {
         Guarantees { longest_term: self.nodes.options.max_ttl, ..guarantees() }
     }
 
-    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
+    async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
         self.nodes
             .request(self.nodes.slot(&request.key)?, Repeat::OnlyIfNotExecuted, |node| async move {
                 node.open_renewal_socket()?;
-                node.redis.claim(request).await
+                node.redis.acquire(request).await
             })
             .await
     }
@@ -380,17 +380,21 @@ impl driver::Driver for Cluster {
         self.nodes.release(entry).await
     }
 
-    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+    async fn write_record(&self, entry: &LockEntry, record: &Record) -> Result<()> {
         self.nodes
             .request(self.nodes.slot(&entry.key)?, Repeat::OnlyIfNotExecuted, |node| async move {
-                node.redis.note(entry, record).await
+                node.redis.write_record(entry, record).await
             })
             .await
     }
 
-    async fn look(&self, key: &Key) -> Result<View> {
+    async fn inspect(&self, key: &Key) -> Result<View> {
         self.nodes
-            .request(self.nodes.slot(key)?, Repeat::Always, |node| async move { node.redis.look(key).await })
+            .request(
+                self.nodes.slot(key)?,
+                Repeat::Always,
+                |node| async move { node.redis.inspect(key).await },
+            )
             .await
     }
 
@@ -440,7 +444,7 @@ impl driver::Driver for Cluster {
             .await
     }
 
-    fn on_doubt(&self, hints: LossHints) {
+    fn on_loss_hint(&self, hints: LossHints) {
         self.nodes.events.register(hints);
     }
 }

@@ -18,7 +18,7 @@ const EXPIRY_MARGIN: Duration = Duration::from_millis(2);
 pub(crate) const FOREIGN_POLL: std::ops::Range<Duration> =
     Duration::from_millis(50)..Duration::from_millis(200);
 
-/// The result of [`claim_free`](super::requests::claim_free).
+/// The result of [`acquire_free`](super::requests::acquire_free).
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum FastPath {
     /// The key was set without bypassing a queue, and `raw` was taken while it was held.
@@ -141,7 +141,7 @@ pub(crate) fn not_a_lock(kind: &Value) -> Error {
     .advice("choose another key, or set a prefix")
 }
 
-/// Parses the reply to [`look`](super::requests::look).
+/// Parses the reply to [`inspect`](super::requests::inspect).
 pub(crate) fn parse_view(reply: &Value, names: Names<'_>, wake: Wake) -> Result<View> {
     let items = reply.list()?;
     let [_, holder, remaining, Value::List(waiters), note, age, permits, Value::List(shared_holders)] = items

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::counter::Counter;
 use super::names::Names;
-use super::scripts::{CLAIM, LOOK, NOTE, PROBE, RELEASE, RENEW, RENEW_MIGRATING, STEP, Script};
+use super::scripts::{ACQUIRE, INSPECT, PROBE, RELEASE, RENEW, RENEW_MIGRATING, STEP, Script, WRITE_RECORD};
 use super::value::{OWNER_PREFIX_BYTES, hex, owner_prefix};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Owner;
@@ -21,9 +21,9 @@ use crate::engine_common::driver::Waiters;
 /// What the acquire script may assume about its request.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AcquireKind {
-    /// An ordinary acquire request, for which [`claim_free`] has created nothing.
+    /// An ordinary acquire request, for which [`acquire_free`] has created nothing.
     Ordinary,
-    /// [`claim_free`] has created the lock, but has not settled the request. The script either confirms that lock or
+    /// [`acquire_free`] has created the lock, but has not settled the request. The script either confirms that lock or
     /// passes it to the waiters.
     AfterCreation,
     /// Only the holder may make the request, so the script must not create a lock.
@@ -59,7 +59,7 @@ fn entry_ttl_ms(ttl: Duration) -> u64 {
 /// Other clients' commands can run between these four. If the key is still the owner's at the end, the token was taken
 /// while the lock was held, so every later holder gets a larger one. The queue is checked before the token is taken,
 /// because a queued owner could lose its lock and be handed another one.
-pub(crate) fn claim_free(
+pub(crate) fn acquire_free(
     names: Names<'_>,
     request: &AcquireRequest,
     value: &[&[u8]],
@@ -86,8 +86,8 @@ pub(crate) fn claim_free(
     }
 }
 
-/// The acquire script, which handles every case that [`claim_free`] cannot.
-pub(crate) fn claim(
+/// The acquire script, which handles every case that [`acquire_free`] cannot.
+pub(crate) fn acquire(
     names: Names<'_>,
     request: &AcquireRequest,
     value: &[u8],
@@ -97,12 +97,12 @@ pub(crate) fn claim(
     kind: AcquireKind,
 ) -> Request {
     let mut out = Encoder::with_capacity(640 + value.len());
-    begin_call(&CLAIM, &mut out, 10, names, counter);
+    begin_call(&ACQUIRE, &mut out, 10, names, counter);
     out.word(&owner_prefix(request.owner)).number(millis(request.term)).word(value);
     out.number(millis(pushed_term(request.term))).number(entry_ttl_ms(request.term)).word(channel);
     out.word(if kind == AcquireKind::HolderOnly { b"h" } else { encode_flag(request.join) }).number(minimum);
     out.word(encode_flag(kind == AcquireKind::AfterCreation)).word(encode_mode(request.mode).as_bytes());
-    Request { check: Check::Required, repl_id: counter.repl_id, ..Request::script(&CLAIM, out) }
+    Request { check: Check::Required, repl_id: counter.repl_id, ..Request::script(&ACQUIRE, out) }
 }
 
 /// Releases a lock or removes a queue entry. The request is sent even if its caller no longer waits for the reply.
@@ -144,21 +144,23 @@ pub(crate) fn renew_migrating(names: Names<'_>, lock_entry: &LockEntry) -> Vec<u
 }
 
 /// Stores a run record if the owner holds the key.
-pub(crate) fn note(names: Names<'_>, owner: Owner, record: &[u8]) -> Request {
+pub(crate) fn write_record(names: Names<'_>, owner: Owner, record: &[u8]) -> Request {
     let mut out = Encoder::with_capacity(320 + record.len());
-    NOTE.call(&mut out, 4, 2)
+    WRITE_RECORD
+        .call(&mut out, 4, 2)
         .parts(&names.lock())
         .parts(&names.note())
         .parts(&names.holders())
         .parts(&names.holds());
     out.word(&owner_prefix(owner)).word(record);
-    Request::script(&NOTE, out)
+    Request::script(&WRITE_RECORD, out)
 }
 
 /// Reads the holders, the waiters and the run record of a key.
-pub(crate) fn look(names: Names<'_>, waiters: Waiters) -> Request {
+pub(crate) fn inspect(names: Names<'_>, waiters: Waiters) -> Request {
     let mut out = Encoder::with_capacity(320);
-    LOOK.call(&mut out, 6, 1)
+    INSPECT
+        .call(&mut out, 6, 1)
         .parts(&names.lock())
         .parts(&names.queue())
         .parts(&names.entries())
@@ -166,7 +168,7 @@ pub(crate) fn look(names: Names<'_>, waiters: Waiters) -> Request {
         .parts(&names.holders())
         .parts(&names.holds());
     out.word(encode_flag(waiters == Waiters::Listed));
-    Request::script(&LOOK, out)
+    Request::script(&INSPECT, out)
 }
 
 /// Requests one page of the string keys whose names start with `<prefix><starts_with>`.
@@ -280,7 +282,7 @@ mod tests {
     use crate::base::key::Key;
 
     #[test]
-    fn golden_free_claim() {
+    fn golden_free_acquire() {
         let key = Key::new("a").unwrap();
         let names = Names::new("", &key).unwrap();
         let acquire = AcquireRequest {
@@ -291,14 +293,14 @@ mod tests {
             value: Vec::new(),
             join: true,
         };
-        let request = claim_free(names, &acquire, &[b"v"], &Counter::of_server(b"tenure:token"));
+        let request = acquire_free(names, &acquire, &[b"v"], &Counter::of_server(b"tenure:token"));
         let expected = "*6\r\n$3\r\nSET\r\n$1\r\na\r\n$1\r\nv\r\n$2\r\nNX\r\n$2\r\nPX\r\n$5\r\n30000\r\n\
             *2\r\n$6\r\nEXISTS\r\n$16\r\ntenure:{a}:queue\r\n*2\r\n$4\r\nINCR\r\n$12\r\ntenure:token\r\n\
             *2\r\n$3\r\nGET\r\n$1\r\na\r\n";
         assert_eq!(String::from_utf8(request.bytes).unwrap(), expected);
         assert_eq!(request.reply_count, Some(4));
         // On a cluster, only the command that gets the token differs.
-        let request = claim_free(names, &acquire, &[b"v"], &Counter::of_slot("", names.slot(), Some(0xab)));
+        let request = acquire_free(names, &acquire, &[b"v"], &Counter::of_slot("", names.slot(), Some(0xab)));
         let expected = expected.replace(
             "*2\r\n$4\r\nINCR\r\n$12\r\ntenure:token\r\n",
             "*4\r\n$7\r\nHINCRBY\r\n$20\r\ntenure:{20200}:token\r\n$16\r\n00000000000000ab\r\n$1\r\n1\r\n",

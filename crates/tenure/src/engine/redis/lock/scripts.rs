@@ -27,7 +27,7 @@ macro_rules! script {
 }
 
 script!(
-    CLAIM,
+    ACQUIRE,
     "claim",
     "lua/common/constants.lua",
     "lua/common/grant.lua",
@@ -63,9 +63,9 @@ script!(
     "lua/lock/renew.lua",
     "lua/lock/renew_migrating.lua"
 );
-script!(NOTE, "note", "lua/common/constants.lua", "lua/record/expiry.lua", "lua/record/write.lua");
+script!(WRITE_RECORD, "note", "lua/common/constants.lua", "lua/record/expiry.lua", "lua/record/write.lua");
 script!(PRUNE, "prune", "lua/record/expiry.lua", "lua/record/prune.lua");
-script!(LOOK, "look", "lua/common/constants.lua", "lua/lock/inspect.lua");
+script!(INSPECT, "look", "lua/common/constants.lua", "lua/lock/inspect.lua");
 script!(RATE, "rate", "lua/rate/take.lua");
 script!(RAISE, "raise", "lua/counter/raise.lua");
 script!(PROBE, "probe", "lua/permissions/probe.lua");
@@ -145,14 +145,14 @@ mod tests {
         };
         let mut by_hash = Encoder::default();
         let mut with_source = Encoder::default();
-        NOTE.call(&mut by_hash, 4, 2);
+        WRITE_RECORD.call(&mut by_hash, 4, 2);
         arguments(&mut by_hash);
-        NOTE.call_with_source(&mut with_source, 4, 2);
+        WRITE_RECORD.call_with_source(&mut with_source, 4, 2);
         arguments(&mut with_source);
         let by_hash = by_hash.into_bytes();
         let with_source = with_source.into_bytes();
         assert!(by_hash.len() < with_source.len());
-        assert_eq!(NOTE.with_source(&by_hash), with_source);
+        assert_eq!(WRITE_RECORD.with_source(&by_hash), with_source);
     }
 
     #[test]

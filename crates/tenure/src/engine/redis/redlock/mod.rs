@@ -253,7 +253,7 @@ impl Redlock {
     }
 
     /// Bids for a key, and turns the outcome into the reply to an acquire request.
-    async fn acquire(&self, request: &AcquireRequest, kind: BidKind) -> Result<Answer> {
+    async fn bid_and_answer(&self, request: &AcquireRequest, kind: BidKind) -> Result<Answer> {
         if request.mode != Mode::Exclusive {
             let what = "Redlock supports exclusive locks only: a majority vote cannot safely count readers or permits";
             return Err(Error::new(ErrorKind::Unsupported, what));
@@ -532,25 +532,25 @@ fn silence_error(remaining: Duration) -> Error {
 }
 
 impl driver::Driver for Redlock {
-    fn promises(&self) -> Guarantees {
+    fn guarantees(&self) -> Guarantees {
         let announcing = self.voters.all.iter().filter(|voter| voter.announces()).count();
         let wakes = if announcing >= self.voters.majority() { Wakes::Push } else { Wakes::Poll };
         Guarantees { longest_term: self.max_ttl, wakes, ..guarantees() }
     }
 
-    fn on_doubt(&self, hints: LossHints) {
+    fn on_loss_hint(&self, hints: LossHints) {
         self.events.register(hints);
     }
 
-    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
+    async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
         let kind = if self.held_ballot(request.owner).is_some() { BidKind::Repeated } else { BidKind::First };
-        self.acquire(request, kind).await
+        self.bid_and_answer(request, kind).await
     }
 
     /// A voter accepts a repeated bid only if it has the owner's lock. The recorded bid cannot tell, because it may
     /// have expired while the reply to a renewal was late.
     async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
-        update::grant_of(self.acquire(&update::as_request(entry, value), BidKind::Repeated).await?)
+        update::grant_of(self.bid_and_answer(&update::as_request(entry, value), BidKind::Repeated).await?)
     }
 
     async fn renew(&self, entries: &[LockEntry]) -> Result<Vec<Renewed>> {
@@ -589,7 +589,7 @@ impl driver::Driver for Redlock {
         Ok(outcome.released)
     }
 
-    async fn note(&self, _: &LockEntry, _: &Record) -> Result<()> {
+    async fn write_record(&self, _: &LockEntry, _: &Record) -> Result<()> {
         let what = "Redlock does not support run records";
         Err(Error::new(ErrorKind::Unsupported, what))
     }
@@ -601,7 +601,7 @@ impl driver::Driver for Redlock {
         ))
     }
 
-    async fn look(&self, key: &Key) -> Result<View> {
+    async fn inspect(&self, key: &Key) -> Result<View> {
         let holders = self.voters.majority_holder(key).await?.into_iter().collect();
         let wake = crate::engine_common::polling::poll_again(&self.background);
         let physical = self.voters.all.iter().map(|voter| format!("{voter:?} {key}")).collect();

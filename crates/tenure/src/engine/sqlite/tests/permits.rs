@@ -6,7 +6,7 @@ const TOTAL: u32 = 100_000;
 
 impl Fixture {
     fn permits(&self, take: u32) -> AcquireRequest {
-        AcquireRequest { mode: Mode::Permits { take, of: TOTAL }, ..self.claim() }
+        AcquireRequest { mode: Mode::Permits { take, of: TOTAL }, ..self.acquire() }
     }
 
     /// Asserts that exactly `taken` permits are in use.
@@ -31,8 +31,8 @@ async fn cost_of_a_cycle(holders: u32) -> i32 {
     let holder = fixture.permits(TOTAL - takes.sum::<u32>());
     let waiter = AcquireRequest { join: true, ..fixture.permits(1000) };
     let cycle = move |transaction: &mut Transaction<'_>| {
-        assert!(matches!(transaction.claim(&holder, || Ok(()))?.0, Answer::Granted(_)));
-        assert!(matches!(transaction.claim(&waiter, || Ok(()))?.0, Answer::Busy(_)));
+        assert!(matches!(transaction.acquire(&holder, || Ok(()))?.0, Answer::Granted(_)));
+        assert!(matches!(transaction.acquire(&waiter, || Ok(()))?.0, Answer::Busy(_)));
         assert!(matches!(transaction.renew(&waiter.lock_entry(), LONG)?.0, Renewed::Waiting(_)));
         for request in [&holder, &waiter] {
             assert!(matches!(transaction.renew(&request.lock_entry(), LONG)?.0, Renewed::Kept(_)));

@@ -12,7 +12,7 @@ use crate::engine::sqlite::failure::Step;
 use crate::engine_common::driver::Waiters;
 
 impl Transaction<'_> {
-    pub(in crate::engine::sqlite) fn note(&mut self, entry: &LockEntry, record: &Record) -> Step<()> {
+    pub(in crate::engine::sqlite) fn write_record(&mut self, entry: &LockEntry, record: &Record) -> Step<()> {
         let key = entry.key.as_str();
         let sql = "SELECT until FROM holds WHERE key = ?1 AND owner = ?2";
         if self.integer(sql, (key, owner_bytes(entry.owner)))?.is_none_or(|until| until <= self.now) {

@@ -18,7 +18,7 @@ use crate::engine_common::credentials::Credentials;
 use crate::engine_common::dial::{HEAD_START, race, speaks_tls};
 use crate::engine_common::host_errors::HostErrors;
 use crate::engine_common::login::while_answered;
-use crate::engine_common::members::Turn;
+use crate::engine_common::members::HostCursor;
 use crate::engine_common::tls;
 
 /// A short session does not reduce the reply timeout below this value.
@@ -29,14 +29,14 @@ const MIN_REPLY_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) struct Connector {
     pub(crate) options: Options,
     pub(crate) background: Background,
-    /// The [`Turn`] of the server that has accepted a connection most recently. New sessions try it first.
-    preferred_turn: AtomicUsize,
+    /// The position of the server that has accepted a connection most recently. New sessions try it first.
+    preferred_position: AtomicUsize,
 }
 
 /// A connection to a server.
 pub(crate) struct Connection {
-    /// The number of the server's [`Turn`].
-    pub(crate) turn: usize,
+    /// The server's position. See [`HostCursor`].
+    pub(crate) position: usize,
     pub(crate) reader: Box<dyn AsyncRead + Send + Sync + Unpin>,
     pub(crate) writer: Box<dyn AsyncWrite + Send + Sync + Unpin>,
 }
@@ -52,7 +52,7 @@ impl Connector {
     pub(crate) fn new(options: Options, background: Background) -> Connector {
         // Starting at a random host spreads the clients over the ensemble.
         let random = usize::try_from(background.owner().id() & 0xffff).unwrap_or_default();
-        Connector { options, background, preferred_turn: AtomicUsize::new(random) }
+        Connector { options, background, preferred_position: AtomicUsize::new(random) }
     }
 
     /// Opens a session, or resumes one that owns no nodes yet.
@@ -71,11 +71,13 @@ impl Connector {
     /// Tries each server once, and the next one alongside a slow login. The session owns no nodes yet, so each attempt
     /// can use the full request timeout.
     async fn connect_to_any(&self, params: &SessionParams) -> Result<Handshake> {
-        let first = self.preferred_turn.load(Ordering::Relaxed);
+        let first = self.preferred_position.load(Ordering::Relaxed);
         let hosts = &self.options.hosts;
-        let attempts = (first..first + hosts.len()).map(|turn| async move {
-            match self.connect_to_host(turn, params).await {
-                Err(error) if error.is_unavailable() => Err((Turn::new(turn, hosts.len()).host(), error)),
+        let attempts = (first..first + hosts.len()).map(|position| async move {
+            match self.connect_to_host(position, params).await {
+                Err(error) if error.is_unavailable() => {
+                    Err((HostCursor::new(position, hosts.len()).host(), error))
+                }
                 outcome => Ok(outcome),
             }
         });
@@ -93,15 +95,15 @@ impl Connector {
     }
 
     /// Tries the addresses of one host in turn. If none is available, this returns the first error.
-    async fn connect_to_host(&self, turn: usize, params: &SessionParams) -> Result<Handshake> {
-        let mut turn = Turn::new(turn, self.options.hosts.len());
+    async fn connect_to_host(&self, position: usize, params: &SessionParams) -> Result<Handshake> {
+        let mut cursor = HostCursor::new(position, self.options.hosts.len());
         let mut first_error = None;
         loop {
-            let error = match self.attempt(&mut turn, params, self.options.timeout).await {
+            let error = match self.attempt(&mut cursor, params, self.options.timeout).await {
                 Err(error) if error.is_unavailable() => first_error.take().unwrap_or(error),
                 outcome => return outcome,
             };
-            if !turn.try_next_address() {
+            if !cursor.try_next_address() {
                 return Err(error);
             }
             first_error = Some(error);
@@ -115,26 +117,31 @@ impl Connector {
         (params.timeout() / 3).clamp(MIN_REPLY_TIMEOUT.min(request_timeout), request_timeout)
     }
 
-    /// Connects to the server whose [`Turn`] has this number.
+    /// Connects to the server at this position.
     pub(crate) async fn connect_to(
         &self,
-        turn: usize,
+        position: usize,
         params: &SessionParams,
         timeout: Duration,
     ) -> Result<Handshake> {
-        self.attempt(&mut Turn::new(turn, self.options.hosts.len()), params, timeout).await
+        self.attempt(&mut HostCursor::new(position, self.options.hosts.len()), params, timeout).await
     }
 
     /// The timeout applies to each step of the handshake too, because a server that is starting may accept the
     /// connection and never answer.
-    async fn attempt(&self, turn: &mut Turn, params: &SessionParams, timeout: Duration) -> Result<Handshake> {
-        let (host, port) = &self.options.hosts[turn.host()];
+    async fn attempt(
+        &self,
+        cursor: &mut HostCursor,
+        params: &SessionParams,
+        timeout: Duration,
+    ) -> Result<Handshake> {
+        let (host, port) = &self.options.hosts[cursor.host()];
         let login = self.options.credentials.get(timeout).await?;
-        let connecting = self.dial_and_handshake(turn, params, login.as_ref(), timeout);
+        let connecting = self.dial_and_handshake(cursor, params, login.as_ref(), timeout);
         let no_reply = || unavailable("the server did not answer in time".to_owned());
         let failure = match while_answered(timeout, connecting, no_reply).await {
             Ok(handshake) => {
-                self.preferred_turn.store(turn.number(), Ordering::Relaxed);
+                self.preferred_position.store(cursor.position(), Ordering::Relaxed);
                 return Ok(handshake);
             }
             // No request has been sent yet, so a malformed reply only makes this host unusable.
@@ -146,17 +153,17 @@ impl Connector {
 
     async fn dial_and_handshake(
         &self,
-        turn: &mut Turn,
+        cursor: &mut HostCursor,
         params: &SessionParams,
         login: Option<&Credentials>,
         timeout: Duration,
     ) -> Result<Handshake> {
-        let (ref host, port) = self.options.hosts[turn.host()];
-        let socket = turn.dial(host, port).await.map_err(connect_error)?;
-        let turn = turn.number();
+        let (ref host, port) = self.options.hosts[cursor.host()];
+        let socket = cursor.dial(host, port).await.map_err(connect_error)?;
+        let position = cursor.position();
         let Some(config) = &self.options.tls else {
             let (reader, writer) = socket.into_split();
-            let connection = Connection { turn, reader: Box::new(reader), writer: Box::new(writer) };
+            let connection = Connection { position, reader: Box::new(reader), writer: Box::new(writer) };
             return match self.handshake(connection, params, login).await {
                 Err(_) if params.id == 0 && speaks_tls(host, port).await => {
                     Err(tls::Refusal::PlainToTls.error())
@@ -176,7 +183,7 @@ impl Connector {
             Error::new(ErrorKind::Unavailable, format!("TLS failed: {error}"))
                 .advice("use the server's secureClientPort; if it has none, write zk://")
         })?);
-        let connection = Connection { turn, reader: Box::new(reader), writer: Box::new(writer) };
+        let connection = Connection { position, reader: Box::new(reader), writer: Box::new(writer) };
         self.handshake(connection, params, login).await
     }
 

@@ -19,43 +19,43 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The timeout of the probe's session. It matters only if the probe is dropped before it has closed that session.
 const SESSION_TIMEOUT_MS: i32 = 4000;
 
-/// Resumes a session on the server of `turn`, or on another one if the probe overtakes a slow login. Two such logins
+/// Resumes a session on the server of `position`, or on another one if the probe overtakes a slow login. Two such logins
 /// do not race, because the slower one could take the session from the other while a lease depends on it.
 pub(super) async fn resume(
     connector: &Arc<Connector>,
-    turn: usize,
+    position: usize,
     params: &SessionParams,
 ) -> Result<Handshake> {
     let timeout = connector.reply_timeout(params);
     let probe = async {
         tokio::time::sleep(timeout).await;
-        find_responsive_host(connector.clone(), turn, timeout).await
+        find_responsive_host(connector.clone(), position, timeout).await
     };
     let faster_turn = tokio::select! {
         biased;
-        outcome = connector.connect_to(turn, params, timeout) => return outcome,
+        outcome = connector.connect_to(position, params, timeout) => return outcome,
         faster_turn = probe => faster_turn,
     };
     connector.connect_to(faster_turn, params, timeout).await
 }
 
-/// Tries the servers after `turn`, and returns the turn of the first that opens a session and commits a transaction,
+/// Tries the servers after `position`, and returns the position of the first that opens a session and commits a transaction,
 /// each within `timeout`.
 pub(super) async fn find_responsive_host(
     connector: Arc<Connector>,
-    mut turn: usize,
+    mut position: usize,
     timeout: Duration,
 ) -> usize {
     let params = SessionParams { timeout_ms: SESSION_TIMEOUT_MS, ..SessionParams::default() };
     loop {
-        turn += 1;
+        position += 1;
         if let Ok(Handshake::Established(mut connection, _)) =
-            connector.connect_to(turn, &params, timeout).await
+            connector.connect_to(position, &params, timeout).await
             && let Ok(Some(())) = tokio::time::timeout(timeout, commit(&connector, &mut connection)).await
         {
             // After a stall, the server answers its connections in any order.
             tokio::time::sleep(RETRY_DELAY).await;
-            return connection.turn;
+            return connection.position;
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }

@@ -151,8 +151,8 @@ pub(super) struct SessionTask {
     last_sent: Moment,
     last_received: Moment,
     last_timer: Moment,
-    /// The turn of the server to try first when the connection has failed.
-    next_turn: usize,
+    /// The position of the server to try first when the connection has failed.
+    next_position: usize,
     last_xid: i32,
     batches_in_flight: usize,
     /// The watchers of each path.
@@ -171,7 +171,7 @@ impl SessionTask {
             last_sent: connector.background.now(),
             last_received: Moment::default(),
             last_timer: Moment::default(),
-            next_turn: 0,
+            next_position: 0,
             connector,
             reserved_bytes,
             params,
@@ -191,7 +191,7 @@ impl SessionTask {
         let mut final_failure = Failure::SessionEnded;
         // This is the new connection, if the session was resumed with a shorter timeout.
         let mut shortened = loop {
-            self.next_turn = connection.turn + 1;
+            self.next_position = connection.position + 1;
             let Err(error) = self.serve(connection).await else { break None };
             let session = self.params.id;
             let cause = error.clone();
@@ -256,7 +256,7 @@ impl SessionTask {
 
     /// Uses a connection until it fails. Returns `Ok` if the session's handle was dropped instead.
     async fn serve(&mut self, connection: Connection) -> Result<()> {
-        let Connection { mut reader, mut writer, turn } = connection;
+        let Connection { mut reader, mut writer, position } = connection;
         let background = self.connector.background.clone();
         // TLS may buffer writes until it is flushed.
         let uses_tls = self.connector.options.tls.is_some();
@@ -312,11 +312,11 @@ impl SessionTask {
                     self.handle_timer()?;
                     let reply_timeout = self.connector.reply_timeout(&self.params);
                     if probe.is_terminated() && self.silence() >= reply_timeout {
-                        probe = find_responsive_host(self.connector.clone(), turn, reply_timeout).boxed().fuse();
+                        probe = find_responsive_host(self.connector.clone(), position, reply_timeout).boxed().fuse();
                     }
                 }
                 responsive_turn = &mut probe => {
-                    self.next_turn = responsive_turn;
+                    self.next_position = responsive_turn;
                     return Err(no_reply().maybe());
                 }
             }
@@ -578,8 +578,8 @@ impl SessionTask {
         let background = &connector.background;
         let mut delay = Duration::ZERO;
         loop {
-            let turn = self.next_turn;
-            self.next_turn += 1;
+            let position = self.next_position;
+            self.next_position += 1;
             let params = self.params.clone();
             // Jitter keeps the clients of a restarted server from all reconnecting together.
             let earliest = background.now() + delay / 2;
@@ -587,7 +587,7 @@ impl SessionTask {
                 if delay.is_zero() { earliest } else { earliest + background.jitter(Duration::ZERO..delay) };
             let attempt = async {
                 background.sleep_until(start).await;
-                resume(&connector, turn, &params).await
+                resume(&connector, position, &params).await
             };
             match self.queue_requests_during(attempt, &last_error).await? {
                 Ok(Handshake::Established(connection, params)) => return Some((connection, params)),

@@ -118,7 +118,7 @@ impl Store {
         Ok(store)
     }
 
-    pub(super) fn promises(&self) -> Guarantees {
+    pub(super) fn guarantees(&self) -> Guarantees {
         Guarantees {
             shortest_term: self.sessions.min_ttl(),
             longest_term: self.sessions.max_ttl(),

@@ -1,6 +1,6 @@
 //! The logins that a pool has in progress. Each outlives the call that began it, and serves the next call instead.
 //!
-//! A login is claimed by at most one call at a time. The mutex is never held across an `await`.
+//! A login is awaited by at most one call at a time. The mutex is never held across an `await`.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +9,10 @@ use tokio::sync::oneshot;
 use crate::base::error::{Result, closed};
 use crate::base::unpoisoned::Mutex;
 
-type Claimant<C> = oneshot::Sender<Result<C>>;
+type Recipient<C> = oneshot::Sender<Result<C>>;
 
-/// The logins in progress, each with the channel to the call that has claimed it last.
-pub(super) struct Logins<C>(Mutex<BTreeMap<u64, Claimant<C>>>);
+/// The logins in progress, each with the channel to the call that has awaited it last.
+pub(super) struct Logins<C>(Mutex<BTreeMap<u64, Recipient<C>>>);
 
 /// Identifies a login until it ends.
 pub(super) struct Login(u64);
@@ -27,32 +27,32 @@ impl<C> Default for Logins<C> {
 }
 
 impl<C> Logins<C> {
-    /// Records a new login, which the caller has claimed.
+    /// Records a new login, which the caller awaits.
     pub(super) fn begin(&self) -> (Login, PendingLogin<C>) {
-        let (claimant, outcome) = oneshot::channel();
+        let (recipient, outcome) = oneshot::channel();
         let mut logins = self.0.lock();
         let number = logins.last_key_value().map_or(0, |(number, _)| number + 1);
-        logins.insert(number, claimant);
+        logins.insert(number, recipient);
         (Login(number), PendingLogin(outcome))
     }
 
-    pub(super) fn has_unclaimed(&self) -> bool {
-        self.0.lock().values().any(Claimant::is_closed)
+    pub(super) fn has_abandoned(&self) -> bool {
+        self.0.lock().values().any(Recipient::is_closed)
     }
 
-    /// Claims the oldest login for which no call waits.
-    pub(super) fn claim(&self) -> Option<PendingLogin<C>> {
+    /// Takes over the oldest login for which no call waits.
+    pub(super) fn take_over(&self) -> Option<PendingLogin<C>> {
         let mut logins = self.0.lock();
-        let unclaimed = logins.values_mut().find(|claimant| claimant.is_closed())?;
-        let (claimant, outcome) = oneshot::channel();
-        *unclaimed = claimant;
+        let abandoned = logins.values_mut().find(|recipient| recipient.is_closed())?;
+        let (recipient, outcome) = oneshot::channel();
+        *abandoned = recipient;
         Some(PendingLogin(outcome))
     }
 
     /// Passes the outcome of a login to its call. Returns the outcome if no call waits for it.
     pub(super) fn end(&self, Login(number): Login, outcome: Result<C>) -> Option<Result<C>> {
-        let claimant = self.0.lock().remove(&number)?;
-        claimant.send(outcome).err()
+        let recipient = self.0.lock().remove(&number)?;
+        recipient.send(outcome).err()
     }
 }
 

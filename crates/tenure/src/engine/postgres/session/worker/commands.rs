@@ -25,17 +25,17 @@ impl Worker {
 
     fn handle(&mut self, lock: i64, owner: Owner, request: Request) {
         // While an owner's acquire request is pending, its result determines what later requests must do.
-        if let Some(pending) = self.locks.get_mut(&lock).and_then(|entry| entry.claims.get_mut(&owner)) {
+        if let Some(pending) = self.locks.get_mut(&lock).and_then(|entry| entry.acquires.get_mut(&owner)) {
             pending.deferred.push_back(request);
             return;
         }
         match request {
-            Request::Acquire(acquire, done) => self.claim(lock, acquire, done),
+            Request::Acquire(acquire, done) => self.acquire(lock, acquire, done),
             Request::Update(acquire, done) => self.update_lock(lock, acquire, done),
             Request::Release(done) => self.release(lock, owner, done),
             Request::Renew(ttl, done) => self.renew(lock, owner, ttl, done),
-            Request::Note(record, done) => self.note(lock, owner, record, done),
-            Request::Wake => self.retry_claim(lock, owner),
+            Request::WriteRecord(record, done) => self.write_record(lock, owner, record, done),
+            Request::Wake => self.retry_acquire(lock, owner),
             Request::Revoke => {
                 self.release(lock, owner, None);
                 self.shared.events.send_loss_hint(owner);
@@ -65,7 +65,7 @@ impl Worker {
             Request::Update(_, done) => {
                 let _ = done.send(Err(not_held()));
             }
-            Request::Note(_, done) => {
+            Request::WriteRecord(_, done) => {
                 let _ = done.send(Ok(false));
             }
             Request::Wake | Request::Revoke => {}
@@ -94,7 +94,7 @@ impl Worker {
     }
 
     /// Stores a run record if the owner holds the lock.
-    fn note(&mut self, lock: i64, owner: Owner, record: Record, done: oneshot::Sender<Result<bool>>) {
+    fn write_record(&mut self, lock: i64, owner: Owner, record: Record, done: oneshot::Sender<Result<bool>>) {
         let Some(key) = self.hold(lock, owner).map(|held| held.key.clone()) else {
             let _ = done.send(Ok(false));
             return;
@@ -103,8 +103,8 @@ impl Worker {
             let _ = done.send(Err(reply_overdue()));
             return;
         }
-        let note = |session: Arc<Session>| session.note(lock, key, owner, record.0);
-        self.send(note, move |_, reply| {
+        let write = |session: Arc<Session>| session.write_record(lock, key, owner, record.0);
+        self.send(write, move |_, reply| {
             let _ = done.send(reply);
             Ok(())
         });

@@ -20,7 +20,7 @@ pub(super) struct LockState {
     pub(super) taker: Option<Owner>,
     pub(super) held: Option<Held>,
     /// The pending acquire requests, at most one per owner.
-    pub(super) claims: HashMap<Owner, PendingAcquire>,
+    pub(super) acquires: HashMap<Owner, PendingAcquire>,
     pub(super) waiting: HashMap<Owner, Waiter>,
     /// No queue entry expires before this time. There may be thousands of entries, so they are not scanned earlier.
     pub(super) earliest_expiry: Option<Moment>,
@@ -63,7 +63,7 @@ pub(super) struct Waiter {
 
 impl LockState {
     pub(super) fn is_empty(&self) -> bool {
-        self.taker.is_none() && self.claims.is_empty() && self.waiting.is_empty()
+        self.taker.is_none() && self.acquires.is_empty() && self.waiting.is_empty()
     }
 
     /// Forgets an owner's lock or queue entry, and returns its key and which of the two it was.

@@ -5,7 +5,7 @@
 //! | Module | Subject |
 //! | --- | --- |
 //! | [`commands`] | Routing commands, including those that arrive while there is no session |
-//! | [`claims`] | Acquiring locks and joining queues |
+//! | [`acquires`] | Acquiring locks and joining queues |
 //! | [`releases`] | Releasing locks and leaving queues |
 //! | [`renewals`] | Renewing locks and refreshing queue entries |
 //! | [`timers`] | Expiry, polling, request timeouts and heartbeats |
@@ -43,7 +43,7 @@
 //! arrives, the worker releases the lock or leaves the queue. After the engine is dropped, the worker continues until
 //! it holds no lock. If the runtime drops the worker itself, the session closes and every holder gets a loss hint.
 
-mod claims;
+mod acquires;
 mod commands;
 mod lock_state;
 mod releases;
@@ -96,7 +96,7 @@ pub(super) enum Request {
     Update(AcquireRequest, AnswerSender),
     Release(ReleaseSender),
     Renew(Duration, oneshot::Sender<Renewed>),
-    Note(Record, oneshot::Sender<Result<bool>>),
+    WriteRecord(Record, oneshot::Sender<Result<bool>>),
     /// The server has notified a waiter that it may retry.
     Wake,
     /// Another client has asked for the lock to be released, as a forced release does.

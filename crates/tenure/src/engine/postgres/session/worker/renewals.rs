@@ -127,7 +127,7 @@ impl Worker {
             return Renewed::Lost;
         };
         let retries =
-            entry.head_retry.is_some_and(|(_, head)| head == owner) || entry.claims.contains_key(&owner);
+            entry.head_retry.is_some_and(|(_, head)| head == owner) || entry.acquires.contains_key(&owner);
         if blocker.ahead == Some(0) && !retries {
             // The waiter is now first. Those ahead of it may have died without a notification, so it retries
             // immediately.

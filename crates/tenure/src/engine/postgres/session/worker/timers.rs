@@ -68,7 +68,7 @@ impl Worker {
             self.release(lock, owner, None);
         }
         if let Some(owner) = self.locks.get_mut(&lock).and_then(|entry| entry.take_due_retry(now)) {
-            self.retry_claim(lock, owner);
+            self.retry_acquire(lock, owner);
         }
         self.schedule_check(lock);
     }

@@ -1,6 +1,6 @@
 //! Acquire requests, from the first attempt to the grant or the queue entry.
 //!
-//! A request stays in [`Lock::claims`](super::Lock::claims) until [`Worker::finish_claim`] removes it. In between it
+//! A request stays in [`Lock::acquires`](super::Lock::acquires) until [`Worker::finish_acquire`] removes it. In between it
 //! may be sent several times: once more right after it joins the queue, and again after each raise of the token
 //! counter.
 
@@ -27,7 +27,7 @@ const MAX_RAISES: u8 = 3;
 
 impl Worker {
     /// Starts an acquire request. An owner that already holds the lock gets a new token but keeps its expiry.
-    pub(super) fn claim(&mut self, lock: i64, request: AcquireRequest, done: AnswerSender) {
+    pub(super) fn acquire(&mut self, lock: i64, request: AcquireRequest, done: AnswerSender) {
         let owner = request.owner;
         if self.hold(lock, owner).is_some() {
             return self.update_lock(lock, request, done);
@@ -38,8 +38,8 @@ impl Worker {
         }
         let attempt = if request.join { Attempt::Join } else { Attempt::Try };
         let entry = self.locks.entry(lock).or_default();
-        entry.claims.insert(owner, PendingAcquire::new(request, attempt, Some(done)));
-        self.send_claim(lock, owner);
+        entry.acquires.insert(owner, PendingAcquire::new(request, attempt, Some(done)));
+        self.send_acquire(lock, owner);
     }
 
     /// Gives the holder a new value and a new token.
@@ -68,27 +68,27 @@ impl Worker {
     }
 
     /// Retries a waiter's acquire request. Does nothing if the owner is not waiting or already has a request pending.
-    pub(super) fn retry_claim(&mut self, lock: i64, owner: Owner) {
+    pub(super) fn retry_acquire(&mut self, lock: i64, owner: Owner) {
         let Some(entry) = self.locks.get_mut(&lock) else { return };
-        if entry.claims.contains_key(&owner) {
+        if entry.acquires.contains_key(&owner) {
             return;
         }
         let Some(waiter) = entry.waiting.get(&owner) else { return };
-        entry.claims.insert(owner, PendingAcquire::new(waiter.request.clone(), Attempt::Retry, None));
+        entry.acquires.insert(owner, PendingAcquire::new(waiter.request.clone(), Attempt::Retry, None));
         entry.cancel_head_retry(owner);
-        self.send_claim(lock, owner);
+        self.send_acquire(lock, owner);
     }
 
     /// Sends an owner's pending acquire request, for the first time or again.
-    fn send_claim(&mut self, lock: i64, owner: Owner) {
+    fn send_acquire(&mut self, lock: i64, owner: Owner) {
         if self.connection.is_none() {
-            return self.finish_claim(lock, owner, Err(session_gone()));
+            return self.finish_acquire(lock, owner, Err(session_gone()));
         }
         if let Some(error) = self.unusable_reason() {
-            return self.finish_claim(lock, owner, Err(unusable(&error)));
+            return self.finish_acquire(lock, owner, Err(unusable(&error)));
         }
         let Some(entry) = self.locks.get_mut(&lock) else { return };
-        let Some(pending) = entry.claims.get_mut(&owner) else { return };
+        let Some(pending) = entry.acquires.get_mut(&owner) else { return };
         pending.sent = self.shared.background.now();
         let request = pending.request.clone();
         let attempt = pending.attempt;
@@ -96,20 +96,20 @@ impl Worker {
         // The owner becomes the lock's taker, unless another owner of this client already is.
         let may_take = *entry.taker.get_or_insert(owner) == owner;
         self.extend_idle_timeout(request.term);
-        let request = |session: Arc<Session>| session.claim(lock, request, attempt, may_take, ttl);
+        let request = |session: Arc<Session>| session.acquire(lock, request, attempt, may_take, ttl);
         self.send(request, move |worker, reply| match reply {
             Ok(reply) => {
-                worker.on_claim_reply(lock, owner, reply);
+                worker.on_acquire_reply(lock, owner, reply);
                 Ok(())
             }
-            Err(error) => worker.on_claim_failure(lock, owner, error),
+            Err(error) => worker.on_acquire_failure(lock, owner, error),
         });
     }
 
-    fn on_claim_reply(&mut self, lock: i64, owner: Owner, reply: AcquireReply) {
+    fn on_acquire_reply(&mut self, lock: i64, owner: Owner, reply: AcquireReply) {
         let now = self.now();
         let Some(entry) = self.locks.get_mut(&lock) else { return };
-        let Some(pending) = entry.claims.get_mut(&owner) else { return };
+        let Some(pending) = entry.acquires.get_mut(&owner) else { return };
         let answer = match reply {
             // The lock was released when its session ended.
             AcquireReply::Granted { .. } if self.connection.is_none() => Err(session_gone()),
@@ -139,15 +139,15 @@ impl Worker {
                 pending.raises += 1;
                 return self.send(Session::raise, move |worker, reply| {
                     match reply {
-                        Ok(()) => worker.send_claim(lock, owner),
-                        Err(error) => worker.finish_claim(lock, owner, Err(error)),
+                        Ok(()) => worker.send_acquire(lock, owner),
+                        Err(error) => worker.finish_acquire(lock, owner, Err(error)),
                     }
                     Ok(())
                 });
             }
             AcquireReply::TokenTooLow => Err(tokens_went_back()),
         };
-        self.finish_claim(lock, owner, answer);
+        self.finish_acquire(lock, owner, answer);
     }
 
     /// Records the queue entry of a blocked acquire request, and replies to the caller.
@@ -158,7 +158,7 @@ impl Worker {
             Some(0) => entry.head_retry = Some((head_retry, owner)),
             _ => entry.cancel_head_retry(owner),
         }
-        let Some(pending) = entry.claims.get_mut(&owner) else { return };
+        let Some(pending) = entry.acquires.get_mut(&owner) else { return };
         let joined = pending.attempt == Attempt::Join;
         let expires_at = pending.sent + queue_entry_ttl(pending.request.term);
         let new = || Waiter { request: pending.request.clone(), wake: None, expires_at };
@@ -172,21 +172,21 @@ impl Worker {
         if joined && !pending.is_unwanted() {
             pending.attempt = Attempt::Retry;
             self.shared.events.send(StoreEvent::StepAnswered(owner));
-            return self.send_claim(lock, owner);
+            return self.send_acquire(lock, owner);
         }
         let wake = if pending.reply.is_some() { waiter.new_wake() } else { Wake::never() };
         let busy = waiter.busy(blocker, wake);
-        self.finish_claim(lock, owner, Ok(Answer::Busy(busy)));
+        self.finish_acquire(lock, owner, Ok(Answer::Busy(busy)));
     }
 
     /// Handles a failed acquire request. It may have acquired the lock, so the lock is released before any other
     /// request for it is sent.
-    fn on_claim_failure(&mut self, lock: i64, owner: Owner, error: Error) -> Result<()> {
+    fn on_acquire_failure(&mut self, lock: i64, owner: Owner, error: Error) -> Result<()> {
         let entry = self.locks.get(&lock).filter(|entry| entry.taker == Some(owner));
         let taken =
-            entry.and_then(|entry| entry.claims.get(&owner)).map(|pending| pending.request.key.clone());
+            entry.and_then(|entry| entry.acquires.get(&owner)).map(|pending| pending.request.key.clone());
         if error.kind() == ErrorKind::Unsupported {
-            self.finish_claim(lock, owner, Err(error.clone()));
+            self.finish_acquire(lock, owner, Err(error.clone()));
             return Err(error);
         }
         if is_read_only(&error) {
@@ -196,21 +196,21 @@ impl Worker {
             (Some(_), Some(key)) => {
                 let release = |session: Arc<Session>| session.release(lock, key, owner, EntryKind::Held);
                 self.send(release, move |worker, reply| {
-                    worker.finish_claim(lock, owner, Err(error));
+                    worker.finish_acquire(lock, owner, Err(error));
                     reply.map(drop)
                 });
             }
-            (Some(_), None) => self.finish_claim(lock, owner, Err(error)),
-            (None, _) => self.finish_claim(lock, owner, Err(error.maybe())),
+            (Some(_), None) => self.finish_acquire(lock, owner, Err(error)),
+            (None, _) => self.finish_acquire(lock, owner, Err(error.maybe())),
         }
         Ok(())
     }
 
     /// Completes an acquire request, and executes the requests that were deferred behind it. If the caller is gone, its
     /// lock or queue entry is released first.
-    fn finish_claim(&mut self, lock: i64, owner: Owner, answer: Result<Answer>) {
+    fn finish_acquire(&mut self, lock: i64, owner: Owner, answer: Result<Answer>) {
         let Some(entry) = self.locks.get_mut(&lock) else { return };
-        let Some(mut pending) = entry.claims.remove(&owner) else { return };
+        let Some(mut pending) = entry.acquires.remove(&owner) else { return };
         if entry.taker == Some(owner) && entry.held.is_none() {
             entry.taker = None;
         }
@@ -266,10 +266,10 @@ mod tests {
             .locks
             .entry(1)
             .or_default()
-            .claims
+            .acquires
             .insert(owner, PendingAcquire::new(request, Attempt::Join, Some(done)));
-        worker.on_claim_reply(1, owner, reply);
-        answer.try_recv().expect("the claim has ended")
+        worker.on_acquire_reply(1, owner, reply);
+        answer.try_recv().expect("the acquire has ended")
     }
 
     #[tokio::test]
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_claim_that_fails_after_it_has_joined_may_have_taken_effect() {
+    async fn an_acquire_that_fails_after_it_has_joined_may_have_taken_effect() {
         let busy = AcquireReply::Busy(Blocker { ahead: None, ends_in: None, holder: None });
         assert!(result_without_session(busy).unwrap_err().may_have_taken_effect());
     }

@@ -30,6 +30,12 @@ fn try_line(heading: &str, redirect: impl Fn(&str) -> String, sign: impl Fn(&str
     assert!(!unlocked.out.contains(&sign), "`{client}` prints {sign} without a lock");
 }
 
+/// Runs the `tenure init` that a section names in its text.
+fn init(heading: &str, redirect: impl Fn(&str) -> String) {
+    let url = section(heading).split('`').find_map(|code| code.strip_prefix("tenure init ")).unwrap();
+    shell(&format!("\"$0\" init {}", redirect(url))).exits(0);
+}
+
 /// The holder appears as `PID@HOST`.
 fn process(id: &str) -> String {
     format!("{id}@")
@@ -51,6 +57,19 @@ fn redis() {
 }
 
 #[test]
+fn redlock() {
+    let servers = [7001, 7002, 7003].map(|port| (port, RedisServer::start(Default::default()).unwrap()));
+    let redirect = |text: &str| {
+        servers.iter().fold(text.to_owned(), |text, (port, server)| {
+            with_server(&text, *port, server.address())
+                .replace(&format!(" {port}"), &format!(" {}", server.address().port()))
+        })
+    };
+    init("Redlock", redirect);
+    try_line("Redlock", redirect, process);
+}
+
+#[test]
 fn etcd() {
     let server = EtcdServer::start(Default::default()).unwrap();
     let client = format!("etcdctl --endpoints {}", server.address());
@@ -69,7 +88,6 @@ fn zookeeper() {
 fn postgres() {
     let server = PostgresServer::start(Default::default()).unwrap();
     let redirect = |text: &str| text.replace("postgres://postgres@127.0.0.1:5432/postgres", &server.url());
-    let init = section("SQL").split('`').find_map(|code| code.strip_prefix("tenure init ")).unwrap();
-    shell(&format!("\"$0\" init {}", redirect(init))).exits(0);
+    init("SQL", redirect);
     try_line("SQL", redirect, process);
 }

@@ -242,7 +242,7 @@ impl Database for Store {
     }
 
     async fn write_record(&self, lock_entry: &LockEntry, record: &Record) -> Result<bool> {
-        self.write_record(lock_entry, record).await
+        self.put_record(lock_entry, record).await
     }
 
     async fn time(&self) -> Result<Duration> {

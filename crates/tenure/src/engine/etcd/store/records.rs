@@ -37,7 +37,7 @@ impl Store {
     }
 
     /// Stores a record if the entry holds the lock, and returns whether it holds it.
-    pub(super) async fn write_record(&self, entry: &LockEntry, record: &Record) -> Result<bool> {
+    pub(super) async fn put_record(&self, entry: &LockEntry, record: &Record) -> Result<bool> {
         let own = self.entries.get(entry.owner);
         // Without a known create revision, the comparison would accept any entry with this name.
         let Some(own) = own.filter(|own| own.holds && own.create_revision != 0 && own.key == entry.key)

@@ -36,8 +36,8 @@ use crate::primitives::lock::Lock;
 /// permits may stay idle until enough of them are free.
 ///
 /// Each waiting task has its own entry in the store's queue, and fails with `Full` beyond the engine's
-/// [limit](crate::Guarantees::longest_queue). With a backlog of tasks, first acquire a local `tokio::sync::Semaphore` of
-/// the same size.
+/// [limit](crate::Guarantees::longest_queue). With a backlog of tasks, first acquire a local `tokio::sync::Semaphore`
+/// of the same size.
 ///
 /// # Fencing tokens
 /// Each lease has a token, but a [fence](crate::fence) rejects them all, because no single number can show which of

@@ -57,6 +57,9 @@ struct Scheduled {
     was_registered: bool,
 }
 
+/// An attempt in progress. It returns its job, its report, and the failure for `--on-failure`.
+type RunningAttempt = LocalBoxFuture<'static, (Job, (Report, Option<FailedRun>))>;
+
 struct Runner<'a> {
     args: &'a Cron,
     phase: Phase,
@@ -64,7 +67,7 @@ struct Runner<'a> {
     jobs: HashMap<String, Scheduled>,
     /// The orders for the attempts in progress, by key. A reload may have removed their jobs.
     orders: HashMap<String, mpsc::UnboundedSender<Order>>,
-    attempts: FuturesUnordered<LocalBoxFuture<'static, (Job, (Report, Option<FailedRun>))>>,
+    attempts: FuturesUnordered<RunningAttempt>,
     notices: Notices<'a>,
     /// Whether a signal has asked for more than a graceful stop.
     is_hurried: bool,

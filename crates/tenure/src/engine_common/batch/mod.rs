@@ -41,8 +41,6 @@
 //! since it was queued. A cancelled release is still sent, because waiters depend on it.
 
 mod batcher;
-#[cfg(test)]
-mod discard_tests;
 mod optional_routine;
 mod owners;
 mod poller;
@@ -517,6 +515,8 @@ impl driver::Driver for Batched {
 
 #[cfg(test)]
 mod tests {
+    mod discards;
+
     use super::*;
 
     #[test]

@@ -19,8 +19,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The timeout of the probe's session. It matters only if the probe is dropped before it has closed that session.
 const SESSION_TIMEOUT_MS: i32 = 4000;
 
-/// Resumes a session on the server of `position`, or on another one if the probe overtakes a slow login. Two such logins
-/// do not race, because the slower one could take the session from the other while a lease depends on it.
+/// Resumes a session on the server of `position`, or on another one if the probe overtakes a slow login. Two such
+/// logins do not race, because the slower one could take the session from the other while a lease depends on it.
 pub(super) async fn resume(
     connector: &Arc<Connector>,
     position: usize,
@@ -39,8 +39,8 @@ pub(super) async fn resume(
     connector.connect_to(faster_turn, params, timeout).await
 }
 
-/// Tries the servers after `position`, and returns the position of the first that opens a session and commits a transaction,
-/// each within `timeout`.
+/// Tries the servers after `position`, and returns the position of the first that opens a session and commits a
+/// transaction, each within `timeout`.
 pub(super) async fn find_responsive_host(
     connector: Arc<Connector>,
     mut position: usize,

@@ -1,7 +1,7 @@
 //! Acquire requests, from the first attempt to the grant or the queue entry.
 //!
-//! A request stays in [`Lock::acquires`](super::Lock::acquires) until [`Worker::finish_acquire`] removes it. In between it
-//! may be sent several times: once more right after it joins the queue, and again after each raise of the token
+//! A request stays in [`Lock::acquires`](super::Lock::acquires) until [`Worker::finish_acquire`] removes it. In between
+//! it may be sent several times: once more right after it joins the queue, and again after each raise of the token
 //! counter.
 
 use std::ops::Range;

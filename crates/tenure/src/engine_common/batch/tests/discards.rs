@@ -7,12 +7,12 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tokio::time::{sleep, timeout};
 
-use super::{Batched, Capacity, Database, RenewReply, Reply, Request, Snapshot};
 use crate::base::background::Background;
 use crate::base::unpoisoned::Mutex;
 use crate::contract::{
     AcquireRequest, Answer, Cursor, Engine, LockEntry, LossHints, Page, Record, Released, Renewed, View,
 };
+use crate::engine_common::batch::{Batched, Capacity, Database, RenewReply, Reply, Request, Snapshot};
 use crate::{Error, ErrorKind, Guarantees, Key, Lock, Policy, Result, Tenure};
 
 const CALL_TIME: Duration = Duration::from_millis(100);

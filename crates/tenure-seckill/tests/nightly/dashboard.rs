@@ -89,7 +89,8 @@ fn the_dashboard_follows_a_sale_and_controls_it() {
         "[...{CARD}.querySelectorAll('.items thead th')].filter(heading => {{
             const text = new Range();
             text.selectNodeContents(heading);
-            return text.getClientRects().length > 1 || heading.scrollWidth > heading.clientWidth;
+            const edge = heading.closest('.scroll').getBoundingClientRect().right;
+            return text.getClientRects().length > 1 || text.getBoundingClientRect().right > edge + 1;
         }}).map(heading => heading.textContent)"
     );
     assert_eq!(browser.evaluate(&broken_headings), json!([]));

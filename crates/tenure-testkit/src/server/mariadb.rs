@@ -103,7 +103,10 @@ impl Dialect for Mariadb {
         set(&format!("pid-file={}", folder.join("pid").display()));
         set(&format!("port={}", server.address().port()));
         set("bind-address=127.0.0.1");
-        set("skip-name-resolve");
+        // Only a server that resolves names counts failed logins, and MySQL cannot switch this flag off again.
+        if !options.extra.iter().any(|setting| setting.starts_with("max-connect-errors")) {
+            set("skip-name-resolve");
+        }
         if is_tuned() {
             SETTINGS.iter().for_each(|setting| set(setting));
         }

@@ -46,7 +46,7 @@ async fn connect_from_another_host(server: SocketAddr) -> TcpStream {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_blocked_host_is_an_outage_until_the_host_cache_is_flushed() {
-    let extra = ["skip-name-resolve=OFF", "max-connect-errors=2"].map(str::to_owned).to_vec();
+    let extra = vec!["max-connect-errors=2".to_owned()];
     let server = MariadbServer::start(MariadbOptions { tls: true, extra, ..Default::default() }).unwrap();
     server.spoil();
     server.sql(&format!("create user remote; grant all on {}.* to remote", server.database()));

@@ -104,8 +104,9 @@ enum Measurement {
     Steady,
     /// The latency of 700 orders per second among a crowd of pipelined sold-out requests, and its floor.
     Peak,
-    /// The highest rate of that crowd at which the orders' p99 is within 28 ms, and the rate at saturation, with and
-    /// without the lock. This takes about ten minutes for each guard.
+    /// The highest rate of such a crowd at which the orders' p99 is within 28 ms, and the rate at saturation. Both are
+    /// measured with one request per packet and with pipelining, each with and without the lock. This takes about
+    /// twenty minutes for each guard.
     MaxRate,
     /// The early buyers who lose during a stall of the database.
     Fairness,
@@ -177,12 +178,12 @@ impl Bench {
         }
     }
 
-    fn peak(&self) -> Steady<'_> {
-        self.steady(self.peak_rate - ORDERS_PER_SECOND, PEAK_REQUESTS_PER_WRITE)
+    fn peak(&self, requests_per_write: u64) -> Steady<'_> {
+        self.steady(self.peak_rate - ORDERS_PER_SECOND, requests_per_write)
     }
 
-    async fn max_rate(&self, stores: &Stores, guard: Guard) -> Result<Value> {
-        let peak = Steady { duration: self.duration_or(max_rate::DURATION), ..self.peak() };
+    async fn max_rate(&self, stores: &Stores, guard: Guard, requests_per_write: u64) -> Result<Value> {
+        let peak = Steady { duration: self.duration_or(max_rate::DURATION), ..self.peak(requests_per_write) };
         let without_lock = max_rate::measure(stores, Steady { lock: None, ..peak }, guard).await?;
         let mut figures = json!({ "without_lock": without_lock });
         if peak.lock.is_some() {
@@ -227,10 +228,13 @@ impl Bench {
                 }
                 report["steady_by_guard"] = by_guard;
             }
-            Measurement::Peak => report["peak"] = self.peak().measure(stores).await?,
+            Measurement::Peak => report["peak"] = self.peak(PEAK_REQUESTS_PER_WRITE).measure(stores).await?,
             Measurement::MaxRate => {
                 for guard in &self.guard {
-                    report["max_rate"][guard_name(*guard)] = self.max_rate(stores, *guard).await?;
+                    report["max_rate_unpipelined"][guard_name(*guard)] =
+                        self.max_rate(stores, *guard, 1).await?;
+                    report["max_rate"][guard_name(*guard)] =
+                        self.max_rate(stores, *guard, PEAK_REQUESTS_PER_WRITE).await?;
                 }
             }
             Measurement::Fairness => {

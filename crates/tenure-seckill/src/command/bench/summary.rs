@@ -8,12 +8,18 @@ type Row = (String, String);
 const MISSING: &str = "-";
 
 pub(super) fn table(report: &Value) -> String {
-    let rows =
-        [rows_by_guard(report), max_rate_rows(report), other_rows(report), crowd_rows(report)].concat();
+    let rows = [
+        rows_by_guard(report),
+        max_rate_rows("requests/s", &report["max_rate_unpipelined"]),
+        max_rate_rows("pipelined requests/s", &report["max_rate"]),
+        other_rows(report),
+        crowd_rows(report),
+    ]
+    .concat();
     let lines: Vec<String> = rows
         .iter()
         .filter(|(_, result)| result.split([' ', ';']).next() != Some(MISSING))
-        .map(|(measure, result)| format!("{measure:<66}{result}"))
+        .map(|(measure, result)| format!("{measure:<76}{result}"))
         .collect();
     lines.join("\n")
 }
@@ -76,9 +82,9 @@ fn rows_by_guard(report: &Value) -> Vec<Row> {
     rows
 }
 
-fn max_rate_rows(report: &Value) -> Vec<Row> {
+fn max_rate_rows(unit: &str, by_guard: &Value) -> Vec<Row> {
     let mut rows = Vec::new();
-    for (guard, setups) in entries(&report["max_rate"]) {
+    for (guard, setups) in entries(by_guard) {
         for (setup, found) in entries(setups) {
             let goal = ms(found, "/p99_goal_us");
             let result = match &found["within_goal"] {
@@ -86,7 +92,7 @@ fn max_rate_rows(report: &Value) -> Vec<Row> {
                 best => format!("{} (p99: {} ms)", count(best, "/offered_per_second"), ms(best, "/p99_us")),
             };
             let setup = setup.replace('_', " the ");
-            rows.push((format!("requests/s at a p99 within {goal} ms, {setup} ({guard})"), result));
+            rows.push((format!("{unit} at a p99 within {goal} ms, {setup} ({guard})"), result));
             rows.push(("  at saturation".to_owned(), count(found, "/saturation/answered_per_second")));
         }
     }

@@ -68,7 +68,7 @@ fn the_benchmark_measures_each_guard_a_new_node_and_each_crowd() {
 }
 
 #[test]
-fn the_benchmark_searches_for_the_highest_rate_with_and_without_the_lock() {
+fn the_benchmark_searches_for_the_highest_rate_with_and_without_pipelining_and_the_lock() {
     let database = Database::postgres();
     let redis = redis();
     let mut bench = seckill(&["bench", "--cache", &redis_url(&redis), "--db", &database.url()]);
@@ -76,15 +76,28 @@ fn the_benchmark_searches_for_the_highest_rate_with_and_without_the_lock() {
     let end = bench.output().unwrap();
     assert!(end.status.success(), "{end:?}");
     let printed = report(&end);
-    for setup in ["with_lock", "without_lock"] {
-        let found = &printed["max_rate"]["version"][setup];
-        assert!(found["saturation"]["answered_per_second"].as_f64() > Some(0.0), "{found}");
-        let trial = &found["trials"][0];
-        assert!(trial["p99_us"].as_f64() > Some(0.0), "{found}");
-        let rejections = trial["runs"][0]["sold_out_offered_per_second"].as_u64().unwrap();
-        assert_eq!(trial["offered_per_second"], rejections + 700, "{found}");
+    for (search, protocol) in
+        [("max_rate_unpipelined", "one request per packet"), ("max_rate", "32 pipelined")]
+    {
+        for setup in ["with_lock", "without_lock"] {
+            let found = &printed[search]["version"][setup];
+            assert!(found["saturation"]["answered_per_second"].as_f64() > Some(0.0), "{found}");
+            let trial = &found["trials"][0];
+            assert!(trial["p99_us"].as_f64() > Some(0.0), "{found}");
+            let run = &trial["runs"][0];
+            assert_eq!(run["protocol"], format!("HTTP/1.1, {protocol}"), "{found}");
+            let rejections = run["sold_out_offered_per_second"].as_u64().unwrap();
+            assert_eq!(trial["offered_per_second"], rejections + 700, "{found}");
+        }
     }
-    assert_eq!(String::from_utf8_lossy(&end.stderr).matches("at saturation").count(), 2, "{end:?}");
+    let summary = String::from_utf8_lossy(&end.stderr);
+    let is_pipelined: Vec<bool> = summary
+        .lines()
+        .filter(|line| line.contains("at a p99 within"))
+        .map(|line| line.starts_with("pipelined"))
+        .collect();
+    assert_eq!(is_pipelined, [false, false, true, true], "{summary}");
+    assert_eq!(summary.matches("at saturation").count(), 4, "{summary}");
     assert_nothing_is_left(&database);
 }
 

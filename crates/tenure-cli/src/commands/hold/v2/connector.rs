@@ -1,32 +1,35 @@
 //! Connects to the store, from the first request that needs it until an attempt succeeds.
 //!
-//! The requests during the first attempt wait for it, because a short script has no second call. Later requests wait
-//! only for as long as their own limits allow.
+//! The requests during the first attempt wait for it, because a short script has no second call. If the store is
+//! unavailable, connecting continues in the background, and requests then wait only within their own limits.
 //!
 //! # States
 //!
-//! | State | A request |
-//! | --- | --- |
-//! | Not started | Starts the task that connects |
-//! | In an attempt | Waits for its outcome |
-//! | After a failure | Starts the next attempt. After an outage, the task does so too, following [`RETRY_DELAY`]. |
-//! | Connected | Gets the client |
+//! | State | A request | Next state |
+//! | --- | --- | --- |
+//! | Idle | Starts an attempt | Connecting |
+//! | Connecting | Waits for the outcome | Connected, retrying after an outage, or idle after another failure |
+//! | Retrying | Asks for a new attempt, and waits within its limit | Connected, or idle after the last of the [`RETRY_DELAYS`] or another kind of failure |
+//! | Connected | Gets the client | |
 //!
 //! # Threads and cancellation
 //!
 //! Everything runs on the helper's one thread. A request that ends leaves its attempt running.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use tenure::{Builder, Error, ErrorKind, Result, Tenure};
-use tokio::sync::{Mutex, Notify, OnceCell, watch};
+use tokio::sync::{Mutex, OnceCell, watch};
 use tokio::time;
 
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The delays before the attempts that no request has asked for. They end, because a server may block a host or an
+/// account that keeps failing to log in.
+const RETRY_DELAYS: [Duration; 4] =
+    [Duration::from_secs(1), Duration::from_secs(2), Duration::from_secs(4), Duration::from_secs(8)];
 
-/// How a request waits for a connection, once the first attempt has failed.
+/// How a request waits for a connection while the connector is retrying.
 #[derive(Clone, Copy)]
 pub(super) enum Patience {
     /// The request fails unless it has a connection within this wait for its lock. `None` has no limit, and zero
@@ -36,14 +39,21 @@ pub(super) enum Patience {
     Continue(Option<Duration>),
 }
 
+/// An attempt that has ended. Attempts are numbered from 1.
+struct Attempt {
+    number: u64,
+    outcome: Result<Tenure>,
+}
+
 pub(super) struct Connector {
     builder: Builder,
     request_timeout: Duration,
-    is_started: AtomicBool,
-    /// The outcome of the last attempt.
-    outcome: watch::Sender<Option<Result<Tenure>>>,
-    /// Ends the pause after a failure.
-    wanted: Notify,
+    is_retrying: AtomicBool,
+    /// The number of the last attempt that has begun.
+    begun: AtomicU64,
+    /// The number of the attempt that the latest request has asked for. It never decreases.
+    wanted: watch::Sender<u64>,
+    ended: watch::Sender<Option<Attempt>>,
     /// Requests leave in the order of their arrival, so that none overtakes another on its way to a lock.
     queue: Mutex<()>,
     /// A client that has started without its store, for [`Patience::Continue`].
@@ -56,9 +66,10 @@ impl Connector {
             // Requests run on this thread, which never blocks. That saves two thread switches per request.
             builder: builder.current_runtime(),
             request_timeout,
-            is_started: AtomicBool::new(false),
-            outcome: watch::Sender::new(None),
-            wanted: Notify::new(),
+            is_retrying: AtomicBool::new(false),
+            begun: AtomicU64::new(0),
+            wanted: watch::Sender::new(0),
+            ended: watch::Sender::new(None),
             queue: Mutex::new(()),
             lazy: OnceCell::new(),
         })
@@ -74,12 +85,11 @@ impl Connector {
     }
 
     fn connected(&self) -> Option<Tenure> {
-        self.outcome.borrow().as_ref()?.as_ref().ok().cloned()
+        self.ended.borrow().as_ref()?.outcome.as_ref().ok().cloned()
     }
 
-    /// Returns whether the last attempt has failed.
-    pub(super) fn has_failed(&self) -> bool {
-        matches!(*self.outcome.borrow(), Some(Err(_)))
+    pub(super) fn is_retrying(&self) -> bool {
+        self.is_retrying.load(Ordering::Relaxed)
     }
 
     pub(super) async fn client(self: &Arc<Self>, patience: Patience) -> Result<Tenure> {
@@ -103,45 +113,55 @@ impl Connector {
         }
     }
 
-    /// Waits for the next attempt to end. After `limit`, the result is that of the last one.
+    /// Waits for an attempt to end. After `limit`, the result is that of the last one.
     async fn connect(self: &Arc<Self>, limit: Option<Duration>) -> Result<Tenure> {
-        if !self.is_started.swap(true, Ordering::Relaxed) {
+        let (last_outdated, limit) = if self.is_retrying() {
+            // The store may have returned since the current attempt began.
+            (self.begun.load(Ordering::Relaxed), limit)
+        } else {
+            (self.ended.borrow().as_ref().map_or(0, |attempt| attempt.number), None)
+        };
+        if self.wanted.send_replace(last_outdated + 1) == 0 {
             tokio::spawn(self.clone().keep_connecting());
         }
-        let limit = limit.filter(|_| self.has_failed()).unwrap_or(Duration::MAX);
-        let mut outcome = self.outcome.subscribe();
-        self.wanted.notify_waiters();
+        let is_decisive = |attempt: &Attempt| attempt.number > last_outdated || attempt.outcome.is_ok();
         let waiting = async {
             let _turn = self.queue.lock().await;
-            if self.connected().is_none() {
-                // The sender is a field of `self`, so it cannot be gone.
-                let _ = outcome.changed().await;
-            }
+            // The sender is a field of `self`, so it cannot be gone.
+            let _ = self.ended.subscribe().wait_for(|ended| ended.as_ref().is_some_and(is_decisive)).await;
         };
-        let _ = time::timeout(limit, waiting).await;
-        let last = self.outcome.borrow().clone();
+        let _ = time::timeout(limit.unwrap_or(Duration::MAX), waiting).await;
+        let last = self.ended.borrow().as_ref().map(|attempt| attempt.outcome.clone());
         last.unwrap_or_else(|| Err(Error::new(ErrorKind::Internal, "no attempt to connect has ended")))
     }
 
     async fn keep_connecting(self: Arc<Self>) {
-        loop {
+        let mut wanted = self.wanted.subscribe();
+        let mut delays = RETRY_DELAYS.iter();
+        for number in 1.. {
+            self.begun.store(number, Ordering::Relaxed);
             let outcome = open(self.builder.clone()).await;
             let failure = outcome.as_ref().err().map(Error::kind);
-            let wanted = self.wanted.notified();
-            self.outcome.send_replace(Some(outcome));
-            let Some(kind) = failure else { return };
-            let retry = async {
-                time::sleep(RETRY_DELAY).await;
-                // Repeating a wrong password could lock the account, and the lazy client keeps connecting by itself.
-                if kind != ErrorKind::Unavailable || self.lazy.initialized() {
-                    std::future::pending::<()>().await;
-                }
-            };
+            // Repeating a wrong password could lock the account.
+            let is_outage = failure == Some(ErrorKind::Unavailable);
+            self.is_retrying.store(is_outage, Ordering::Relaxed);
+            self.ended.send_replace(Some(Attempt { number, outcome }));
+            if failure.is_none() {
+                return;
+            }
+            let delay = delays.next().filter(|_| is_outage);
             tokio::select! {
-                () = wanted => {}
-                () = retry => {}
+                biased;
+                _ = wanted.wait_for(|wanted| *wanted > number) => delays = RETRY_DELAYS.iter(),
+                () = self.pause(delay.copied()) => {}
             }
         }
+    }
+
+    /// Without a delay, the connector becomes idle.
+    async fn pause(&self, delay: Option<Duration>) {
+        self.is_retrying.store(delay.is_some(), Ordering::Relaxed);
+        time::sleep(delay.unwrap_or(Duration::MAX)).await;
     }
 }
 

@@ -64,9 +64,9 @@ impl Store {
         }
     }
 
-    /// Returns whether the store is being connected again after a failure. That time counts toward a request's wait.
+    /// Returns whether the store is being connected again after an outage. That time counts toward a request's wait.
     pub(super) fn is_reconnecting(&self) -> bool {
-        matches!(self, Store::Configured { connector, .. } if connector.has_failed())
+        matches!(self, Store::Configured { connector, .. } if connector.is_retrying())
     }
 
     /// The end of a lease's validity on the boot clock. The test store's clock has another origin.

@@ -114,3 +114,13 @@ fn a_second_postgres_host_leaves_each_step_of_a_login_its_whole_timeout() {
     who.exits(0);
     listing.exits(0);
 }
+
+#[test]
+fn a_long_timeout_does_not_prolong_the_wait_for_a_silent_first_postgres_host() {
+    let server = PostgresServer::start(PostgresOptions::default()).unwrap();
+    init(&server.url());
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let hosts = format!("{},{}", silent.local_addr().unwrap(), server.address());
+    let url = server.url().replace(&server.address().to_string(), &hosts) + "?timeout=10m";
+    tenure(&["fence", "show", &url]).exits(0);
+}

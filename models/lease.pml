@@ -171,7 +171,7 @@ end: do
             acquire_script(caller, call.request); send_reply() }
     :: d_step { call.request == UPDATE && !call.reply -> update_script(caller); send_reply() }
     :: d_step { call.request == RENEW && !call.reply -> renew_script(caller); send_reply() }
-#ifdef FAST_PATH // engine/redis/lock/requests.rs: acquire_free. The steps are SET NX, EXISTS, INCR and GET.
+#ifdef FAST_PATH // engine/redis/lock/requests.rs: acquire_free. The steps are SET NX, EXISTS, INCR and GETRANGE.
     :: d_step { is_acquire(call.request) && !call.reply && !call.stage && holder == NOBODY ->
             set_lock(caller, TTL); call.grant = lock_grant; call.stage = KEY_SET }
     :: d_step { call.stage == KEY_SET -> call.stage = (len(queue) == 0 -> QUEUE_CHECKED : NEEDS_SCRIPT) }

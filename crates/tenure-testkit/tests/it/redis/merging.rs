@@ -227,3 +227,25 @@ async fn merged_takes_are_not_repeated_after_a_lost_reply() {
     }
     assert_takes(&batching_client(&url(&server)).await, 6, &[]).await;
 }
+
+#[tokio::test]
+async fn a_large_string_under_one_name_fails_only_its_own_acquire() {
+    let server = server(&[]);
+    // The server closes a connection whose replies exceed this limit.
+    command(&server, &["CONFIG", "SET", "client-output-buffer-limit", "normal 1mb 0 0 pubsub 1mb 0 0"]);
+    run(&server, "SETRANGE large 4000000 x");
+    let background = Background::beside_the_caller().unwrap();
+    let redis = patient(&url(&server)).connect(&background).await.unwrap();
+    let tenure = Tenure::with_background(Arc::new(redis), background);
+    for keys in [&["large"][..], &["a", "b", "large", "c"]] {
+        let results = join_all(keys.iter().map(async |key| tenure.mutex(*key).try_acquire().await)).await;
+        for (key, result) in keys.iter().zip(results) {
+            let expected = (*key == "large").then_some(ErrorKind::NotALock);
+            assert_eq!(
+                result.as_ref().err().map(tenure::Error::kind),
+                expected,
+                "{key} of {keys:?}: {result:?}"
+            );
+        }
+    }
+}

@@ -100,6 +100,12 @@ pub(crate) struct Merger {
 }
 
 impl Merger {
+    /// Returns the merger for a socket that replaces another. `MGET` reads whole values, so another program's large
+    /// string may have broken that socket. The acquires that are repeated must not read it again.
+    pub(crate) fn after_reconnection() -> Merger {
+        Merger { acquires: State::Paused { batches: PAUSE_BATCHES }, ..Merger::default() }
+    }
+
     /// Appends the merged form of `requests`, which must all be of `kind`. Returns `None`, and appends nothing, if they
     /// must be sent separately.
     pub(crate) fn merge(&mut self, kind: Kind, requests: &[Request], out: &mut Encoder) -> Option<Merged> {

@@ -72,7 +72,9 @@ pub(crate) fn acquire_free(
     });
     let queue = out.command(2).word(b"EXISTS").range_of(|out| out.parts(&names.queue()));
     let counter_name = counter.write_increment(&mut out);
-    let lock = out.command(2).word(b"GET").range_of(|out| out.parts(&names.lock()));
+    // The key may be another program's large string.
+    let lock = out.command(4).word(b"GETRANGE").range_of(|out| out.parts(&names.lock()));
+    out.number(0).number(OWNER_PREFIX_BYTES as u64 - 1);
     Request {
         check: Check::Required,
         repl_id: counter.repl_id,
@@ -296,7 +298,7 @@ mod tests {
         let request = acquire_free(names, &acquire, &[b"v"], &Counter::of_server(b"tenure:token"));
         let expected = "*6\r\n$3\r\nSET\r\n$1\r\na\r\n$1\r\nv\r\n$2\r\nNX\r\n$2\r\nPX\r\n$5\r\n30000\r\n\
             *2\r\n$6\r\nEXISTS\r\n$16\r\ntenure:{a}:queue\r\n*2\r\n$4\r\nINCR\r\n$12\r\ntenure:token\r\n\
-            *2\r\n$3\r\nGET\r\n$1\r\na\r\n";
+            *4\r\n$8\r\nGETRANGE\r\n$1\r\na\r\n$1\r\n0\r\n$2\r\n35\r\n";
         assert_eq!(String::from_utf8(request.bytes).unwrap(), expected);
         assert_eq!(request.reply_count, Some(4));
         // On a cluster, only the command that gets the token differs.

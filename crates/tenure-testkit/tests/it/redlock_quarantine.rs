@@ -91,6 +91,30 @@ async fn a_renewal_that_was_sent_before_the_end_of_a_quarantine_does_not_count()
     redlock.kept(&request).await;
 }
 
+#[tokio::test]
+async fn a_bid_whose_votes_do_not_count_leaves_the_next_one_its_whole_timeout() {
+    let timeout = Duration::from_secs(10);
+    let servers = RedlockHarness::with(3, &RedisOptions::default()).into_servers();
+    let proxies: Vec<_> =
+        servers.iter().map(|server| Proxy::start(server.address(), Resp).unwrap()).collect();
+    let hosts: Vec<_> = proxies.iter().map(|proxy| proxy.address().to_string()).collect();
+    let options = Redlock::options(&format!("redlock://{}", hosts.join(","))).unwrap().request_limit(timeout);
+    let redlock = options.connect(&Background::threads().unwrap()).await.unwrap();
+    redlock.declare_new().await.unwrap();
+    let request = |key, owner| AcquireRequest { term: timeout * 3, ..attempt(key, owner, Mode::Exclusive) };
+    redlock.granted(&request("first", 1)).await;
+
+    // Each bid takes more than half of the timeout, and the first one spans the end of the quarantine.
+    let delay = timeout * 11 / 20;
+    proxies.iter().for_each(|proxy| proxy.delay(Direction::Request, delay));
+    let second = request("second", 2);
+    let ending_quarantines = async {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        servers.iter().for_each(end_quarantine_now);
+    };
+    tokio::join!(redlock.granted(&second), ending_quarantines);
+}
+
 /// Stores the state that a server has immediately after a quarantine.
 fn end_quarantine_now(server: &RedisServer) {
     let state = ask(server, &["GET", "tenure:voter"]).text().unwrap();

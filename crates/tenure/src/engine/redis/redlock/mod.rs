@@ -354,7 +354,8 @@ impl Redlock {
         let mut last_seen = vec![self.held_ballot(request.owner); self.voters.all.len()];
         let mut previous_ballot = self.last_ballot(request.owner).unwrap_or(0);
         // A grant that arrives after half of its TTL is not worth having.
-        let deadline = self.background.now() + (request.term / 2).min(self.voters.timeout);
+        let timeout = (request.term / 2).min(self.voters.timeout);
+        let mut deadline = self.background.now() + timeout;
         for attempt in 0..MAX_BIDS {
             if attempt > 0 {
                 self.events.send(StoreEvent::StepAnswered(request.owner));
@@ -384,6 +385,10 @@ impl Redlock {
             let tally = self.voters.vote(bid, VoteLimits { deadline, straggler_timeout }).await?;
             if tally.yes >= self.voters.majority() {
                 return Ok(Outcome::Granted { ballot, sent_at });
+            }
+            // On distant servers, the end of a silence would otherwise leave no time for a bid that counts.
+            if tally.has_early_vote {
+                deadline = self.background.now() + timeout;
             }
             for (voter, seen) in &tally.greater_ballots {
                 last_seen[*voter] = last_seen[*voter].max(Some(*seen));

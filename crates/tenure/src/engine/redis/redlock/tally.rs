@@ -33,6 +33,8 @@ pub(super) struct Tally {
     /// How many of the voters that failed or timed out may have voted yes.
     pub(super) unknown: usize,
     pub(super) last_error: Option<Error>,
+    /// Whether a voter has accepted the bid, but may have been silent when it was sent.
+    pub(super) has_early_vote: bool,
 }
 
 impl Tally {
@@ -69,6 +71,12 @@ impl Tally {
                 self.longest_silence = self.longest_silence.max(*remaining);
             }
         }
+    }
+
+    /// Such a voter has stored the ballot, so the caller must undo it and bid again.
+    pub(super) fn add_early_vote(&mut self, voter: usize, ballot: u64) {
+        self.add_vote(voter, &Says::Old { last: ballot });
+        self.has_early_vote = true;
     }
 
     pub(super) fn add_error(&mut self, error: &Error) {

@@ -236,9 +236,8 @@ impl Voters {
             for OpenBid { index, limits, tally, .. } in &mut open {
                 match &answer {
                     Some((voter, Ok(votes))) => match &votes.says[*index] {
-                        // The voter has stored this ballot, so the caller must undo it and bid again.
                         Says::Yes if !self.was_voting_at(*voter, sent) => {
-                            tally.add_vote(*voter, &Says::Old { last: bids[*index].ballot });
+                            tally.add_early_vote(*voter, bids[*index].ballot);
                         }
                         says => tally.add_vote(*voter, says),
                     },

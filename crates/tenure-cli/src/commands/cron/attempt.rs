@@ -230,7 +230,6 @@ pub(super) async fn execute(
         report: Report::default(),
         verdict,
         reports_failure: request.reports_failure,
-        earlier_failures: 0,
         has_connected: false,
         has_order: false,
         filters: None,
@@ -269,8 +268,6 @@ struct Attempt<'a> {
     report: Report,
     verdict: &'a mut Verdict,
     reports_failure: bool,
-    /// The consecutive failures in the run record, from before the library decided.
-    earlier_failures: u32,
     has_connected: bool,
     /// Whether the runner has sent an order while the job ran.
     has_order: bool,
@@ -311,15 +308,8 @@ impl Attempt<'_> {
         let ttl = run.lock.ttl(&session.tenure);
         let mut job = run.job(ttl)?;
         job.variables = variables;
-        let beginning = begin(
-            run,
-            &session.tenure,
-            ttl,
-            self.was_registered,
-            self.unserved,
-            &mut self.report,
-            &mut self.earlier_failures,
-        );
+        let beginning =
+            begin(run, &session.tenure, ttl, self.was_registered, self.unserved, &mut self.report);
         match session.signals.interrupt(unless_cancelled(&mut self.orders, beginning)).await?? {
             Some(begun) => self.supervise(job, begun, session).await,
             None => Ok(Exit::OK),
@@ -340,17 +330,15 @@ impl Attempt<'_> {
             let failure = FailedRun {
                 scheduled_at: time.clone(),
                 cause: DIED.to_owned(),
-                consecutive_failures: self.earlier_failures.saturating_add(1),
+                consecutive_failures: begun.earlier_failures().saturating_add(1),
             };
             self.verdict.set(Some(failure)).await;
         }
         self.filters = if self.labels_output { label_output(&mut job).await } else { None };
         let started_at = Moment::now();
-        let tenure = session.tenure.clone();
         let end = tokio::select! {
             end = job.run(Held::Run(begun), Standby::default(), session) => end,
             never = obey(&mut self.orders, &mut self.has_order) => never,
-            never = recount(&tenure, job.key, self.verdict), if self.reports_failure => never,
         };
         let cause = match end {
             End::Exit(Exit::NotFound | Exit::NotExecutable) => Some(NO_SHELL.to_owned()),
@@ -426,7 +414,6 @@ async fn begin(
     was_registered: bool,
     unserved: Option<Duration>,
     report: &mut Report,
-    earlier_failures: &mut u32,
 ) -> Result<Option<tenure::Run>, Failure> {
     let key = Key::new(&run.lock.key)?;
     let once = once_of(run, tenure)?.unserved(unserved);
@@ -441,7 +428,6 @@ async fn begin(
     if was_registered && found.as_ref().is_some_and(|status| status.is_overdue) {
         let _ = repair(&once, key.as_str()).await;
     }
-    *earlier_failures = found.as_ref().map_or(0, |status| status.consecutive_failures);
     report.found_schedule = found.and_then(|status| status.schedule);
     let time = tenure.engine().time(&key).await?;
     report.clock = Some(ClockReading { time, received_nanos: Moment::now().as_nanos() });
@@ -466,18 +452,6 @@ async fn begin(
     }
     report.outcome = if last.state == RunState::Running { Outcome::Busy(summary) } else { Outcome::Skipped };
     Ok(None)
-}
-
-/// Corrects the number of failures, because another replica's run may have ended while this attempt acquired the lock.
-/// It runs alongside the job, so that it does not delay it.
-async fn recount(tenure: &tenure::Tenure, key: &str, verdict: &mut Verdict) -> End {
-    if let Ok(Some(status)) = tenure.job_status(key).await
-        && status.state == RunState::Running
-    {
-        let consecutive_failures = status.consecutive_failures.saturating_add(1);
-        verdict.update(|failure| Some(FailedRun { consecutive_failures, ..failure })).await;
-    }
-    std::future::pending().await
 }
 
 /// Drops `work` on any order, and when the runner dies.

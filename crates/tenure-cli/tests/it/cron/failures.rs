@@ -61,6 +61,22 @@ fn the_number_includes_a_run_for_which_the_attempt_has_waited() {
     assert_eq!(setup.read("notices"), "k 2 exit status 1\n");
 }
 
+/// On a SQL store, a further request would occupy the connection that renews the lock.
+#[test]
+fn the_option_adds_no_request_to_a_run() {
+    let setup = Setup::new();
+    setup.write("crontab", due("plain --ttl 1h", "sleep 1") + &due("noted --ttl 1h", "sleep 1"));
+    let script_calls = |mut command: Command, key| {
+        setup.redis(&["CONFIG", "RESETSTAT"]);
+        command.args(["--run", key]).exits(0);
+        let statistics = setup.redis(&["INFO", "commandstats"]).text().unwrap();
+        let (_, calls) = statistics.split_once("cmdstat_evalsha:calls=").unwrap();
+        calls.split_once(',').unwrap().0.to_owned()
+    };
+    let plain = script_calls(cron(&setup, &["--engine", &setup.url()]), "plain");
+    assert_eq!(script_calls(notifying(&setup, NOTE), "noted"), plain);
+}
+
 #[test]
 fn a_job_that_max_hold_stops_is_reported_however_it_ends() {
     let setup = Setup::new();

@@ -130,6 +130,13 @@ impl Run {
         self.previous.stored.as_ref().and_then(StoredRun::as_run).is_none()
     }
 
+    /// Returns how many consecutive runs have failed before this one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn earlier_failures(&self) -> u32 {
+        self.previous.stored.as_ref().map_or(0, StoredRun::consecutive_failures)
+    }
+
     /// Sets the exit status that is recorded with the end of the run, for a job that is a program.
     pub fn set_exit_status(&self, status: u8) {
         self.record.lock().details.exit_status = Some(status);

@@ -27,7 +27,7 @@ pub(super) struct NewSale {
     pay_within_ms: i64,
     stock: Vec<Line>,
     /// Lets a client copy a sale that it has read. `IgnoredAny` would be reported as an unused field.
-    #[serde(rename = "now")]
+    #[serde(default, rename = "now")]
     _now: Option<Value>,
 }
 
@@ -106,7 +106,7 @@ pub(super) struct SalePatch {
     closes_at: Option<i64>,
     most_per_order: Option<u32>,
     pay_within_ms: Option<i64>,
-    #[serde(rename = "now")]
+    #[serde(default, rename = "now")]
     _now: Option<Value>,
 }
 

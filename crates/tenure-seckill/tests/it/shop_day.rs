@@ -240,6 +240,17 @@ fn everybody_reads_the_time_with_a_sale() {
 }
 
 #[test]
+fn the_fields_of_a_sale_can_be_sent_as_an_array() {
+    let database = Database::sqlite();
+    let node = Served::with_auth(&database.url(), &[]);
+    let new = json!(["s", 0, FAR_FUTURE, 2, 900_000, [{ "item": "tea", "quantity": 1 }]]);
+    assert_eq!(node.send("POST", "/sales", &[OPERATOR], &new.to_string()).0, 201);
+    assert_eq!(node.send("PATCH", "/sales/s", &[OPERATOR], r#"["s", null, null, 3, null]"#).0, 200);
+    let sale = node.answer("GET", "/sales/s", &[], "").unwrap().json().1;
+    assert_eq!(sale["most_per_order"], 3, "{sale}");
+}
+
+#[test]
 fn sales_are_listed_in_pages() {
     with_each_cache(|node| {
         for id in ["b", "c", "a"] {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use sqlx::mysql::{MySqlConnection, MySqlRow};
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _, Row as _};
+use tokio::sync::Notify;
 
 use super::failure::{failure, is_conflict, keeps_connection};
 use super::options::Options;
@@ -66,6 +67,23 @@ pub(super) enum Value {
 pub(super) struct Call {
     pub(super) sql: &'static str,
     pub(super) values: Vec<Value>,
+}
+
+impl Call {
+    async fn execute(
+        &self,
+        connection: &mut MySqlConnection,
+        prepared: &Notify,
+    ) -> sqlx::Result<Vec<MySqlRow>> {
+        // This takes a round trip only for the first such call on a connection.
+        connection.prepare(sqlx::SqlStr::from_static(self.sql)).await?;
+        prepared.notify_one();
+        let query = self.values.iter().fold(sqlx::query(self.sql), |query, value| match value {
+            Value::Number(number) => query.bind(number),
+            Value::Bytes(bytes) => query.bind(&bytes[..]),
+        });
+        query.fetch_all(connection).await
+    }
 }
 
 /// Executes calls to the database's procedures.
@@ -127,14 +145,11 @@ impl MysqlDriver {
         &self,
         mut connection: MySqlConnection,
         call: &Call,
+        prepared: &Notify,
     ) -> (Option<MySqlConnection>, Rows<Self>) {
         let mut retry = MissingProcedureRetry::new(self.options.timeout);
         let rows = loop {
-            let query = call.values.iter().fold(sqlx::query(call.sql), |query, value| match value {
-                Value::Number(number) => query.bind(number),
-                Value::Bytes(bytes) => query.bind(&bytes[..]),
-            });
-            let error = match query.fetch_all(&mut connection).await {
+            let error = match call.execute(&mut connection, prepared).await {
                 Ok(rows) => break rows,
                 Err(error) => error,
             };
@@ -205,10 +220,15 @@ impl SqlDriver for MysqlDriver {
         unanswered.len()
     }
 
-    async fn execute(&self, pooled: PooledConnection, call: &Call) -> (Option<PooledConnection>, Rows<Self>) {
+    async fn execute(
+        &self,
+        pooled: PooledConnection,
+        call: &Call,
+        prepared: &Notify,
+    ) -> (Option<PooledConnection>, Rows<Self>) {
         let PooledConnection { connection, session } = pooled;
         self.unanswered.lock().insert(session.clone());
-        let (connection, rows) = self.send(connection, call).await;
+        let (connection, rows) = self.send(connection, call, prepared).await;
         self.unanswered.lock().remove(&session);
         (connection.map(|connection| PooledConnection { connection, session }), rows)
     }

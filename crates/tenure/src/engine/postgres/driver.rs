@@ -7,6 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::future::join;
 use futures_util::{FutureExt as _, StreamExt as _};
+use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
@@ -135,6 +136,7 @@ impl SqlDriver for PostgresDriver {
         &self,
         mut pooled: PooledConnection,
         call: &Call,
+        _prepared: &Notify,
     ) -> (Option<PooledConnection>, Rows<Self>) {
         // The connection that was listening may have closed, in which case this one takes over.
         if let Some(listener) = pooled.listener.as_ref().and_then(Weak::upgrade)

@@ -100,10 +100,13 @@ pub(crate) trait SqlDriver: Send + Sync + 'static {
     async fn count_running_calls(&self, connection: &mut Self::Connection) -> usize;
 
     /// Executes a call once. Returns the connection if it can be reused.
+    ///
+    /// A driver that needs a round trip to prepare the call notifies `prepared` after it, which restarts the timeout.
     async fn execute(
         &self,
         connection: Self::Connection,
         call: &Self::Call,
+        prepared: &Notify,
     ) -> (Option<Self::Connection>, Rows<Self>);
 }
 
@@ -347,13 +350,17 @@ impl<D: SqlDriver> Pool<D> {
         let connected = self.wait_for_connection(&mut caller).await;
         // The call has not been sent yet, so it cannot have taken effect.
         let (_permit, mut connection) = connected.map_err(|error| CallError::Failed(error.surely()))?;
-        let mut timer = pin!(caller.interest.outlast(tokio::time::sleep(timeout)));
+        let prepared = Arc::new(Notify::new());
+        let silence = async { while tokio::time::timeout(timeout, prepared.notified()).await.is_ok() {} };
+        let mut timer = pin!(caller.interest.outlast(silence));
         let mut tries = 0;
         let (connection, reply) = loop {
             tries += 1;
             let pool = self.clone();
             let call = call.clone();
-            let mut running = Box::pin(async move { pool.driver.execute(connection, &call).await });
+            let prepared = prepared.clone();
+            let mut running =
+                Box::pin(async move { pool.driver.execute(connection, &call, &prepared).await });
             let finished = tokio::select! {
                 biased;
                 finished = &mut running => finished,

@@ -38,7 +38,12 @@ impl SqlDriver for Cut {
         0
     }
 
-    async fn execute(&self, number: usize, _: &()) -> (Option<usize>, Result<Vec<usize>, CallError>) {
+    async fn execute(
+        &self,
+        number: usize,
+        _: &(),
+        _: &Notify,
+    ) -> (Option<usize>, Result<Vec<usize>, CallError>) {
         if number < BEFORE {
             std::future::pending::<()>().await;
         }
@@ -109,7 +114,7 @@ impl SqlDriver for CutDuringLogins {
         0
     }
 
-    async fn execute(&self, (): (), (): &()) -> (Option<()>, Rows<Self>) {
+    async fn execute(&self, (): (), (): &(), _: &Notify) -> (Option<()>, Rows<Self>) {
         (Some(()), Ok(Vec::new()))
     }
 }
@@ -164,7 +169,7 @@ impl SqlDriver for Slow {
         0
     }
 
-    async fn execute(&self, (): (), (): &()) -> (Option<()>, Rows<Self>) {
+    async fn execute(&self, (): (), (): &(), _: &Notify) -> (Option<()>, Rows<Self>) {
         self.calls.fetch_add(1, Ordering::Relaxed);
         tokio::time::sleep(REPLY_TIME).await;
         (Some(()), Ok(Vec::new()))

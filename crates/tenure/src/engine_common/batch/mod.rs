@@ -66,7 +66,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::{Guarantees, Wakes};
 use crate::base::key::{Key, Owner};
 use crate::base::request_slots::RequestSlots;
-use crate::base::time::refresh_interval;
+use crate::base::time::{Moment, refresh_interval};
 use crate::contract::update::not_held;
 use crate::contract::{
     AcquireRequest, Answer, Busy, Cursor, Grant, Holder, LockEntry, LossHints, Page, PrunePage, RateReply,
@@ -339,12 +339,12 @@ impl Batched {
         }
     }
 
-    fn renewed(&self, entry: &LockEntry, reply: RenewReply) -> Renewed {
+    fn renewed(&self, entry: &LockEntry, reply: RenewReply, sent: Moment) -> Renewed {
         match reply {
             RenewReply::Holds { ttl, .. } => Renewed::Kept(ttl),
             RenewReply::Waits(blocker) => {
                 let wake = match &self.poller {
-                    Some(poller) => poller.wakeup(entry.clone(), blocker.ahead.unwrap_or_default()),
+                    Some(poller) => poller.wakeup(entry.clone(), blocker.ahead.unwrap_or_default(), sent),
                     None => self.mailboxes.listen_again(entry.owner),
                 };
                 Renewed::Waiting(blocker.into_busy(entry.term, wake))
@@ -401,6 +401,7 @@ impl driver::Driver for Batched {
         // Register before sending, so that no notification is missed.
         let mailbox = expects_notification.then(|| self.mailboxes.register(&request.key, request.owner));
         let is_new = self.activate(request.owner, request.term);
+        let sent = self.batcher.background.now();
         let reply = self.batcher.send(Request::Acquire(request.clone())).await;
         if is_new && !matches!(reply, Ok(Reply::Granted { .. } | Reply::Busy(Blocker { ahead: Some(_), .. })))
         {
@@ -414,7 +415,7 @@ impl driver::Driver for Batched {
             Reply::Busy(blocker) => {
                 self.batcher.database.check_blocked(request).await?;
                 let wake = match (blocker.ahead, &self.poller) {
-                    (Some(ahead), Some(poller)) => poller.wakeup(request.lock_entry(), ahead),
+                    (Some(ahead), Some(poller)) => poller.wakeup(request.lock_entry(), ahead, sent),
                     (Some(_), None) => mailbox.map_or_else(Wake::never, Registration::into_wake),
                     (None, _) => Wake::never(),
                 };
@@ -445,8 +446,9 @@ impl driver::Driver for Batched {
         for entry in entries {
             self.activate(entry.owner, entry.term);
         }
+        let sent = self.batcher.background.now();
         let replies = self.renewals.renew(entries).await?;
-        Ok(entries.iter().zip(replies).map(|(entry, reply)| self.renewed(entry, reply)).collect())
+        Ok(entries.iter().zip(replies).map(|(entry, reply)| self.renewed(entry, reply, sent)).collect())
     }
 
     fn renewal_group(&self, entry: &LockEntry) -> u64 {

@@ -5,6 +5,9 @@
 //! token. In every other case it resolves with [`Woken::Ask`], and the core finds out what has happened. The renewer
 //! refreshes the entry meanwhile, as it does for a waiter that is notified.
 //!
+//! Polls share a connection with the refreshes. They pause while a reply takes longer than the queue refresh interval,
+//! because a poll between two refreshes would then let the entry expire.
+//!
 //! # Threads and cancellation
 //!
 //! Both steps are tasks on the renewal runtime, because the caller's runtime may have no timer. They start only when
@@ -19,7 +22,8 @@ use super::refresher::{Method, Refresher};
 use super::renewals::Renewals;
 use super::{Database, RenewReply};
 use crate::base::background::Background;
-use crate::base::time::refresh_interval;
+use crate::base::time::{Moment, refresh_interval};
+use crate::base::unpoisoned::Mutex;
 use crate::contract::{Grant, LockEntry, Wake, Woken};
 
 /// The first waiter's shortest poll interval, which is the resolution of the timer.
@@ -39,6 +43,8 @@ const FALLBACK_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) struct Poller {
     polls: Arc<Refresher>,
     renewals: Arc<Renewals>,
+    /// How long the last acquire request or refresh took that found a waiter of this client in its queue.
+    reply_time: Mutex<Duration>,
     background: Background,
 }
 
@@ -49,11 +55,12 @@ impl Poller {
         background: &Background,
     ) -> Poller {
         let polls = Arc::new(Refresher::new(Method::Poll, database, background));
-        Poller { polls, renewals, background: background.clone() }
+        Poller { polls, renewals, reply_time: Mutex::default(), background: background.clone() }
     }
 
-    /// Returns the wakeup for a queue entry that has `ahead` waiters before it.
-    pub(super) fn wakeup(self: &Arc<Self>, entry: LockEntry, ahead: usize) -> Wake {
+    /// Returns the wakeup for a queue entry that has `ahead` waiters before it, as a request of `sent` has just found.
+    pub(super) fn wakeup(self: &Arc<Self>, entry: LockEntry, ahead: usize, sent: Moment) -> Wake {
+        *self.reply_time.lock() = self.background.now().since(sent);
         let poller = self.clone();
         Wake::new(async move { poller.wait_for_grant(entry, ahead).await.map_or(Woken::Ask, Woken::Granted) })
     }
@@ -96,6 +103,9 @@ impl Poller {
             // tick on average.
             let interval = self.background.jitter(interval * 3 / 4..interval * 5 / 4);
             tokio::time::sleep(interval.saturating_sub(MIN_POLL_INTERVAL / 2)).await;
+            while *self.reply_time.lock() >= refresh_interval(entry.term) {
+                tokio::time::sleep(MAX_POLL_INTERVAL).await;
+            }
             sent = self.background.now();
             let Ok(mut replies) = self.polls.refresh(std::slice::from_ref(&entry)).await else {
                 let position = u32::try_from(ahead + 1).unwrap_or(u32::MAX);

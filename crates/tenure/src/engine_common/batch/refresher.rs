@@ -5,7 +5,8 @@
 //! call for each, hundreds of them would keep the row locked, and no release would get through.
 //!
 //! Refreshes therefore share the next call. They wait for at most a quarter of the queue refresh interval, so that an
-//! unanswered call costs no waiter its position. Polls are merged in the same way.
+//! unanswered call costs no waiter its position. Polls are merged in the same way. In SQL, they also wait for as long as
+//! the last call took. Repeated refreshes would otherwise queue up on a slow connection, and keep other calls from it.
 //!
 //! In SQL, the renewals of leases are merged too, because a connection serves one call at a time. The slower the store
 //! is, the fewer calls it then gets. They wait for as long as their leases do, which send second attempts meanwhile.
@@ -13,7 +14,7 @@
 //! Retries that wait for a row share a call only with those of the same key. They are never sent without a turn,
 //! because the turns limit the connections that wait.
 //!
-//! The mutex is never held across an `await`. Dropping a future does not withdraw what it has queued.
+//! No mutex is held across an `await`. Dropping a future does not withdraw what it has queued.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -46,6 +47,8 @@ pub(super) struct Refresher {
     background: Background,
     waiting: Mutex<VecDeque<Pending>>,
     next_number: AtomicU64,
+    /// How long the last answered call took. It stays zero if calls do not wait for each other's connection.
+    latency: Mutex<Duration>,
     /// A call in flight holds one of these permits.
     turns: Arc<Semaphore>,
 }
@@ -68,6 +71,7 @@ impl Refresher {
             background,
             waiting: Mutex::default(),
             next_number: AtomicU64::new(0),
+            latency: Mutex::default(),
             turns: Arc::new(Semaphore::new(1)),
         }
     }
@@ -82,11 +86,16 @@ impl Refresher {
     }
 
     async fn call(&self, lock_entries: &[LockEntry]) -> Result<Vec<RenewReply>> {
-        match self.method {
-            Method::Renew => self.database.renew(lock_entries).await,
-            Method::RenewAlone => self.database.renew_alone(lock_entries).await,
-            Method::Poll => self.database.poll(lock_entries).await,
+        let sent = self.background.now();
+        let replies = match self.method {
+            Method::Renew => self.database.renew(lock_entries).await?,
+            Method::RenewAlone => self.database.renew_alone(lock_entries).await?,
+            Method::Poll => self.database.poll(lock_entries).await?,
+        };
+        if !self.database.capacity().is_pipelined {
+            *self.latency.lock() = self.background.now().since(sent);
         }
+        Ok(replies)
     }
 
     /// Renews locks or refreshes queue entries. Returns one reply per entry, in order.
@@ -106,7 +115,8 @@ impl Refresher {
         });
         let interval =
             lock_entries.iter().map(|lock_entry| refresh_interval(lock_entry.term)).min().unwrap_or_default();
-        let max_wait = if self.method == Method::RenewAlone { interval } else { interval / 4 };
+        let max_wait =
+            if self.method == Method::RenewAlone { interval } else { interval / 4 + *self.latency.lock() };
         self.background.renewals().spawn(self.clone().send(number, max_wait, interest));
         replies.await.unwrap_or_else(|_| Err(closed().maybe()))
     }

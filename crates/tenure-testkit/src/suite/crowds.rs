@@ -146,10 +146,15 @@ async fn try_until_granted(lock: Lock) -> Lease {
 }
 
 /// Acquires and releases a lock until `stop` is set, and counts the store's answers.
+///
+/// A request outlives a wait that has failed. A single attempt follows such a wait, because it ends only with a reply.
+/// The rivals would otherwise send at a fixed rate, which overloads any server that is slow enough.
 async fn compete(lock: Lock, wait: Duration, stop: Arc<AtomicBool>, answers: Arc<AtomicU64>) {
+    let mut next_wait = wait;
     while !stop.load(Ordering::Relaxed) {
-        let cycle = async { lock.acquire_within(wait).await?.release().await };
-        match cycle.await {
+        let cycle = async { lock.acquire_within(next_wait).await?.release().await }.await;
+        next_wait = if cycle.is_err() && !next_wait.is_zero() { Duration::ZERO } else { wait };
+        match cycle {
             // Only the holder is promised a turn.
             Err(error) if !error.is_timed_out() => assert!(error.is_unavailable(), "{error}"),
             _ => drop(answers.fetch_add(1, Ordering::Relaxed)),

@@ -5,6 +5,7 @@ use std::time::Duration;
 use rand::Rng;
 use tenure::{Lease, Lock};
 
+use super::RETRY_DELAY;
 use crate::judge::Outcome;
 
 /// The longest wait that a restless worker abandons. It is about as long as a few leases, so that it races with the
@@ -33,7 +34,7 @@ impl Pace {
         let draw = rand::rng().random_range(0..16);
         let wait = match (self, draw) {
             (Pace::Slow, _) => share_of(longest_ttl, 0.1, 0.6),
-            (Pace::Restless, 0) => return Ok(lock.try_acquire().await?.ok_or(Outcome::Busy)),
+            (Pace::Restless, 0) => return Ok(try_until_decided(lock).await?.ok_or(Outcome::Busy)),
             (Pace::Restless, 1 | 2) => share_of(SHORT_WAIT, 0.0, 1.0),
             _ => return lock.acquire().await.map(Ok),
         };
@@ -47,6 +48,17 @@ impl Pace {
     pub(super) async fn linger(self, longest_ttl: Duration) {
         if self == Pace::Slow {
             tokio::time::sleep(share_of(longest_ttl, 0.0, 0.4)).await;
+        }
+    }
+}
+
+/// Contention inside the store fails a single attempt without any fault (R24), so it is repeated. The history has one
+/// attempt for all of them, which must end within the run's maximum wait.
+async fn try_until_decided(lock: &Lock) -> tenure::Result<Option<Lease>> {
+    loop {
+        match lock.try_acquire().await {
+            Err(error) if error.is_contended() => tokio::time::sleep(RETRY_DELAY).await,
+            decided => return decided,
         }
     }
 }

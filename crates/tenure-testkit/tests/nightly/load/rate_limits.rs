@@ -8,6 +8,7 @@ use tenure::Tenure;
 use tenure_testkit::harness::{
     Harness, MemoryHarness, MysqlHarness, PostgresHarness, RedisHarness, SqliteHarness,
 };
+use tenure_testkit::patience::check_bound;
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -89,6 +90,7 @@ async fn a_million_names_cost_time_and_memory_in_proportion() {
     }
     println!("the time, the server's KiB and the client's KiB after each {STEP} names: {steps:?}");
     let ((first_time, first_server, first_client), (time, server, client)) = (steps[0], steps[3]);
-    assert!(time < first_time * 2 && server < first_server * 5);
+    check_bound(time, first_time * 2);
+    assert!(server < first_server * 5, "the server's memory grows faster than the names");
     assert!(client < first_client + 20_000, "the client keeps something for each name");
 }

@@ -5,7 +5,7 @@
 //! token. In every other case it resolves with [`Woken::Ask`], and the core finds out what has happened. The renewer
 //! refreshes the entry meanwhile, as it does for a waiter that is notified.
 //!
-//! Polls share a connection with the refreshes. They pause while a reply takes longer than the queue refresh interval,
+//! Polls share a connection with the refreshes. They pause while replies take longer than the queue refresh interval,
 //! because a poll between two refreshes would then let the entry expire.
 //!
 //! # Threads and cancellation
@@ -43,8 +43,8 @@ const FALLBACK_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) struct Poller {
     polls: Arc<Refresher>,
     renewals: Arc<Renewals>,
-    /// How long the last acquire request or refresh took that found a waiter of this client in its queue.
-    reply_time: Mutex<Duration>,
+    /// How long the last two acquire requests or refreshes took that found a waiter of this client in its queue.
+    reply_times: Mutex<[Duration; 2]>,
     background: Background,
 }
 
@@ -55,18 +55,33 @@ impl Poller {
         background: &Background,
     ) -> Poller {
         let polls = Arc::new(Refresher::new(Method::Poll, database, background));
-        Poller { polls, renewals, reply_time: Mutex::default(), background: background.clone() }
+        Poller { polls, renewals, reply_times: Mutex::default(), background: background.clone() }
     }
 
     /// Returns the wakeup for a queue entry that has `ahead` waiters before it, as a request of `sent` has just found.
     pub(super) fn wakeup(self: &Arc<Self>, entry: LockEntry, ahead: usize, sent: Moment) -> Wake {
-        *self.reply_time.lock() = self.background.now().since(sent);
-        let poller = self.clone();
-        Wake::new(async move { poller.wait_for_grant(entry, ahead).await.map_or(Woken::Ask, Woken::Granted) })
+        let reply_time = self.background.now().since(sent);
+        let mut reply_times = self.reply_times.lock();
+        *reply_times = [reply_times[1], reply_time];
+        let waiting = self.clone().wait_for_grant(entry, ahead, reply_time);
+        Wake::new(async move { waiting.await.map_or(Woken::Ask, Woken::Granted) })
     }
 
-    async fn wait_for_grant(self: Arc<Self>, entry: LockEntry, ahead: usize) -> Option<Grant> {
-        let last_poll = self.run(self.clone().poll_while_queued(entry.clone(), ahead)).await?;
+    /// Returns how slow the database is for a waiter whose wakeup came with a reply after `own_reply_time`. One slow
+    /// reply to another waiter does not count, because that waiter's key may be contended.
+    fn reply_time(&self, own_reply_time: Duration) -> Duration {
+        let [earlier, last] = *self.reply_times.lock();
+        last.min(earlier.max(own_reply_time))
+    }
+
+    async fn wait_for_grant(
+        self: Arc<Self>,
+        entry: LockEntry,
+        ahead: usize,
+        own_reply_time: Duration,
+    ) -> Option<Grant> {
+        let last_poll =
+            self.run(self.clone().poll_while_queued(entry.clone(), ahead, own_reply_time)).await?;
         if !matches!(last_poll, RenewReply::Holds { .. }) {
             return None;
         }
@@ -88,7 +103,12 @@ impl Poller {
     }
 
     /// Returns the first reply that does not show the entry waiting, or `None` if a poll fails.
-    async fn poll_while_queued(self: Arc<Self>, entry: LockEntry, mut ahead: usize) -> Option<RenewReply> {
+    async fn poll_while_queued(
+        self: Arc<Self>,
+        entry: LockEntry,
+        mut ahead: usize,
+        own_reply_time: Duration,
+    ) -> Option<RenewReply> {
         let mut advanced_at = self.background.now();
         let mut sent = advanced_at;
         let mut previous_latency = Duration::ZERO;
@@ -103,7 +123,7 @@ impl Poller {
             // tick on average.
             let interval = self.background.jitter(interval * 3 / 4..interval * 5 / 4);
             tokio::time::sleep(interval.saturating_sub(MIN_POLL_INTERVAL / 2)).await;
-            while *self.reply_time.lock() >= refresh_interval(entry.term) {
+            while self.reply_time(own_reply_time) >= refresh_interval(entry.term) {
                 tokio::time::sleep(MAX_POLL_INTERVAL).await;
             }
             sent = self.background.now();

@@ -4,9 +4,10 @@
 //! permit requests and election candidates has a queue entry, and their refreshes are due at different times. With a
 //! call for each, hundreds of them would keep the row locked, and no release would get through.
 //!
-//! Refreshes therefore share the next call. They wait for at most a quarter of the queue refresh interval, so that an
-//! unanswered call costs no waiter its position. Polls are merged in the same way. In SQL, they also wait for as long as
-//! the last call took. Repeated refreshes would otherwise queue up on a slow connection, and keep other calls from it.
+//! Refreshes therefore share the next call. They wait for a quarter of the queue refresh interval, so that an
+//! unanswered call costs no waiter its position. In SQL, the last call's latency is added to that wait. Repeated
+//! refreshes would otherwise queue up on a slow connection, and keep other calls from it. Polls are merged in the same
+//! way.
 //!
 //! In SQL, the renewals of leases are merged too, because a connection serves one call at a time. The slower the store
 //! is, the fewer calls it then gets. They wait for as long as their leases do, which send second attempts meanwhile.
@@ -24,7 +25,7 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot};
 
 use super::batcher::row_locked;
-use super::{Database, RenewReply};
+use super::{Database, RenewReply, are_queue_entries};
 use crate::base::background::Background;
 use crate::base::error::{Error, Result, closed};
 use crate::base::time::{Moment, refresh_interval};
@@ -47,7 +48,7 @@ pub(super) struct Refresher {
     background: Background,
     waiting: Mutex<VecDeque<Pending>>,
     next_number: AtomicU64,
-    /// How long the last answered call took. It stays zero if calls do not wait for each other's connection.
+    /// How long the last answered call for queue entries took. It stays zero if calls are pipelined.
     latency: Mutex<Duration>,
     /// A call in flight holds one of these permits.
     turns: Arc<Semaphore>,
@@ -92,7 +93,7 @@ impl Refresher {
             Method::RenewAlone => self.database.renew_alone(lock_entries).await?,
             Method::Poll => self.database.poll(lock_entries).await?,
         };
-        if !self.database.capacity().is_pipelined {
+        if are_queue_entries(lock_entries) && !self.database.capacity().is_pipelined {
             *self.latency.lock() = self.background.now().since(sent);
         }
         Ok(replies)

@@ -1,7 +1,7 @@
 //! A Redlock majority never consists of votes from before and after a moment at which all servers were quarantined.
 
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tenure::engine::redis::redlock::Redlock;
 use tenure::engine::{AcquireRequest, Engine, Mode, Renewed};
@@ -112,7 +112,9 @@ async fn a_bid_whose_votes_do_not_count_leaves_the_next_one_its_whole_timeout() 
         tokio::time::sleep(Duration::from_millis(100)).await;
         servers.iter().for_each(end_quarantine_now);
     };
+    let begun = Instant::now();
     tokio::join!(redlock.granted(&second), ending_quarantines);
+    assert!(begun.elapsed() > timeout, "the first bid has counted");
 }
 
 /// Stores the state that a server has immediately after a quarantine.

@@ -137,6 +137,7 @@ async fn a_call_logs_in_after_all_earlier_logins_have_failed() {
 struct Slow {
     logins: AtomicUsize,
     calls: AtomicUsize,
+    prepares: bool,
 }
 
 const REPLY_TIME: Duration = Duration::from_millis(700);
@@ -169,8 +170,12 @@ impl SqlDriver for Slow {
         0
     }
 
-    async fn execute(&self, (): (), (): &(), _: &Notify) -> (Option<()>, Rows<Self>) {
+    async fn execute(&self, (): (), (): &(), prepared: &Notify) -> (Option<()>, Rows<Self>) {
         self.calls.fetch_add(1, Ordering::Relaxed);
+        if self.prepares {
+            tokio::time::sleep(REPLY_TIME).await;
+            prepared.notify_one();
+        }
         tokio::time::sleep(REPLY_TIME).await;
         (Some(()), Ok(Vec::new()))
     }
@@ -191,8 +196,19 @@ async fn a_login_outlives_its_call_and_serves_a_later_one() {
     }
     assert!(pool.call((), OnConflict::Fail).await.is_ok());
     tokio::time::sleep(Duration::from_secs(60)).await;
-    let Slow { logins, calls } = &pool.driver;
+    let Slow { logins, calls, .. } = &pool.driver;
     assert_eq!((logins.load(Ordering::Relaxed), calls.load(Ordering::Relaxed)), (1, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_preparation_of_a_call_has_its_own_timeout() {
+    for (timeout, succeeds) in [(REPLY_TIME * 3 / 2, true), (REPLY_TIME / 2, false)] {
+        let driver = |_| Slow { prepares: true, ..Slow::default() };
+        let pool =
+            Pools::new(Sharing::OneConnection, driver, timeout, &Background::on_this_runtime(1)).requests;
+        pool.put_idle(());
+        assert_eq!(pool.call((), OnConflict::Fail).await.is_ok(), succeeds, "{timeout:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -215,6 +215,9 @@ mod tests {
     const CALL_TIME: Duration = Duration::from_millis(5);
     /// A call with this owner is never answered.
     const UNANSWERED: u128 = 0;
+    /// A call with this owner takes longer than the queue refresh interval.
+    const SLOW: u128 = u128::MAX;
+    const SLOW_CALL_TIME: Duration = Duration::from_millis(1500);
 
     /// Records the size of each call, and names each entry's owner in its reply.
     #[derive(Debug, Default)]
@@ -227,7 +230,8 @@ mod tests {
             if lock_entries.iter().any(|lock_entry| lock_entry.owner == Owner::from_id(UNANSWERED)) {
                 std::future::pending::<()>().await;
             }
-            tokio::time::sleep(CALL_TIME).await;
+            let is_slow = lock_entries.iter().any(|lock_entry| lock_entry.owner == Owner::from_id(SLOW));
+            tokio::time::sleep(if is_slow { SLOW_CALL_TIME } else { CALL_TIME }).await;
             let blocker = |lock_entry: &LockEntry| Blocker {
                 holder: Some(lock_entry.owner.to_string()),
                 ..Blocker::default()
@@ -246,7 +250,16 @@ mod tests {
         }
 
         fn capacity(&self) -> Capacity {
-            unreachable!()
+            Capacity {
+                timeout: Duration::MAX,
+                batches: 1,
+                queries: 1,
+                is_pipelined: false,
+                requests: 1,
+                min_concurrent_requests: 1,
+                of_a_key: 1,
+                ends_with_an_acquire: false,
+            }
         }
 
         async fn execute(&self, _: &[Request], _: bool) -> Result<Vec<Reply>> {
@@ -298,6 +311,15 @@ mod tests {
         let (refresher, calls) = refresher();
         join_all([1, 2, 3, 2, 4].map(|id| refresh(&refresher, id))).await;
         assert_eq!(*calls.0.lock(), [1, 2, 2]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_repeated_refresh_waits_for_a_call_that_is_as_slow_as_the_last() {
+        let (refresher, _) = refresher();
+        refresh(&refresher, SLOW).await;
+        let began = tokio::time::Instant::now();
+        tokio::join!(refresh(&refresher, SLOW), refresh(&refresher, SLOW));
+        assert_eq!(began.elapsed(), SLOW_CALL_TIME * 2);
     }
 
     #[tokio::test(start_paused = true)]

@@ -88,7 +88,9 @@ async fn a_renewal_that_was_sent_before_the_end_of_a_quarantine_does_not_count()
     };
     let (renewed, ()) = tokio::join!(redlock.renew(&entries), ending_quarantines);
     assert!(matches!(renewed[..], [Renewed::Unknown(_)]), "{renewed:?}");
-    redlock.kept(&request).await;
+    // A slow reply dates the end of the quarantine later, so the next renewal may not count either.
+    let is_kept = async || matches!(redlock.renew(&entries).await[..], [Renewed::Kept(_)]);
+    until("a later renewal counts", HANG, is_kept).await;
 }
 
 #[tokio::test]

@@ -82,7 +82,7 @@ impl Node {
     /// Starts a node, and sends it nothing but `GET /ready`.
     pub(super) async fn start_cold(stores: &Stores, lock: Option<&str>, arguments: &[&str]) -> Result<Node> {
         let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
-        let secret = format!("{:032x}", rand::random::<u128>());
+        let [secret, token] = rand::random::<[u128; 2]>().map(|number| format!("{number:032x}"));
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["serve", "--listen", &address]).args(arguments).stdin(Stdio::null());
         // The URLs go into the environment, because other users can read a command line.
@@ -93,10 +93,10 @@ impl Node {
         command.envs(lock.map(|url| ("SECKILL_LOCK", url)));
         command
             .env("SECKILL_SECRET", &secret)
-            .env("SECKILL_ADMIN_TOKEN", &secret)
+            .env("SECKILL_ADMIN_TOKEN", &token)
             .env("RUST_LOG", "warn,sqlx=error");
         let url = format!("http://{address}");
-        let shop = Arc::new(Shop::new(std::slice::from_ref(&url), Some(&secret), Some(&secret)));
+        let shop = Arc::new(Shop::new(std::slice::from_ref(&url), Some(&secret), Some(&token)));
         let node = Node { child: command.spawn()?, url, shop };
         node.shop.as_operator(Method::GET, "/ready", "", &Value::Null).await?;
         Ok(node)

@@ -97,6 +97,7 @@ fn the_benchmark_searches_for_the_highest_rate_with_and_without_pipelining_and_t
         .map(|line| line.starts_with("pipelined"))
         .collect();
     assert_eq!(is_pipelined, [false, false, true, true], "{summary}");
+    assert!(!summary.contains("SECKILL_SECRET"), "{summary}");
     assert_eq!(summary.matches("at saturation").count(), 4, "{summary}");
     assert_nothing_is_left(&database);
 }

@@ -48,6 +48,17 @@ fn each_failed_retry_is_reported_with_its_number() {
 }
 
 #[test]
+fn a_registration_does_not_count_as_a_failure() {
+    let setup = Setup::new();
+    setup.write("crontab", "# tenure: k --catch-up 1s\n0 0 29 2 * false\n");
+    let runner = cron(&setup, &["--engine", &setup.url()]).launch();
+    until("the job is registered", || !jobs(&setup.url()).is_empty());
+    runner.end_by(Signal::TERM).exits(0);
+    notifying(&setup, NOTE).args(["--run", "k"]).exits(1);
+    assert_eq!(setup.read("notices"), "k 1 exit status 1\n");
+}
+
+#[test]
 fn the_number_includes_a_run_for_which_the_attempt_has_waited() {
     let setup = Setup::new();
     setup.write("crontab", due("k --wait 1m", &format!("{WAITS}; sleep 1; false")));

@@ -134,7 +134,7 @@ impl Run {
     #[doc(hidden)]
     #[must_use]
     pub fn earlier_failures(&self) -> u32 {
-        self.previous.stored.as_ref().map_or(0, StoredRun::consecutive_failures)
+        self.record.lock().details.failures
     }
 
     /// Sets the exit status that is recorded with the end of the run, for a job that is a program.

@@ -33,8 +33,9 @@ const WORK: Duration = Duration::from_millis(5);
 
 cases! { overload:
 
-/// Each caller locks a new key.
-async fn r30_a_mutex_per_request(h) needs [Faults] is [Nightly] {
+/// Each caller locks a new key. On a compare-and-swap store, the usual load takes 80% of the client's requests, so a
+/// stall that another test causes would be an overload too.
+async fn r30_a_mutex_per_request(h) needs [Faults] is [Nightly] alone on ["kubernetes", "s3"] {
     recovers(h, Kind::MutexPerRequest).await;
 }
 

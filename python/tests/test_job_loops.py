@@ -224,9 +224,8 @@ class Failures(LoopCase):
                 handle = self.start(runs.put, locks)
                 until(lambda: handle._loop.stop.hold)
                 os.kill(helper_pid(locks), signal.SIGKILL)
-                until(lambda: logs.output)
+                until(lambda: any("will be repeated" in line for line in logs.output))
             runs.get(timeout=HANG)
-        self.assertIn("will be repeated", logs.output[0])
         runs = queue.Queue()
         with tenure.testing.Store() as store:
             with store.outage():

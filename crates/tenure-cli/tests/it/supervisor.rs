@@ -282,21 +282,9 @@ fn an_orphan_in_another_group_is_killed_with_the_supervisor() {
 fn a_ps_that_hangs_or_fails_delays_no_kill() {
     for ps in ["exec sleep 20", "exit 0", "exit 1"] {
         let setup = Setup::new();
-        setup.install("ps", &format!("#!/bin/sh\n{ps}\n"));
-        let mut command = Command::new("unshare");
-        command.args([
-            "-rm",
-            "sh",
-            "-c",
-            r#"mount --bind ps /bin/ps && exec "$@""#,
-            "sh",
-            env!("CARGO_BIN_EXE_tenure"),
-        ]);
+        let mut command = setup.tenure_with_ps(ps);
         command.args(["run", "--engine", &setup.url(), "--ttl", "5s", "k", "--", "sh", "-c"]);
-        let run = command
-            .arg("trap '' TERM; echo $$ > leader; exec sleep 600")
-            .current_dir(setup.file(""))
-            .launch();
+        let run = command.arg("trap '' TERM; echo $$ > leader; exec sleep 600").launch();
         let leader = setup.until_written("leader");
         run.signal(Signal::STOP);
         setup.until_held("k", false);

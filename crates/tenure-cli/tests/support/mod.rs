@@ -138,6 +138,17 @@ impl Setup {
         Command::new("install").arg(self.file("source")).arg(self.file(name)).exits(0);
     }
 
+    /// The program under test, in this test's folder, and in a namespace where `script` replaces `/bin/ps`.
+    pub(crate) fn tenure_with_ps(&self, script: &str) -> Command {
+        self.install("ps", &format!("#!/bin/sh\n{script}\n"));
+        let tenure = tenure(&[]);
+        let mut command = Command::new("unshare");
+        command.args(["-rm", "sh", "-c", r#"mount --bind ps /bin/ps && exec "$@""#, "sh"]);
+        command.arg(tenure.get_program()).args(tenure.get_args()).current_dir(&self.folder);
+        command.env_remove("TENURE_URL").env_remove("TENURE_URL_FILE");
+        command
+    }
+
     /// Starts `tenure run` with these arguments, in this test's folder.
     pub(crate) fn run(&self, words: &[&str]) -> Running {
         self.run_on(&self.url(), words)

@@ -272,6 +272,18 @@ fn sigquit_reports_the_job_that_it_stops_and_kills_a_command_that_hangs() {
 }
 
 #[test]
+fn the_runner_outlasts_a_killed_command_even_if_ps_hangs() {
+    let setup = Setup::new();
+    setup.write("crontab", due("k", "false"));
+    let mut command = setup.tenure_with_ps("exec sleep 20");
+    command.args(["cron", "crontab", "--engine", &setup.url(), "--on-failure", BLOCKS]);
+    let runner = command.env("TZ", "UTC").launch();
+    let pid = setup.until_written("blocked");
+    runner.end_by(Signal::QUIT).exits(0).says("was killed, because tenure is stopping");
+    assert!(!runs(&pid));
+}
+
+#[test]
 fn a_second_interrupt_drops_the_queued_commands() {
     let setup = Setup::new();
     setup.write("crontab", (0..11).map(|number| due(&format!("k{number}"), "false")).collect::<String>());

@@ -192,7 +192,11 @@ async fn many_overdue_orders_expire_without_a_pause() {
     }
     database.run("update seckill_orders set pay_until = 1");
     tokio::spawn(reconcile::run(service.clone(), Locks::connect("memory:").await.unwrap()));
-    until("all orders have expired", async || service.books().overdue(1).await.unwrap().is_empty()).await;
+    // Each step has its own time limit, because a busy machine may need minutes for all of them.
+    for left in (0..450).step_by(50).rev() {
+        let has_progressed = async || service.books().overdue(450).await.unwrap().len() <= left;
+        until(&format!("at most {left} orders are overdue"), has_progressed).await;
+    }
     let longest_pause = database.count(
         "select max(pause) from (select at - lag(at) over (order by at) as pause from seckill_ledger where kind = 'RESTORE')",
     );

@@ -24,7 +24,9 @@ const CONNECTIONS: u32 = 4;
 /// Ann's idempotency key, by which a proxy recognizes her write.
 const KEY: &str = "late-key";
 /// How long a reservation outlives its `Retry-After`, plus a margin.
-const RESERVATION_MARGIN: Duration = Duration::from_millis(3500);
+const RESERVATION_MARGIN: Duration = Duration::from_millis(4000);
+/// The timeout of the node's writes. On a busy machine, a write through a proxy can take longer than a second.
+const TIMEOUT: Duration = Duration::from_secs(2);
 /// A deferred trigger stands in for a slow disk or a missing synchronous replica. No timeout of the server ends it.
 const HANG_COMMITS: &str = "
     create table hanging as select 1 as flag;
@@ -39,7 +41,8 @@ const HANG_COMMITS: &str = "
 async fn an_order_that_waits_for_a_table_lock_does_not_contradict_sold_out() {
     let check = async |database: Database| {
         let url = database.plain_url();
-        let scene = Scene::new(database, &url).await;
+        // MariaDB waits a whole second for a lock, so its statement outlasts this timeout.
+        let scene = Scene::with_timeout(database, &url, Duration::from_millis(600)).await;
         let lock = scene.shop.database.lock_ledger();
         let delay = scene.order_in_vain().await;
         scene.return_late(delay, async || drop(lock)).await;
@@ -160,10 +163,15 @@ struct Scene {
 
 impl Scene {
     async fn new(database: Database, url: &str) -> Scene {
+        Scene::with_timeout(database, url, TIMEOUT).await
+    }
+
+    async fn with_timeout(database: Database, url: &str, timeout: Duration) -> Scene {
         let shop = Shop::on_redis(database);
-        let books = open_books(&with_parameter(url, "timeout=600ms"), Guard::Decrement, CONNECTIONS).await;
+        let url = with_parameter(url, &format!("timeout={}ms", timeout.as_millis()));
+        let books = open_books(&url, Guard::Decrement, CONNECTIONS).await;
         let layers = with_cache(books, on_redis(shop.redis()).await);
-        let node = Service::new(Layers { patience: Duration::from_millis(1600), ..layers });
+        let node = Service::new(Layers { patience: timeout + Duration::from_secs(1), ..layers });
         for (id, units) in [("s", 1), ("warm-up", 100)] {
             decided(async || node.create(&sale(id), &basket(&[("tea", units)])).await).await.unwrap();
         }

@@ -3,7 +3,7 @@
 use std::io::Write as _;
 use std::net::TcpListener;
 
-use serde_json::json;
+use serde_json::{Value, json};
 use tenure_testkit::proxy::Kind;
 use tenure_testkit::server::{PostgresOptions, PostgresServer};
 
@@ -166,7 +166,11 @@ fn an_order_that_is_overtaken_by_returning_units_reports_no_outage() {
     });
     assert_eq!((answer.0, answer.1["code"].as_str()), (429, Some("overloaded")));
     assert_eq!(node.get("/ready").1["database"], "ok");
-    let figures = node.get("/operator/figures").1;
+    let mut figures = Value::Null;
+    wait_until("the database answers a probe in time", || {
+        figures = node.get("/operator/figures").1;
+        figures["stores"]["database"] != "slow"
+    });
     assert_eq!(figures["stores"]["database"], "ok");
     assert_eq!(figures["activity"]["s"]["stuck_items"], json!([]));
 }

@@ -268,9 +268,13 @@ async fn an_audit_finds_each_violated_invariant() {
 async fn nodes_may_start_at_the_same_moment() {
     for database in Database::all() {
         let url = database.url();
-        for opened in join_all((0..6).map(|_| Books::open(&url, Guard::Decrement, 2))).await {
-            opened.unwrap_or_else(|error| panic!("{url}: {error}"));
-        }
+        let has_opened = async || match Books::open(&url, Guard::Decrement, 2).await {
+            Ok(_) => true,
+            // A node waits only briefly for another node's change of a table, and then tries again.
+            Err(error) if error.is_lock_timeout() => false,
+            Err(error) => panic!("{url}: {error}"),
+        };
+        join_all((0..6).map(|_| until("the database is open", has_opened))).await;
     }
 }
 

@@ -18,7 +18,7 @@ pub(super) struct Program {
     /// The package's folder, in which the tests expect to run.
     pub(super) folder: PathBuf,
     pub(super) tests: Vec<String>,
-    /// The cases of the conformance suite that its listing marks as `[alone]`.
+    /// The cases of the conformance suite that its listing marks as `alone`.
     pub(super) marked_alone: Vec<String>,
 }
 
@@ -90,9 +90,10 @@ impl Program {
     fn list_tests(&mut self) -> Result<(), String> {
         let listing = output(clean_command(&self.path).arg("--list").current_dir(&self.folder))?;
         for line in listing.lines().filter_map(|line| line.strip_suffix(": test")) {
-            // A mark, or the reason why the test cannot run, may precede its name.
-            let (mark, name) = line.rsplit_once(' ').unwrap_or(("", line));
-            if mark == "[alone]" {
+            // A kind in brackets may precede the name. Before the download of the test's server, it also says why the
+            // test cannot run.
+            let (kind, name) = line.rsplit_once(' ').unwrap_or(("", line));
+            if kind.ends_with("alone]") {
                 self.marked_alone.push(name.to_owned());
             }
             self.tests.push(name.to_owned());

@@ -306,7 +306,7 @@ pub struct Traits {
     pub is_repetition: bool,
     /// Whether the contender lacks a need of the case.
     is_omitted: bool,
-    /// Whether the test needs the machine alone. A listing shows that as `[alone]`.
+    /// Whether the test needs the machine alone. Its kind then ends with `alone`, even if its server is missing.
     is_alone: bool,
 }
 
@@ -356,7 +356,8 @@ fn plan(
                 None => Trial::ignorable_test(name.clone(), move || run_on_named_thread(name, run))
                     .with_kind(if traits.is_alone { "alone" } else { "" }),
                 Some(reason) => {
-                    let kind = format!("cannot run: {reason}");
+                    let mark = if traits.is_alone { ", alone" } else { "" };
+                    let kind = format!("cannot run: {reason}{mark}");
                     Trial::test(name, || Err(reason.into())).with_kind(kind).with_ignored_flag(!require_all)
                 }
             };

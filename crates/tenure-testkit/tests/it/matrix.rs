@@ -103,6 +103,20 @@ fn a_case_that_cannot_run_is_ignored_with_a_reason_unless_it_is_required() {
     }
 }
 
+/// The nightly run lists the tests before it downloads their servers.
+#[test]
+fn a_case_that_cannot_run_is_still_marked_as_alone() {
+    let marked_alone = |missing| {
+        let contenders: Vec<_> = CONTENDERS.iter().map(|other| Contender { missing, ..*other }).collect();
+        let marked =
+            suite::trials(&contenders, true).into_iter().filter(|trial| trial.kind().ends_with("alone"));
+        marked.map(|trial| trial.name().to_owned()).collect::<Vec<_>>()
+    };
+    let with_servers = marked_alone(|| None);
+    assert!(!with_servers.is_empty());
+    assert_eq!(marked_alone(|| Some("no server is installed".to_owned())), with_servers);
+}
+
 #[test]
 fn the_documented_permissions_are_the_tested_ones() {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/engines/redis.md");

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use rustix::process::Signal;
-use tenure_testkit::server::{PostgresOptions, PostgresServer};
+use tenure_testkit::server::{PostgresOptions, PostgresServer, clock_library};
 
 use crate::support::{Launch, Running, Setup, init, tenure, until, until_within};
 
@@ -20,10 +20,10 @@ fn postgres() -> PostgresServer {
 /// Starts a replica whose wall clock is `skew` seconds ahead. The `faketime` program would stand between it and
 /// signals.
 fn replica(mut program: Command, setup: &Setup, url: &str, skew: i64) -> Running {
-    let library = Command::new("faketime").args(["-m", "now", "printenv", "LD_PRELOAD"]).exits(0).out;
+    let library = clock_library().expect("libfaketime is installed");
     program
         .args(["cron", "--engine", url, "crontab"])
-        .env("LD_PRELOAD", library.trim())
+        .env("LD_PRELOAD", library)
         .env("FAKETIME", format!("{skew:+}"))
         .env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
     program.env("TZ", "UTC").current_dir(setup.file(".")).launch()

@@ -21,8 +21,9 @@ use super::handle::STALL_TIMEOUT;
 use super::process::{SUBCOMMAND, current_executable, send_start};
 use super::protocol::{OnLost, Order, Report, Setup, Start, decode, encode};
 
-/// How long to wait for a kill. On macOS, the supervisor first suspends the command, and waits up to 2 s for `ps`.
-const KILL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait until the supervisor reports a kill. On macOS, it first suspends the command, and waits up to 2 s
+/// for `ps`.
+const KILL_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How the command has ended.
 pub(crate) enum End {
@@ -56,7 +57,7 @@ pub(crate) async fn run(
     };
     // The supervisor may just have exited. A process that survives SIGKILL must not keep the caller waiting.
     let _ = orders.write_all(&encode(&Order::Kill)).await;
-    let _ = time::timeout(KILL_TIMEOUT, finished).await;
+    let _ = time::timeout(KILL_REPORT_TIMEOUT, finished).await;
     end
 }
 

@@ -236,24 +236,6 @@ fn detached_descendants_continue_without_the_lock() {
     }
 }
 
-/// Their report does not fit into the socket of a suspended `tenure` if each has its own message.
-#[cfg(not(tenure_posix))]
-#[test]
-fn many_detached_descendants_survive_a_late_reader() {
-    let setup = Setup::new();
-    let script = "for i in $(seq 400); do setsid sleep 600 & echo $! >> far; done; \
-                  echo > started; until [ -e go ]; do sleep 0.1; done";
-    let run = setup.sh(&["--ttl", "1h", "k"], script);
-    setup.until_written("started");
-    run.signal(Signal::STOP);
-    setup.write("go", "");
-    until("the supervisor has finished", || !runs(&supervisor_of(&run)));
-    let end = run.end_by(Signal::CONT);
-    let survivors =
-        setup.read("far").lines().filter(|pid| runs(pid)).map(|pid| kill(pid, Signal::KILL)).count();
-    assert_eq!((end.code(), survivors), (0, 400), "{end:?}");
-}
-
 #[test]
 fn a_suspended_command_keeps_its_lock() {
     let setup = Setup::new();
@@ -448,4 +430,27 @@ fn many_short_runs_leave_nothing_behind() {
         .flatten()
         .filter(|entry| std::fs::read_link(entry.path().join("cwd")).is_ok_and(|cwd| cwd == folder));
     assert_eq!(left.count(), 0, "a process is left");
+}
+
+/// Linux gives each session its own share of the processors, so hundreds of new sessions starve the other tests.
+#[cfg(not(tenure_posix))]
+mod alone {
+    use super::*;
+
+    /// Their report does not fit into the socket of a suspended `tenure` if each has its own message.
+    #[test]
+    fn many_detached_descendants_survive_a_late_reader() {
+        let setup = Setup::new();
+        let script = "for i in $(seq 400); do setsid sleep 600 & echo $! >> far; done; \
+                      echo > started; until [ -e go ]; do sleep 0.1; done";
+        let run = setup.sh(&["--ttl", "1h", "k"], script);
+        setup.until_written("started");
+        run.signal(Signal::STOP);
+        setup.write("go", "");
+        until("the supervisor has finished", || !runs(&supervisor_of(&run)));
+        let end = run.end_by(Signal::CONT);
+        let survivors =
+            setup.read("far").lines().filter(|pid| runs(pid)).map(|pid| kill(pid, Signal::KILL)).count();
+        assert_eq!((end.code(), survivors), (0, 400), "{end:?}");
+    }
 }

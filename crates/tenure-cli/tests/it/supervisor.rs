@@ -316,9 +316,15 @@ fn a_suspended_supervisor_does_not_delay_the_kill() {
     let (run, job) = Job::start(&setup, &setup.bare_url(), &["--ttl", "6s"]);
     kill(&supervisor_of(&run), Signal::STOP);
     setup.server.pause().unwrap();
-    let paused = Instant::now();
-    until("the job is gone", || !job.runs());
-    assert!(paused.elapsed() < promised(Duration::from_secs(6)), "{:?}", paused.elapsed());
+    let paused = now();
+    let ttl = promised(Duration::from_secs(6));
+    until("the job is gone", || {
+        let elapsed = now() - paused;
+        let is_gone = !job.runs();
+        assert!(is_gone || elapsed < ttl, "the job still ran after {elapsed:?}");
+        is_gone
+    });
+    assert!(read_timestamp(&setup, "last") < paused + ttl, "the job wrote after the TTL");
     setup.server.resume().unwrap();
     run.exits(76);
 }

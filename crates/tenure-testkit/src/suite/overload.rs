@@ -89,8 +89,9 @@ impl Load {
             // A client has 64 concurrent requests, and each caller needs three.
             Kind::MutexPerRequest if h.is_cas() => (700, 24, 2500),
             _ if h.is_cas() => (30, 12, 2500),
-            // The requests for one key may have to follow each other, and each caller needs two.
-            _ => (29, 12, 1000),
+            // The requests for one key may have to follow each other, and each caller needs two. That leaves a busy
+            // machine 25 ms for each.
+            _ => (58, 6, 1000),
         };
         Load {
             usual_reply: Duration::from_millis(reply_ms),

@@ -88,7 +88,7 @@ impl PostgresHarness {
     #[doc(hidden)]
     #[must_use]
     pub fn with_one_connection(self) -> PostgresHarness {
-        PostgresHarness { parameters: "&connections=1", ..self }
+        PostgresHarness { name: "postgres-command", parameters: "&connections=1", ..self }
     }
 
     /// The server.

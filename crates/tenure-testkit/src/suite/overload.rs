@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::slow_stores::is_built_in;
 use super::tools::keys::key;
 use super::tools::network::proxy;
+use super::tools::runner::omit;
 use crate::harness::Harness;
 use crate::patience::check_bound;
 use crate::proxy::Direction;
@@ -25,8 +26,6 @@ const WINDOW: Duration = Duration::from_secs(4);
 const OVERLOAD: Range<Duration> = Duration::from_secs(10)..Duration::from_secs(20);
 const END: Duration = Duration::from_secs(32);
 const MAX_RECOVERY: Duration = Duration::from_secs(5);
-/// This is within the default request timeout.
-const SLOW_REPLY: Duration = Duration::from_millis(1500);
 /// The lease that is held all along is renewed during the overload.
 const TTL: Duration = Duration::from_secs(15);
 const WORK: Duration = Duration::from_millis(5);
@@ -49,6 +48,16 @@ async fn r30_permits(h) needs [Faults, Permits] is [Nightly] {
     recovers(h, Kind::Permits).await;
 }
 
+/// Each caller takes one of two permits. Replies slow down only a little, so that many callers join the store's queue,
+/// and get their handoff after they have left.
+async fn r30_few_permits(h) needs [Faults, Permits] is [Nightly] {
+    // Behind a pooler or with one connection, PostgreSQL does not recover from this load yet.
+    if h.name() != "postgres" {
+        return omit("the load is sized for PostgreSQL with its default connections");
+    }
+    recovers(h, Kind::FewPermits).await;
+}
+
 /// Each caller takes a read lock of one key.
 async fn r30_read_locks(h) needs [Faults, Shared] is [Nightly] {
     recovers(h, Kind::ReadLocks).await;
@@ -61,6 +70,7 @@ enum Kind {
     MutexPerRequest,
     BusyMutex,
     Permits,
+    FewPermits,
     ReadLocks,
 }
 
@@ -70,8 +80,14 @@ impl Kind {
             Kind::MutexPerRequest => tenure.mutex(format!("{key}-{caller}")),
             Kind::BusyMutex => tenure.mutex(key),
             Kind::Permits => tenure.semaphore(key, 10).permits(1),
+            Kind::FewPermits => tenure.semaphore(key, 2).permits(1),
             Kind::ReadLocks => tenure.rw_lock(key).read_lock(),
         }
+    }
+
+    /// Returns how long a reply takes during the overload. That is within the default request timeout.
+    fn slow_reply(self) -> Duration {
+        Duration::from_millis(if matches!(self, Kind::FewPermits) { 150 } else { 1500 })
     }
 }
 
@@ -113,7 +129,7 @@ async fn recovers(h: &dyn Harness, kind: Kind) {
     let slow_down = async {
         proxy(h).delay(Direction::Reply, load.usual_reply);
         sleep_until(began + OVERLOAD.start).await;
-        proxy(h).delay(Direction::Reply, SLOW_REPLY);
+        proxy(h).delay(Direction::Reply, kind.slow_reply());
         sleep_until(began + OVERLOAD.end).await;
         proxy(h).delay(Direction::Reply, load.usual_reply);
     };

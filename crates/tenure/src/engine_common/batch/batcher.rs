@@ -12,7 +12,7 @@ use super::returning::ReturningCallers;
 use super::{Capacity, Database, Reply, Request, mismatched_reply};
 use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result, discarded};
-use crate::base::key::Key;
+use crate::base::key::{Key, Owner};
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
 use crate::contract::demand::Demand;
@@ -138,6 +138,14 @@ impl Batcher {
         }
         let closed = |_| Err(Error::new(ErrorKind::Closed, "the client was closed").maybe());
         Ok(async move { receiver.await.unwrap_or_else(closed) })
+    }
+
+    /// Returns whether the queue has a release of a waiter, which is not restricted to a fencing token.
+    pub(super) fn has_unsent_leave(&self, key: &Key, owner: Owner) -> bool {
+        self.lock().waiting.iter().any(|pending| {
+            matches!(&pending.request, Request::Release(entry)
+                if entry.owner == owner && entry.key == *key && entry.raw.is_none())
+        })
     }
 
     /// Spawns the task that forms the next batch, unless one exists or no batch may be sent now.

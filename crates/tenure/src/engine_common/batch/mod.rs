@@ -367,6 +367,11 @@ fn release_unwanted(batcher: &Arc<Batcher>) -> super::mailboxes::ReleaseUnwanted
     let batcher = Arc::downgrade(batcher);
     Box::new(move |(key, owner)| {
         let Some(batcher) = batcher.upgrade() else { return };
+        // Under overload, a waiter often gets its handoff while its request to leave is queued. That request releases
+        // the lock too, and a second one would sustain the overload.
+        if batcher.has_unsent_leave(&key, owner) {
+            return;
+        }
         let mode = crate::contract::Mode::Exclusive;
         let entry = LockEntry { key, owner, mode, term: Duration::ZERO, raw: None };
         batcher.background.clone().spawn(async move {

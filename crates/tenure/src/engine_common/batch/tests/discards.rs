@@ -1,4 +1,4 @@
-//! Acquire requests whose callers have left, from a client through the batcher to a scripted database.
+//! The requests of callers that have left, from a client through the batcher to a scripted database.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -230,4 +230,42 @@ async fn an_abandoned_acquire_is_released_if_it_may_have_written() {
         sleep(TIMEOUT + CALL_TIME * 2).await;
         assert_eq!(*database.requests.lock(), expected, "{fault:?}");
     }
+}
+
+/// Queues the releases of the owners 1 and 2, and notifies `owner` of a handoff after `delay`. Returns how many
+/// releases the database gets.
+#[cfg(any(feature = "etcd", feature = "postgres"))]
+async fn releases_with_a_handoff(owner: u128, delay: Duration) -> usize {
+    use crate::engine::{Mode, Owner};
+
+    let database = Arc::new(Scripted::default());
+    let engine = Batched::new(database.clone(), "", &Background::on_this_runtime(1));
+    let [first, second] = [1, 2].map(Owner::from_id).map(|owner| LockEntry {
+        key: Key::new("key").unwrap(),
+        owner,
+        mode: Mode::Exclusive,
+        term: TIMEOUT,
+        raw: None,
+    });
+    let handoff = async {
+        sleep(delay).await;
+        engine.mailboxes().deliver(format!("g1:{}:1:3000:key", Owner::from_id(owner)).as_bytes(), 0);
+    };
+    let (first, second, ()) = tokio::join!(biased; engine.release(&first), engine.release(&second), handoff);
+    first.and(second).unwrap();
+    sleep(SETTLING).await;
+    database.requests.lock().len()
+}
+
+#[cfg(any(feature = "etcd", feature = "postgres"))]
+#[tokio::test(start_paused = true)]
+async fn an_unwanted_handoff_gets_its_own_release_only_if_none_is_queued() {
+    assert_eq!(releases_with_a_handoff(2, CALL_TIME / 2).await, 2);
+    assert_eq!(
+        releases_with_a_handoff(3, CALL_TIME / 2).await,
+        3,
+        "the release of another owner has counted"
+    );
+    // A release that has been sent may precede a delayed acquire request.
+    assert_eq!(releases_with_a_handoff(2, CALL_TIME * 3 / 2).await, 3, "a release in flight has counted");
 }

@@ -24,6 +24,8 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
+#[doc(hidden)]
+pub use self::tools::losses::assert_loss_reported_in_time;
 use self::tools::runner::{check_need_is_unmet, omitted, run_case, run_on_named_thread};
 use crate::guise::{self, Guise};
 use crate::harness::{Harness, Need};

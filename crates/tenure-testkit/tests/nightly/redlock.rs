@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use tenure::{ErrorKind, Moment, Released, Retry, Tenure};
 use tenure_testkit::harness::RedlockHarness;
+use tenure_testkit::patience::HANG;
 use tenure_testkit::raw::Value;
 use tenure_testkit::server::{Data, RedisOptions, RedisServer};
 
@@ -81,9 +82,8 @@ async fn a_server_that_lost_its_data_admits_no_second_holder() {
     let next = other.mutex("k").ttl(TTL);
     let patient = Retry::new(400, Duration::from_millis(20));
     let next = tokio::spawn(async move { (next.acquire_retrying(&patient).await, Moment::now()) });
-    in_time(lease.lost()).await;
+    lost_in_time(&lease, HANG).await;
     let told = Moment::now();
-    assert!(told <= lease.valid_until(), "told after its validity");
     let (next, entered) = in_time(next).await.unwrap();
     let next = next.unwrap_or_else(|error| panic!("{error}"));
     assert!(entered > told, "two leases overlapped");

@@ -2,9 +2,9 @@
 
 mod expiry;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use tenure::{ErrorKind, Tenure};
+use tenure::{ErrorKind, Moment, Tenure};
 use tenure_testkit::patience::{HANG, until};
 use tenure_testkit::proxy::{Direction, Opaque, Proxy};
 use tenure_testkit::server::{Data, ZookeeperEnsemble, ZookeeperOptions, ZookeeperServer};
@@ -52,14 +52,16 @@ async fn r1_only_a_quorum_renews() {
     let servers = ZookeeperServer::ensemble(&ZookeeperOptions::default(), 3).unwrap();
     let leader = &servers[leader(&servers)];
     let tenure = client(std::slice::from_ref(leader)).await;
-    let lease = tenure.mutex("a").ttl(Duration::from_secs(2)).acquire().await.unwrap();
+    let ttl = Duration::from_secs(2);
+    let lease = tenure.mutex("a").ttl(ttl).acquire().await.unwrap();
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert!(lease.is_held(), "it is renewed");
     let others = || servers.iter().filter(|server| server.address() != leader.address());
     others().for_each(|server| server.pause().unwrap());
-    let begun = Instant::now();
+    let paused = Moment::now();
     lost_in_time(&lease, HANG).await;
-    assert!(begun.elapsed() < Duration::from_secs(2), "renewed without a quorum: {:?}", begun.elapsed());
+    let validity = lease.valid_until().since(paused);
+    assert!(validity < ttl, "renewed without a quorum: it was valid for another {validity:?}");
     assert!(leader.is_leader(), "it has noticed already, and this test proves nothing");
     others().for_each(|server| server.resume().unwrap());
 }

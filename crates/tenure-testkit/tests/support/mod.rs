@@ -9,10 +9,11 @@ pub(crate) mod etcd;
 use std::process::Child;
 use std::time::{Duration, Instant};
 
-use tenure::{Lease, Lock, LossCause, Moment, Tenure, Token};
+use tenure::{Lease, Lock, LossCause, Tenure, Token};
 use tenure_testkit::patience::{HANG, pause};
 use tenure_testkit::raw::Value;
 use tenure_testkit::server::{RedisServer, Server, Store};
+use tenure_testkit::suite::assert_loss_reported_in_time;
 
 pub(crate) use self::clients::*;
 
@@ -55,9 +56,7 @@ pub(crate) async fn take_a_turn(lock: Lock) -> Token {
 
 /// Waits for a loss, which must be reported while the lease is valid.
 pub(crate) async fn lost_in_time(lease: &Lease, limit: Duration) -> LossCause {
-    let cause = within(limit, "the loss", lease.lost()).await;
-    assert!(Moment::now() < lease.valid_until(), "told after its validity");
-    cause
+    within(limit, "the loss", assert_loss_reported_in_time(lease)).await
 }
 
 /// Sends a command to Redis over a new connection.

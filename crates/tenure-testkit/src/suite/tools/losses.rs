@@ -50,7 +50,7 @@ impl Notification {
 }
 
 /// Asserts that the loss is reported while the lease is still valid, and returns its cause.
-pub(crate) async fn assert_loss_reported_in_time(lease: &Lease) -> LossCause {
+pub async fn assert_loss_reported_in_time(lease: &Lease) -> LossCause {
     // A lease does not state its TTL, which is at least this long.
     let ttl = lease.remaining();
     let notification = within(HANG, "the loss", Notification::receive(lease)).await;

@@ -108,7 +108,7 @@ impl Run {
                 self.winners_pay.then_some(FollowUp::Pay)
             };
             let visit = Visit { buyer, due, basket, follow_up };
-            let second_click = has_chance(options.twice).then(|| Visit { follow_up: None, ..visit.clone() });
+            let second_click = has_chance(options.twice).then(|| visit.clone());
             for visit in std::iter::once(visit).chain(second_click) {
                 let Ok(permit) = in_flight.clone().try_acquire_owned() else {
                     self.tally().count_final(NOT_SENT);
@@ -150,7 +150,10 @@ impl Run {
             self.shop.buy(&self.sale, buyer, &basket, |outcome| self.tally().count_retry(outcome)).await;
         self.tally().count_final(&purchase.outcome);
         let Some(number) = purchase.order else { return };
-        self.tally().count_order(buyer, due.elapsed());
+        // Either click of a buyer can be the only one that gets the order, so the first to get it follows up.
+        if !self.tally().count_order(buyer, due.elapsed()) {
+            return;
+        }
         match follow_up {
             Some(FollowUp::Cancel) if self.shop.cancel(buyer, &number).await => {
                 self.tally().cancellations += 1

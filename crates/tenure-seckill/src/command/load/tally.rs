@@ -82,11 +82,12 @@ impl Tally {
         self.current_second().answers[kind_of(outcome)] += 1;
     }
 
-    pub(super) fn count_order(&mut self, buyer: u32, latency: Duration) {
+    /// Counts an answer that names a buyer's order, and returns whether it is the first.
+    pub(super) fn count_order(&mut self, buyer: u32, latency: Duration) -> bool {
         self.early_buyers_without_order.remove(&buyer);
-        self.winners.insert(buyer);
         // The histogram grows as needed, so recording cannot fail.
         let _ = self.current_second().latencies.record(micros(latency));
+        self.winners.insert(buyer)
     }
 
     fn current_second(&mut self) -> &mut Second {

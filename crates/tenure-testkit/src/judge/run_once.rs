@@ -91,19 +91,25 @@ fn check_skips(requests: &Requests<'_>) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Another client may have recorded a start, withdrawn it after a fault, and tried again within the same call. If a
-/// third call ran the tick first, that client has skipped too.
+/// Another client may have recorded the start of this tick or a later one, withdrawn it after a fault, and tried again
+/// within the same call. If a third call ran that client's tick first, that client has skipped too.
 fn is_for_withdrawn_run(requests: &Requests<'_>, skip: &Request<'_>, ended: usize) -> bool {
-    let of_same_tick_before = |index: usize| {
+    let of_same_job_before = |index: usize| {
         let earlier = requests.range(..index).map(|(_, other)| other);
-        earlier.filter(|other| (other.key, other.tick) == (skip.key, skip.tick))
+        earlier.filter(|other| other.key == skip.key)
     };
+    // Only a success ends the retries of a tick.
+    let could_cause_skip =
+        |other: &Request<'_>| other.tick > skip.tick || (other.tick == skip.tick && !skip.retry_failed);
     let has_yielded_to_a_run = |other: &Request<'_>| match other.end {
-        End::Skipped(at) => of_same_tick_before(at).any(|third| third.end == End::Ran),
+        End::Skipped(at) => {
+            of_same_job_before(at).any(|third| third.tick == other.tick && third.end == End::Ran)
+        }
         _ => false,
     };
-    !skip.retry_failed
-        && of_same_tick_before(ended).filter(|other| other.client != skip.client).any(has_yielded_to_a_run)
+    of_same_job_before(ended)
+        .filter(|other| other.client != skip.client && could_cause_skip(other))
+        .any(has_yielded_to_a_run)
 }
 
 fn requests(history: &History) -> Requests<'_> {

@@ -56,3 +56,9 @@ fn a_create_arrives_after_a_deletion() {
     let report = Simulation::new(519_834_598).run();
     assert!(report.verdict.is_sound(), "{report}");
 }
+
+#[test]
+fn a_run_is_withdrawn_after_the_skip_of_an_earlier_tick() {
+    let report = Simulation::new(795_584_332).run();
+    assert!(report.verdict.is_sound(), "{report}");
+}

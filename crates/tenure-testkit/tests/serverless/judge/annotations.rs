@@ -115,3 +115,17 @@ fn two_skips_explain_each_other_only_if_the_tick_runs_before_the_second_ends() {
     assert_eq!(violated(script.event(0, 5, skipped(1)), &jobs), Some("run_once"));
     assert_eq!(violated(script.lease(1, 3, 10, 6, 7), &jobs), Some("run_once"));
 }
+
+#[test]
+fn a_withdrawn_run_explains_the_skip_of_an_earlier_tick_but_not_of_a_later_one() {
+    let skipped = |attempt| What::AcquireEnds { attempt, outcome: Outcome::Busy };
+    let mut script = Script::new();
+    script.attempt(0, 1, Mode::Exclusive, 0).attempt(1, 2, Mode::Exclusive, 1).event(1, 2, skipped(2));
+    script.lease(1, 3, 10, 3, 4).event(0, 5, skipped(1));
+    assert_eq!(violated(&script, &[job(1, 7), job(2, 6), job(3, 7)]), None);
+    assert_eq!(violated(&script, &[job(1, 7), job(2, 8), job(3, 7)]), Some("run_once"));
+    assert_eq!(violated(&script, &[retrying(1, 7), retrying(2, 6), retrying(3, 7)]), None);
+    assert_eq!(violated(&script, &[retrying(1, 7), retrying(2, 7), retrying(3, 7)]), Some("run_once"));
+    // The earlier tick's run cannot be the reason for the skip of the later one.
+    assert_eq!(violated(&script, &[job(1, 7), job(2, 6), job(3, 6)]), Some("run_once"));
+}

@@ -15,7 +15,7 @@ pub(crate) fn reached(point: &str) {
         Some((name.to_owned(), AtomicU64::new(before.parse().ok()?)))
     });
     let Some((name, before)) = chosen.as_ref().filter(|(name, _)| name == point) else { return };
-    let passes = before.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
+    let passes = before.try_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
     if passes.is_err() {
         eprintln!("seckill: SECKILL_DIES_AT={name}");
         std::process::abort();

@@ -28,6 +28,10 @@
 //! servers ([`server`]), the [`proxy`], the simulators ([`sim`], `cas::sim` and `wire`) and the workloads
 //! ([`work`]) are internal. They exist for Tenure's own tests and tools, and may change in any release.
 
+// Only the tests use this crate, but a development dependency cannot be optional.
+#[cfg(feature = "mysql-async")]
+use mysql_async as _;
+
 #[macro_use]
 mod forward;
 

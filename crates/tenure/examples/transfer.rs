@@ -16,7 +16,7 @@
 use std::process::{Child, Command, ExitCode, Stdio};
 use std::time::{Duration, Instant};
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use rustix::process::{Pid, Signal, kill_process};
 use sqlx::{AssertSqlSafe, ColumnIndex, Connection as _, Decode, Encode, Executor, IntoArguments, Type};
 use tenure::Lease;

@@ -1,4 +1,4 @@
-// A Go client for `tenure hold --many --protocol 2`, with a lock and a scheduled job. It needs Go 1.21 and no module.
+// A Go client for `tenure hold --many --protocol 2`, with a lock and a scheduled job. It needs Go 1.27 and no module.
 // Copy this file, and replace the demonstration at its end.
 //
 //	TENURE_URL=redis://localhost go run hold.go KEY SECONDS            holds a lock for some seconds

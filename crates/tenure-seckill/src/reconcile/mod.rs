@@ -52,8 +52,8 @@ pub async fn run(service: Service, _locks: Locks) {
 async fn reconcile_forever(service: &Service) {
     let mut reconciler =
         Reconciler { has_later_rounds: true, ..Reconciler::new(service, service.abandoned_after()) };
-    for round in 0_u64.. {
-        let is_due = round.is_multiple_of(ROUNDS_PER_NAME_COMPARISON);
+    for round in (0..ROUNDS_PER_NAME_COMPARISON).cycle() {
+        let is_due = round == 0;
         if let Err(error) =
             reconciler.run_round(if is_due { Comparison::Names } else { Comparison::Counts }).await
         {

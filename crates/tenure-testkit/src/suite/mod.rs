@@ -396,21 +396,18 @@ fn plan(
 }
 
 /// Runs all tests. Call it from the `main` function of a test target with `harness = false`.
-#[must_use]
 pub fn main(contenders: &[Contender]) -> ExitCode {
     // No prefix selects a quick test, so every test counts as nightly.
     main_at(When::Nightly, contenders, |_| &[])
 }
 
 /// Like [`main`], but runs only the quick or only the nightly tests.
-#[must_use]
 pub fn main_at(now: When, contenders: &[Contender], quick: Quick) -> ExitCode {
     main_where(contenders, quick, |traits| traits.when == now)
 }
 
 /// Like [`main`], but runs only the wanted tests.
 #[doc(hidden)]
-#[must_use]
 pub fn main_where(contenders: &[Contender], quick: Quick, is_wanted: impl Fn(Traits) -> bool) -> ExitCode {
     let mut arguments = Arguments::from_args();
     arguments.test_threads.get_or_insert(CONCURRENT_CASES);

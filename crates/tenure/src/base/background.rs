@@ -30,8 +30,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Weak, mpsc};
 use std::time::Duration;
 
-use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::rngs::{SmallRng, SysRng};
+use rand::{RngExt, SeedableRng};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{Semaphore, oneshot};
 
@@ -53,6 +53,11 @@ const MAX_QUEUED_EVENTS: usize = 10_000;
 thread_local! {
     /// Set only on a renewal thread, to the client that owns it.
     static RENEWS_FOR: RefCell<Weak<Inner>> = const { RefCell::new(Weak::new()) };
+}
+
+/// `rand::make_rng` can use the thread's generator, which repeats its parent's numbers after a fork.
+pub(crate) fn seeded_by_the_system() -> SmallRng {
+    SmallRng::try_from_rng(&mut SysRng).expect("the operating system provides random numbers")
 }
 
 /// Runs `log` here, or on the request runtime if this is a renewal thread. The program's subscriber may block, and that
@@ -148,7 +153,7 @@ impl Background {
     pub fn threads() -> Result<Background> {
         let (requests, stop_requests) = start_thread("tenure-requests")?;
         let (renewals, stop_renewals) = start_thread("tenure-renewals")?;
-        let random = SmallRng::from_os_rng();
+        let random = seeded_by_the_system();
         let threads = vec![stop_requests, stop_renewals];
         Ok(Background::new(requests, renewals, Arc::new(BootClock), random, threads))
     }
@@ -167,7 +172,7 @@ impl Background {
                 .source_error(error)
         })?;
         let (renewals, stop) = start_thread("tenure-renewals")?;
-        Ok(Background::new(requests, renewals, Arc::new(BootClock), SmallRng::from_os_rng(), vec![stop]))
+        Ok(Background::new(requests, renewals, Arc::new(BootClock), seeded_by_the_system(), vec![stop]))
     }
 
     /// Uses the current Tokio runtime, its clock, and seeded random numbers. This is meant for simulations.
@@ -199,7 +204,7 @@ impl Background {
     pub(crate) fn for_pauses() -> Background {
         let clock = Arc::new(RuntimeClock(tokio::time::Instant::now()));
         let here = Handle::current();
-        Background::new(here.clone(), here, clock, SmallRng::from_os_rng(), Vec::new())
+        Background::new(here.clone(), here, clock, seeded_by_the_system(), Vec::new())
     }
 
     fn new(

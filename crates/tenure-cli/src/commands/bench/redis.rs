@@ -425,7 +425,7 @@ fn ballots(bytes: &[u8]) -> Vec<usize> {
     let is_one = |at: &usize| {
         let before = bytes[*at];
         let after = bytes[at + 1 + BALLOT_DIGITS];
-        [b'\n', b':'].contains(&before)
+        matches!(before, b'\n' | b':')
             && after == b'\r'
             && bytes[at + 1..=at + BALLOT_DIGITS].iter().all(u8::is_ascii_digit)
     };

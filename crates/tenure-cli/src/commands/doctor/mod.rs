@@ -22,7 +22,7 @@ mod zookeeper;
 use std::time::Duration;
 
 use clap::Args;
-use rand::Rng;
+use rand::RngExt;
 use serde::Serialize;
 use tenure::redact::{self, Redactor};
 use tenure::{Error, Tenure};

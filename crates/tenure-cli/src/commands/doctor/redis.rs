@@ -144,7 +144,7 @@ fn connect(server: &Server<'_>, user: Option<&str>, password: Option<&str>) -> R
 
 /// Parses a reply of alternating names and values.
 fn pairs(reply: Value) -> Settings {
-    Settings(reply.texts().chunks_exact(2).map(|pair| (pair[0].clone(), pair[1].clone())).collect())
+    Settings(reply.texts().as_chunks().0.iter().map(|[name, value]| (name.clone(), value.clone())).collect())
 }
 
 /// Calls `ask` for each server in turn, until one succeeds. Fails with the last error.

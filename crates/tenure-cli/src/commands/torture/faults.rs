@@ -7,7 +7,7 @@ use std::{fmt, io};
 use clap::ValueEnum;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tenure_testkit::judge::What;
 use tenure_testkit::proxy::Direction;
 use tenure_testkit::server::Data;

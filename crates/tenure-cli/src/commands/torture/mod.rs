@@ -28,7 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use rand::Rng;
+use rand::RngExt;
 use tenure::Guarantees;
 use tenure_testkit::broken::Broken;
 use tenure_testkit::judge::Annotation;

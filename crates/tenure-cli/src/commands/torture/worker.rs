@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use rand::Rng;
+use rand::RngExt;
 use serde::{Deserialize, Serialize};
 use tenure::engine::Engine;
 use tenure::engine::redis::{Redis, cluster::Cluster, redlock::Redlock};

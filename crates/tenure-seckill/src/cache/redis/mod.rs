@@ -177,9 +177,10 @@ fn parse_reservation(field: &str, value: &str, now: i64) -> Option<Reservation> 
         request: request.parse().ok()?,
         age_ms: now - words.first()?.parse().unwrap_or(now),
     };
-    let pairs = words.get(2..)?.chunks_exact(2).filter(|pair| !pair[0].starts_with('#'));
-    let lines =
-        pairs.filter_map(|pair| Some(Line { item: pair[0].parse().ok()?, quantity: pair[1].parse().ok()? }));
+    let pairs = words.get(2..)?.as_chunks().0.iter().filter(|[name, _]| !name.starts_with('#'));
+    let lines = pairs.filter_map(|[item, quantity]| {
+        Some(Line { item: item.parse().ok()?, quantity: quantity.parse().ok()? })
+    });
     Some(Reservation { open, lines: lines.collect() })
 }
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tenure_seckill::now_ms;
 use tenure_seckill::sale::{Basket, Name, Order, Sale, State, Terms, Wish};
 use tenure_seckill::service::{Refusal, Service};
@@ -132,7 +132,7 @@ impl<'a> Actor<'a> {
 
     fn basket(&mut self) -> Basket {
         let count = if self.random.random_bool(0.25) { self.sale.items.len() } else { 1 };
-        let items = self.sale.items.choose_multiple(&mut self.random, count);
+        let items = self.sale.items.sample(&mut self.random, count);
         let lines: Vec<_> =
             items.map(|item| (*item, *[1, 1, 1, 2, 3].choose(&mut self.random).unwrap())).collect();
         basket(&lines)

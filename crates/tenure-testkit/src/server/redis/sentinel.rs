@@ -114,7 +114,7 @@ impl Sentinel {
     /// Whether the sentinel knows these numbers of replicas and other sentinels.
     fn knows(&self, replicas: &str, others: &str) -> bool {
         let fields = self.ask(&["SENTINEL", "MASTER", PRIMARY]).map(Value::texts).unwrap_or_default();
-        let has_field = |name, value| fields.chunks_exact(2).any(|pair| pair == [name, value]);
+        let has_field = |name, value| fields.as_chunks::<2>().0.iter().any(|pair| *pair == [name, value]);
         has_field("num-slaves", replicas) && has_field("num-other-sentinels", others)
     }
 }

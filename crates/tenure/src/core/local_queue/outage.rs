@@ -94,7 +94,7 @@ async fn fail_overdue_waiters(core: &Core, queue: &LocalQueue) -> Infallible {
     loop {
         let next = queue.lock().outage.deadlines.front().map(|deadline| deadline.time);
         // A waiter that joins now gets its deadline with the next failure.
-        let Some(next) = next else { return std::future::pending().await };
+        let Some(next) = next else { std::future::pending().await };
         core.background.sleep_until(next).await;
         let mut state = queue.lock();
         if let Some((deadline, error)) = state.outage.take_due(core.background.now()) {

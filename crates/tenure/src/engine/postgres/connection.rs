@@ -9,8 +9,6 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::stream::{BoxStream, StreamExt as _, poll_fn};
-use rand::SeedableRng as _;
-use rand::rngs::SmallRng;
 use rand::seq::SliceRandom as _;
 use rustix::net::sockopt;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -21,6 +19,7 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::failure::{failure, login_failure};
 use super::options::{Hold, KEEPALIVE, Options, TCP_USER_TIMEOUT};
+use crate::base::background::seeded_by_the_system;
 use crate::base::callback::catch_tls_panic;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::platform::{self, Host};
@@ -193,7 +192,7 @@ impl Rejection {
 )]
 fn shuffle_if_balanced<T>(config: &Config, choices: &mut [T]) {
     if config.get_load_balance_hosts() == LoadBalanceHosts::Random {
-        choices.shuffle(&mut SmallRng::from_os_rng());
+        choices.shuffle(&mut seeded_by_the_system());
     }
 }
 

@@ -77,8 +77,8 @@ impl Value {
     /// Returns the string that a map has under `name`.
     pub(super) fn get(&self, name: &[u8]) -> Option<String> {
         let Value::List(items) = self else { return None };
-        let pair = items.chunks_exact(2).find(|pair| pair[0].text() == Some(name))?;
-        pair[1].text().map(|_| pair[1].lossy())
+        let [_, value] = items.as_chunks().0.iter().find(|[key, _]| key.text() == Some(name))?;
+        value.text().map(|_| value.lossy())
     }
 
     /// Converts an error reply into an error, and returns any other reply unchanged.

@@ -10,7 +10,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tenure::{Begun, ErrorKind, Once, Run, Tenure};
 use tokio::time::{sleep, timeout};
 

@@ -78,6 +78,7 @@ pub(super) async fn serve(
 }
 
 /// Gives a grant its full TTL. Fails with the final event if the request ends first.
+#[expect(clippy::result_large_err, reason = "the only caller sends the event immediately")]
 async fn prepare_for_delivery(
     grant: &Grant,
     ttl: Duration,

@@ -150,7 +150,7 @@ pub(crate) fn parse_view(reply: &Value, names: Names<'_>, wake: Wake) -> Result<
     };
     let mut holders: Vec<Holder> = match permits.count() {
         Some(of) => {
-            shared_holders.chunks_exact(4).filter_map(|fields| parse_shared_holder(fields, of)).collect()
+            shared_holders.as_chunks().0.iter().filter_map(|fields| parse_shared_holder(fields, of)).collect()
         }
         None => holder.text().map(|raw| holder_of(raw, parse_millis(remaining))).into_iter().collect(),
     };
@@ -176,8 +176,7 @@ pub(crate) fn parse_millis(millis: &Value) -> Duration {
 
 /// Parses a shared holder from its owner, remaining TTL, `<permits taken>|<token>` and value. `of` is the total
 /// number of permits, or 0 for a reader.
-fn parse_shared_holder(fields: &[Value], of: u64) -> Option<Holder> {
-    let [owner, remaining, hold, value] = fields else { return None };
+fn parse_shared_holder([owner, remaining, hold, value]: &[Value; 4], of: u64) -> Option<Holder> {
     let (take, raw) = std::str::from_utf8(hold.text()?).ok()?.split_once('|')?;
     let mode = match u32::try_from(of).ok()? {
         0 => Mode::Shared,

@@ -73,19 +73,32 @@ script!(STEP, "step", "lua/counter/touch.lua");
 
 script!(
     /// The first call to a Redlock voter.
-    VOTE_OPEN, "vote_open", "lua/redlock/voter.lua", "lua/redlock/handshake.lua"
+    VOTE_OPEN,
+    "vote_open",
+    "lua/redlock/voter.lua",
+    "lua/redlock/handshake.lua"
 );
 script!(
     /// Takes the voter's key, and two keys for each bid.
-    VOTE, "vote", "lua/redlock/voter.lua", "lua/redlock/vote.lua"
+    VOTE,
+    "vote",
+    "lua/redlock/voter.lua",
+    "lua/redlock/vote.lua"
 );
 script!(
     /// Takes the voter's key, and one key for each lock.
-    VOTE_RENEW, "vote_renew", "lua/redlock/voter.lua", "lua/redlock/renew.lua"
+    VOTE_RENEW,
+    "vote_renew",
+    "lua/redlock/voter.lua",
+    "lua/redlock/renew.lua"
 );
 script!(
     /// Takes the voter's key, and two keys for each lock.
-    VOTE_RELEASE, "vote_release", "lua/redlock/release.lua", "lua/redlock/voter.lua", "lua/redlock/release_ballots.lua"
+    VOTE_RELEASE,
+    "vote_release",
+    "lua/redlock/release.lua",
+    "lua/redlock/voter.lua",
+    "lua/redlock/release_ballots.lua"
 );
 script!(VOTE_RESERVE, "vote_reserve", "lua/redlock/reserve.lua");
 script!(VOTE_LOOK, "vote_look", "lua/redlock/inspect.lua");

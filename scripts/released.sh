@@ -39,12 +39,11 @@ extract() { # DESTINATION
 # for the other.
 copy_dependencies() { # DESTINATION
     local built=${CARGO_TARGET_DIR:-$root/target}/debug
-    [ -d "$built/deps" ] || return 0
+    [ -d "$built/build" ] || return 0
     mkdir -p "$1"
     (
         cd "$built"
-        find .fingerprint build deps -mindepth 1 -maxdepth 1 ! -name '*tenure*' ! -name '*seckill*' \
-            \( -type d -o -name 'lib*' -o -name '*.d' \) -exec cp -a --reflink=auto --parents -t "$1" {} +
+        find build -mindepth 1 -maxdepth 1 ! -name '*tenure*' -exec cp -a --reflink=auto --parents -t "$1" {} +
     )
 }
 
@@ -60,7 +59,7 @@ build() {
         install -D -m 644 {.,"$work"}/crates/tenure-testkit/examples/"$probe".rs
     done
     # Cargo sets these variables for a test that calls this script. Build scripts that read them would run again.
-    unset "${!CARGO_PKG_@}" "${!CARGO_MANIFEST_@}"
+    unset OUT_DIR "${!CARGO_PKG_@}" "${!CARGO_MANIFEST_@}"
     # The profile and the features are those of scripts/test.sh. Otherwise Cargo could not use the copied crates.
     cargo build --manifest-path "$work/Cargo.toml" --target-dir "$work/target" --locked --profile test --workspace \
         --no-default-features --features "$features" --bin tenure --bin seckill "${probes[@]/#/--example=}" >&2

@@ -12,9 +12,7 @@ use std::sync::OnceLock;
 pub fn folder() -> &'static Path {
     static FOLDER: OnceLock<PathBuf> = OnceLock::new();
     FOLDER.get_or_init(|| {
-        // The folders of the examples and of the test programs have the same parent.
-        let tests = std::env::current_exe().expect("failed to locate the test program");
-        let built = tests.parent().and_then(Path::parent).expect("the test must be in a target folder");
+        let built = profile_folder();
         // The nightly run has built them with other features, and allows no build alongside its tests.
         if std::env::var_os("TENURE_EXAMPLES_BUILT").is_some() {
             return built.join("examples");
@@ -29,7 +27,7 @@ pub fn folder() -> &'static Path {
         // Cargo set these for the test: crates that read them would be rebuilt, and so would their dependents.
         for (name, _) in std::env::vars_os() {
             let text = name.to_string_lossy();
-            if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
+            if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") || text == "OUT_DIR" {
                 cargo.env_remove(&name);
             }
         }
@@ -37,4 +35,11 @@ pub fn folder() -> &'static Path {
         assert!(cargo.stdin(Stdio::null()).status().expect("failed to start cargo").success());
         built.join("examples")
     })
+}
+
+/// Returns the folder of the running test's profile, such as `target/debug`. Cargo keeps the test below its `build`.
+pub(crate) fn profile_folder() -> PathBuf {
+    let test = std::env::current_exe().expect("failed to locate the test program");
+    let build = test.ancestors().find(|folder| folder.ends_with("build"));
+    build.and_then(Path::parent).expect("the test must be in a target folder").to_owned()
 }

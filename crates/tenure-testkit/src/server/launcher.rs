@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
@@ -51,9 +51,8 @@ pub fn kinds() -> Vec<&'static str> {
 /// If it cannot be built.
 #[must_use]
 pub fn program() -> PathBuf {
-    let test = std::env::current_exe().expect("failed to locate the test program");
-    let built = test.parent().and_then(Path::parent).map(|folder| folder.join("examples/store"));
-    built.filter(|program| program.exists()).unwrap_or_else(|| crate::examples::folder().join("store"))
+    let built = crate::examples::profile_folder().join("examples/store");
+    if built.exists() { built } else { crate::examples::folder().join("store") }
 }
 
 /// Starts a store with its default settings, and describes it in the environment of `command`. The folder

@@ -173,7 +173,7 @@ pub use compat::{
 pub use primitives::once::cron_schedule::CronSchedule;
 #[doc(hidden)]
 pub use {
-    base::key::quoted,
+    base::key::{escape_controls, quoted},
     base::text_file::text as decode_text,
     base::url::{environment::url_in_file, password::check_login, redact, schemes::spelled},
     base::{duration, unpoisoned},

@@ -1,11 +1,6 @@
 //! Formats keys and host names so that they are safe to show on a terminal and to paste into a shell.
 
-pub(crate) use tenure::quoted;
-
-/// Escapes the characters that a terminal would interpret.
-pub(crate) fn escape_controls(name: &str) -> String {
-    name.escape_debug().to_string()
-}
+pub(crate) use tenure::{escape_controls, quoted};
 
 /// Whether a character controls a terminal, or changes the direction of the text around it.
 pub(crate) fn is_control(character: char) -> bool {
@@ -50,6 +45,7 @@ mod tests {
         for key in ["नमस्ते", "e\u{301}", "ที่นี่", "שָׁלוֹם"] {
             assert_eq!(quoted(key), format!("\"{key}\""));
             assert!(quoted(&format!("{key}\u{202e}")).contains(key));
+            assert_eq!(escape_controls(&format!("{key}\u{202e}\n")), format!("{key}\\u{{202e}}\\n"));
         }
         assert_eq!(quoted("\u{301}e"), "$'\\u0301e'");
     }

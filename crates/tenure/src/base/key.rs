@@ -5,6 +5,8 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use unicode_properties::{GeneralCategoryGroup, UnicodeGeneralCategory as _};
+
 use super::error::{Error, ErrorKind, Result};
 use super::url::redact;
 
@@ -105,7 +107,7 @@ impl fmt::Display for Key {
 
 impl fmt::Debug for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}", &self.0)
+        write!(f, "{:?}", self.0)
     }
 }
 
@@ -114,10 +116,8 @@ impl fmt::Debug for Key {
 #[must_use]
 pub fn quoted(key: &str) -> String {
     let key = &*printable(key);
-    // A combining mark is escaped only at the start, where it would combine with the quote.
     let is_visible = |(index, character): (usize, char)| {
-        let is_mark = || index > 0 && format!("a{character}").escape_debug().count() == 2;
-        matches!(character, '\'' | '"' | '\\') || character.escape_debug().len() == 1 || is_mark()
+        matches!(character, '\'' | '"' | '\\') || !needs_escape(index, character)
     };
     if key.char_indices().all(is_visible) {
         if !key.contains(['"', '$', '`', '\\', '!']) {
@@ -136,6 +136,27 @@ pub fn quoted(key: &str) -> String {
         },
     });
     format!("$'{}'", escaped.collect::<String>())
+}
+
+/// Escapes the characters that a terminal would interpret or hide, and quotes and backslashes.
+#[doc(hidden)]
+#[must_use]
+pub fn escape_controls(name: &str) -> String {
+    let mut escaped = String::with_capacity(name.len());
+    for (index, character) in name.char_indices() {
+        if needs_escape(index, character) {
+            escaped.extend(character.escape_debug());
+        } else {
+            escaped.push(character);
+        }
+    }
+    escaped
+}
+
+/// Many scripts need combining marks, so one is escaped only at the start, where it would combine with other text.
+fn needs_escape(index: usize, character: char) -> bool {
+    let is_mark = || character.general_category_group() == GeneralCategoryGroup::Mark;
+    character.escape_debug().len() > 1 && !(index > 0 && is_mark())
 }
 
 /// Returns a key as it may appear in a message. If a store's URL was given in place of the key, its password is

@@ -27,5 +27,7 @@ find "$scratch/python/tests" -name test_lifecycle.py -exec \
     sed -i 's/^\( *\)if ctypes.PyDLL(None).fork() != 0:/\1time.sleep(0.3)\n&/' {} +
 # One test compares the package's Lua scripts with those of the library. Both must come from this tree.
 ln -s "$root/crates" "$scratch/crates"
+# The released tests do not expect Python's warning about a fork in a process with threads.
 TENURE_COMMAND=$(command -v "${TENURE:-tenure}") PYTHONPATH=$root/python/src PYTHONDONTWRITEBYTECODE=1 \
-    /usr/bin/python3 -W error -m unittest discover --start-directory "$scratch/python/tests" --pattern "${2:-test_*.py}"
+    python3 -W error -W 'ignore:This process:DeprecationWarning' \
+    -m unittest discover --start-directory "$scratch/python/tests" --pattern "${2:-test_*.py}"

@@ -27,7 +27,7 @@ for way in "$@"; do
         *) printf 'check-python-install.sh: the argument must be wheel, sdist or git, but is %s\n' "$way" >&2 && exit 64 ;;
     esac
     venv=$folder/$way
-    /usr/bin/python3 -m venv "$venv"
+    python3 -m venv "$venv"
     # The builds from source check which files are included, so they are not optimized. They share their dependencies.
     env -C "$folder" CARGO_TARGET_DIR="$root/target" MATURIN_PEP517_ARGS='--profile trial' \
         "$venv/bin/pip" install --quiet --no-cache-dir "$source"

@@ -42,13 +42,11 @@ missing_for_quick() {
     command -v tmux >/dev/null 2>&1 || echo tmux
     command -v strace >/dev/null 2>&1 || echo strace
     command -v faketime >/dev/null 2>&1 || echo faketime
-    command -v python3 >/dev/null 2>&1 || echo python3
     [ -e /usr/share/zoneinfo/Asia/Tokyo ] || echo tzdata
     [ -e /etc/ssl/certs/ca-certificates.crt ] || echo ca-certificates
 }
 
 missing_for_linters() {
-    /usr/bin/python3 -c 'import ensurepip' >/dev/null 2>&1 || echo python3-venv
     command -v node >/dev/null 2>&1 || echo nodejs
     command -v npm >/dev/null 2>&1 || echo npm
 }
@@ -64,7 +62,6 @@ missing_for_nightly() {
     command -v prometheus >/dev/null 2>&1 || echo prometheus
     command -v valgrind >/dev/null 2>&1 || echo valgrind
     command -v mvn >/dev/null 2>&1 || echo maven
-    [ -e /usr/lib/uwsgi/plugins/python3_plugin.so ] || echo uwsgi-plugin-python3
     command -v ip >/dev/null 2>&1 || echo iproute2
     command -v nft >/dev/null 2>&1 || echo nftables
     command -v tini >/dev/null 2>&1 || echo tini

@@ -17,9 +17,15 @@ find_cargo() {
     command -v cargo >/dev/null 2>&1 && return
     PATH="${CARGO_HOME:-$HOME/.cargo}/bin:$PATH"
     if ! command -v cargo >/dev/null 2>&1; then
-        say "cargo was not found; install Rust 1.94 or later first"
+        say "cargo was not found; install Rust 1.100 or later first"
         return 1
     fi
+}
+
+check_python() {
+    python3 -c 'import sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null && return
+    say "python3 must be version 3.15 or later, but reports: $(python3 --version 2>&1)"
+    return 1
 }
 
 # Checks the output of `cargo test`: at least one test must have passed, and none may have been skipped, except for the
@@ -50,14 +56,15 @@ explain_other_tests() {
 test.sh: on Linux, plain `cargo test` runs the tests that need no server. These also run on macOS and Windows:
     cargo test -p tenure --no-default-features --test it
 test.sh: the others need Linux and the servers. With Docker, this runs all of them in Debian:
-    docker run --rm --privileged --init --shm-size 8g -v "$PWD:/clone:ro" rust:1.95-bookworm \
-        sh -c 'cp -R /clone /tenure && /tenure/scripts/test.sh'
+    docker run --rm --privileged --init --shm-size 8g -v "$PWD:/clone:ro" python:3.15-bookworm \
+        sh -c 'curl -sSf https://sh.rustup.rs | sh -s -- -y && cp -R /clone /tenure && /tenure/scripts/test.sh'
 END
     exit 1
 }
 
 [ "$(uname -s)" = Linux ] || explain_other_tests
 find_cargo
+check_python
 begun=$SECONDS
 nightly_targets='--test[ =](nightly|peers|languages)'
 kind=quick installer=

@@ -12,10 +12,11 @@ import textwrap
 import time
 import unittest
 import uuid
+from collections.abc import Callable
 from concurrent.futures import Future
 from pathlib import Path
 from threading import Thread
-from typing import TYPE_CHECKING, Any, Callable, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import tenure
 
@@ -28,8 +29,6 @@ HOUR = 3600
 GEVENT = "from gevent import monkey; monkey.patch_all(); import gevent"
 EVENTLET = "import warnings; warnings.filterwarnings('ignore', '(?s).*Eventlet'); import eventlet; eventlet.monkey_patch()"
 
-Result = TypeVar("Result")
-
 
 def until(condition: Callable[[], object]) -> None:
     deadline = time.monotonic() + HANG
@@ -39,7 +38,7 @@ def until(condition: Callable[[], object]) -> None:
         time.sleep(0.01)
 
 
-def on_a_thread(function: Callable[[], Result]) -> Future[Result]:
+def on_a_thread[Result](function: Callable[[], Result]) -> Future[Result]:
     """Unlike an executor, this never reuses a thread, and a thread that hangs does not keep the tests from ending."""
     future: Future[Result] = Future()
 
@@ -67,7 +66,7 @@ class Worker:
             except BaseException as error:
                 future.set_exception(error)
 
-    def call(self, function: Callable[[], Result]) -> Result:
+    def call[Result](self, function: Callable[[], Result]) -> Result:
         future: Future[Result] = Future()
         self._calls.put((function, future))
         return future.result(HANG)

@@ -20,7 +20,7 @@ from support import HOUR, Case, redis_server
 import tenure
 
 
-class Name(str, enum.Enum):
+class Name(str, enum.Enum):  # noqa: UP042 (unlike a StrEnum, this formats as its name)
     ORDERS = "orders"
 
 

@@ -10,7 +10,7 @@ from support import HANG, HOUR, Case, on_a_thread
 
 import tenure
 
-ROUNDS = 20 if getattr(sys, "_is_gil_enabled", lambda: True)() else 400
+ROUNDS = 20 if sys._is_gil_enabled() else 400
 
 
 class FreeThreading(Case):

@@ -281,7 +281,7 @@ class Stopping(LoopCase):
             await began.wait()
             self.assertFalse(handle.stop())
             self.assertFalse(await handle.stop_async(0.05))
-            with self.assertRaises(asyncio.TimeoutError):
+            with self.assertRaises(TimeoutError):
                 await asyncio.wait_for(handle.stop_async(), 0.05)
             finish.set()
             self.assertTrue(await asyncio.to_thread(handle.stop, HANG))
@@ -397,11 +397,6 @@ class Exiting(LoopCase):
             def new_pool():
                 from concurrent.futures import ThreadPoolExecutor
                 return ThreadPoolExecutor(1)
-            if (3, 12) <= sys.version_info < (3, 12, 3):
-                # These versions start no thread during the exit.
-                started = new_pool()
-                started.submit(int)
-                new_pool = lambda: started
             def slow(lease):
                 began.set()
                 while "first" not in globals() or not first._loop.stop.is_set():

@@ -9,7 +9,8 @@ import os
 import signal
 import sys
 import threading
-from typing import TYPE_CHECKING, Any, Callable
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
 from unittest import mock
 
 from support import HANG, HOUR, Case, helper_pid, on_a_thread, redis_server, until
@@ -129,8 +130,6 @@ def at_bytecode(number: int, action: Callable[[], object]) -> Any:
             action()
         return trace
 
-    # Python 3.12 traces bytecodes only if some frame has asked for them before.
-    sys._getframe().f_trace_opcodes = True
     sys.settrace(trace)
     try:
         yield has_run

@@ -11,6 +11,7 @@ import threading
 import time
 import unittest
 import uuid
+import warnings
 
 import tenure
 
@@ -89,7 +90,7 @@ class Locks(unittest.TestCase):
 
         async def all_of_them() -> list[int]:
             async with self.locks.lock(self.key):
-                with self.assertRaises(asyncio.TimeoutError):
+                with self.assertRaises(TimeoutError):
                     await asyncio.wait_for(work(), 0.2)
             return await asyncio.gather(*(work() for _ in range(5)))
 
@@ -134,7 +135,8 @@ class Locks(unittest.TestCase):
 
     def test_a_forked_child_has_separate_locks(self) -> None:
         with self.locks.lock(self.key) as lease:
-            child = os.fork()
+            with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+                child = os.fork()
             if child == 0:
                 code = 1
                 try:

@@ -256,7 +256,7 @@ class Generators(OnATestStore):
         async def step(steps) -> None:
             with self.assertRaises(tenure.Lost):
                 await steps.__anext__()
-            self.assertFalse(getattr(asyncio.current_task(), "cancelling", int)())
+            self.assertFalse(asyncio.current_task().cancelling())
 
         async def main() -> None:
             for steps in (rows(), rows(asyncio.CancelledError)):

@@ -88,7 +88,7 @@ class Model:
     def cancel(self, caller: Caller, _: random.Random) -> None:
         if caller.kind == "task" and len(self.held) == self.capacity and not self._own(caller):
             self.users.add(caller)
-            with contextlib.suppress(asyncio.TimeoutError):
+            with contextlib.suppress(TimeoutError):
                 caller.in_task(lambda: asyncio.wait_for(self.lock.acquire_async(), 0.001))
             self._release(caller, "the release after a cancellation")
 

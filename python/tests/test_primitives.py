@@ -266,7 +266,7 @@ class Jobs(Case):
 
     def test_a_daily_job_runs_once_in_a_task(self) -> None:
         # The day begins long after the test has ended.
-        later = (datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(hours=6)).replace(second=0, microsecond=0)
+        later = (datetime.datetime.now(datetime.UTC) + datetime.timedelta(hours=6)).replace(second=0, microsecond=0)
 
         @self.locks.once(self.key, daily_at=later.timetz())
         async def job() -> int:

@@ -65,8 +65,7 @@ class Helper:
 def fill(helper: Helper) -> None:
     """Fills the pipe of a helper's events with spaces."""
     with open(os.open(f"/proc/{helper.process.pid}/fd/1", os.O_WRONLY | os.O_NONBLOCK), "wb", buffering=0) as pipe:
-        # Python 3.9 has no name for F_SETPIPE_SZ.
-        fcntl.fcntl(pipe, 1031, 4096)
+        fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, 4096)
         pipe.write(b" " * 4096)
 
 
@@ -175,13 +174,13 @@ class Protocol(Case):
                 expiry = boot_ms() + observer.inspect(key).holders[0].remaining * 1000
                 return bool(expiry > grant["valid_until_boot_ms"] + ttl / 5)
 
-            until(lambda: all(map(is_renewed, "12", grants)))
+            until(lambda: all(map(is_renewed, "12", grants, strict=True)))
             # The helpers notice the renewal within a twelfth of the TTL. Without the store, no later one can replace it.
             time.sleep(ttl / 1000 / 10)
             os.kill(server_pid, signal.SIGSTOP)
             renewals = [helper.next(ignoring=("log",)) for helper in helpers]
             os.kill(server_pid, signal.SIGCONT)
-            for helper, grant, renewal in zip(helpers, grants, renewals):
+            for helper, grant, renewal in zip(helpers, grants, renewals, strict=True):
                 self.assertEqual(renewal["event"], "renewed")
                 self.assertGreater(renewal["valid_until_boot_ms"], grant["valid_until_boot_ms"])
                 helper.input.close()

@@ -295,7 +295,7 @@ class AfterAFailure(ReleaseCase):
         async def main() -> None:
             semaphore = self.locks.semaphore(self.key, 1)
             await semaphore.acquire_async()
-            with self.assertRaises(asyncio.TimeoutError):
+            with self.assertRaises(TimeoutError):
                 await asyncio.wait_for(semaphore.acquire_async(), 0.01)
             self.assertTrue(await semaphore.release_async())
 

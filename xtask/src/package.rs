@@ -23,14 +23,13 @@ pub(crate) fn manual() -> Step {
 
 /// Downloads everything that [`build`] needs. Requires root on Debian.
 pub(crate) fn install_tools(root: &Path) -> Result<(), String> {
-    let packages =
-        ["musl-tools", "gcc-aarch64-linux-gnu", "libc6-dev-arm64-cross", "qemu-user-static", "python3-venv"];
+    let packages = ["musl-tools", "gcc-aarch64-linux-gnu", "libc6-dev-arm64-cross", "qemu-user-static"];
     let steps = [
         Step::new("apt-get", &["update"]),
         Step::new("apt-get", &["install", "-y"]).args(&packages),
         Step::new("rustup", &["target", "add", "x86_64-unknown-linux-musl", "aarch64-unknown-linux-musl"]),
-        Step::new("/usr/bin/python3", &["-m", "venv", "target/package-tools"]),
-        Step::new("target/package-tools/bin/pip", &["install", "maturin==1.17.0"]),
+        Step::new("python3", &["-m", "venv", "target/package-tools"]),
+        Step::new("target/package-tools/bin/pip", &["install", "maturin==1.17.3"]),
         Step::new("scripts/tool.sh", &["mdbook", "--version"]),
         Step::cargo(&["fetch", "--locked"]),
     ];

@@ -15,8 +15,9 @@ import signal
 import sys
 import uuid
 import warnings
+from collections.abc import Callable
 from datetime import timedelta
-from typing import Any, Callable, Protocol, SupportsFloat, Union
+from typing import Any, Protocol, SupportsFloat
 
 from ._errors import Invalid, WrongType, log
 
@@ -30,11 +31,11 @@ class _UrlObject(Protocol):
     def scheme(self) -> object: ...
 
 
-Url = Union[str, bytes, "os.PathLike[str]", _SqlAlchemyUrl, _UrlObject]
-Key = Union[str, bytes, uuid.UUID, os.PathLike[str]]
+Url = str | bytes | os.PathLike[str] | _SqlAlchemyUrl | _UrlObject
+Key = str | bytes | uuid.UUID | os.PathLike[str]
 #: Seconds, or a ``timedelta``.
-Duration = Union[float, timedelta]
-Value = Union[str, bytes]
+Duration = float | timedelta
+Value = str | bytes
 
 _KEY_TYPES = (str, bytes, uuid.UUID, os.PathLike)
 _MAX_COUNT = 2**32 - 1
@@ -166,5 +167,5 @@ def signal_of(name: str, given: object) -> signal.Signals:
         if isinstance(given, int):
             return signal.Signals(given)
         return signal.Signals["SIG" + given.upper().removeprefix("SIG")]
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         raise Invalid(f'{name} must be a signal such as "TERM", but it is {given!r}') from None

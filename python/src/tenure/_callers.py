@@ -13,8 +13,9 @@ import sys
 import threading
 import time
 import weakref
+from collections.abc import Callable
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Callable, Union
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -103,7 +104,7 @@ class Job:
         return None
 
 
-Caller = Union["asyncio.Task[Any]", Job, threading.Thread]
+Caller = asyncio.Task[Any] | Job | threading.Thread
 
 
 class _Latest(threading.local):
@@ -124,7 +125,7 @@ def current_scope(thread: threading.Thread) -> Job | threading.Thread:
     while frame is not None:
         name = frame.f_code.co_name
         find = _POOLS.get((frame.f_globals.get("__name__"), name)) if name in ("run", "worker") else None
-        found = None if find is None else _read_variables(frame, find)
+        found = None if find is None else find(frame.f_locals)
         if found is not None:
             return _job_of(found if isinstance(found, tuple) else weakref.ref(found), thread)
         frame = frame.f_back
@@ -177,15 +178,6 @@ def _has_callback(task: object, *names: str) -> bool:
 def task_of_context() -> asyncio.Task[Any] | None:
     """Returns the task from whose context a worker thread was started, if that task had begun an acquire."""
     return acquire_of_context()[0] if asyncio._get_running_loop() is None else None
-
-
-def _read_variables(frame: FrameType, find: Callable[[Any], object]) -> object:
-    variables = frame.f_locals
-    found = find(variables)
-    # Before Python 3.13, this is a copy, which would keep the job's arguments alive. A tracer would write it back.
-    if type(variables) is dict and sys.gettrace() is None:
-        variables.clear()
-    return found
 
 
 def _job_of(identity: object, thread: threading.Thread) -> Job:

@@ -26,7 +26,8 @@ import subprocess
 import sys
 import threading
 import time
-from typing import TYPE_CHECKING, Any, Callable
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
 
 from ._command import command
 from ._errors import Unavailable
@@ -187,7 +188,7 @@ class Channel:
             pass
         try:
             # This is `del unwritten[: posix.write(self.input, bytes(unwritten))]` as one step.
-            any(map(unwritten.__delitem__, map(slice, map(posix.write, (self.input,), map(bytes, (unwritten,))))))
+            any(map(unwritten.__delitem__, map(slice, map(posix.write, (self.input,), map(bytes, (unwritten,)), strict=True))))
         except BlockingIOError:
             return False
         except BrokenPipeError:
@@ -226,7 +227,7 @@ class Channel:
         length = len(inbox)
         try:
             # This is `inbox += posix.read(...)` as one step.
-            any(map(inbox.extend, map(posix.read, (self.output,), _READ_BYTES)))
+            any(map(inbox.extend, map(posix.read, (self.output,), _READ_BYTES, strict=True)))
         except BlockingIOError:
             return
         if len(inbox) == length:

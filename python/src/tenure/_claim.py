@@ -8,8 +8,9 @@ from __future__ import annotations
 import copy
 import json
 import os
+from collections.abc import Callable
 from json.encoder import encode_basestring_ascii
-from typing import TYPE_CHECKING, Any, Callable, Union
+from typing import TYPE_CHECKING, Any
 
 from . import _arguments
 from ._connection import encode_fields
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
     from ._inspection import Waiting
 
 #: A signal for this process, or a function to call.
-OnLost = Union[str, int, Callable[[], object]]
+OnLost = str | int | Callable[[], object]
 
 
 class Terms:

@@ -7,7 +7,8 @@ import os
 import re
 import threading
 import weakref
-from typing import TYPE_CHECKING, Any, Callable, ClassVar, cast
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, ClassVar, Unpack, cast
 
 from . import _arguments, _closing, _jobs, _supervision
 from ._channel import working_directory
@@ -18,7 +19,7 @@ from ._election import Election
 from ._errors import Full, Invalid
 from ._hold import Hold
 from ._inspection import Holder, KeyState, Pruned, holder_of, pruned_of, state_of
-from ._lock import Decorated, Lock, ReadWriteLock, Semaphore, cached_lock_terms, lock_terms
+from ._lock import Lock, ReadWriteLock, Semaphore, cached_lock_terms, lock_terms
 from ._once import Once, describe_job
 from ._request import FINISHED, Request
 from ._template import key_of_call
@@ -26,8 +27,6 @@ from ._template import key_of_call
 if TYPE_CHECKING:
     import datetime
     from types import TracebackType
-
-    from typing_extensions import Unpack
 
     from ._arguments import Duration, Key, Url, Value
     from ._channel import Event
@@ -152,7 +151,7 @@ class Client:
         claim = self.lock(key, permits=1, of=_arguments.count("permits", permits), slot=slot, **options)._claim
         return Semaphore(claim, claim.terms.wait)
 
-    def synchronized(
+    def synchronized[Decorated: Callable[..., Any]](
         self, key: str | Callable[..., Key], *, shared: bool = False, **options: Unpack[LockOptions]
     ) -> Callable[[Decorated], Decorated]:
         """Returns a decorator that locks a key which depends on the arguments of each call.

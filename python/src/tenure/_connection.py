@@ -28,8 +28,9 @@ import threading
 import time
 import warnings
 import weakref
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Callable
+from typing import TYPE_CHECKING, Any
 
 from . import _signals
 from ._channel import Channel, Event, Ticket, wait_until_readable
@@ -415,7 +416,7 @@ class Connection:
         try:
             if not self._channel.receive(self._handle, ticket):
                 time.sleep(_CONTENTION_DELAY)
-        except (json.JSONDecodeError, UnicodeDecodeError):
+        except json.JSONDecodeError, UnicodeDecodeError:
             self._channel.process.kill()
             self._fail("the command tenure wrote something other than JSON; check TENURE_COMMAND")
 

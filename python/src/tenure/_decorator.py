@@ -7,8 +7,9 @@ import contextlib
 import functools
 import inspect
 import types
+from collections.abc import Callable
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Callable
+from typing import TYPE_CHECKING, Any
 
 from . import _arguments, _generators
 from ._errors import quoted

@@ -79,7 +79,7 @@ class Election:
         """Like :meth:`leader`."""
         return _leader_in(await self._client.inspect_async(self._key))
 
-    def observe(self) -> Generator[Leader | None, None, None]:
+    def observe(self) -> Generator[Leader | None]:
         """Yields the current leader, and then each change. ``None`` means that there is no leader.
 
         A consumer that is slower than the changes sees only the latest. An outage is logged, and yields nothing.
@@ -94,7 +94,7 @@ class Election:
         finally:
             connection.cancel(observation)
 
-    async def observe_async(self) -> AsyncGenerator[Leader | None, None]:
+    async def observe_async(self) -> AsyncGenerator[Leader | None]:
         """Like :meth:`observe`."""
         connection, client_field = self._client._connect()
         observation = _Observation(connection.new_id())

@@ -7,8 +7,9 @@ import contextlib
 import sys
 import threading
 import weakref
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Callable
+from typing import TYPE_CHECKING, Any
 
 from . import _callers, _generators, _nesting
 from ._connection import boot_clock_ms
@@ -161,7 +162,7 @@ class Entry:
     def _cancel_task(self) -> None:
         task, self.task = self.task, None
         if task is not None:
-            self.earlier_cancellations = task.cancelling() if hasattr(task, "cancelling") else 0
+            self.earlier_cancellations = task.cancelling()
             self.cancelled_task = task
             task.cancel()
 

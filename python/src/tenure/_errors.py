@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from typing import Any
 
@@ -60,7 +59,7 @@ class WrongType(Invalid, TypeError):
     """An argument has the wrong type."""
 
 
-class AsyncDeadlock(Deadlock, asyncio.TimeoutError):
+class AsyncDeadlock(Deadlock, TimeoutError):
     """A deadlock of a task. It is also a timeout, because a surrounding timeout would have been the only way out."""
 
 

@@ -124,5 +124,4 @@ def _value_of(fields: dict[str, Any]) -> str | bytes:
 
 
 def _time_of(timestamp: str | None) -> datetime | None:
-    # Before Python 3.11, fromisoformat does not accept the suffix Z.
-    return None if timestamp is None else datetime.fromisoformat(timestamp.replace("Z", "+00:00"))
+    return None if timestamp is None else datetime.fromisoformat(timestamp)

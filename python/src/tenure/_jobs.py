@@ -20,7 +20,8 @@ import os
 import sys
 import threading
 import time
-from typing import TYPE_CHECKING, Callable
+from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from . import _arguments
 from ._errors import WrongType, log, quoted
@@ -226,7 +227,7 @@ class TaskLoop(Loop):
             except asyncio.CancelledError:
                 self.stop.set()
                 # A shutdown cancels all tasks, and a second cancellation would interrupt the job's cleanup.
-                if hasattr(run, "cancelling") and not run.cancelling():
+                if not run.cancelling():
                     run.cancel()
                 await asyncio.wait([run])
                 raise
@@ -265,7 +266,7 @@ def check_function(function: Callable[..., object], *, can_await: bool) -> None:
     try:
         # A decorator may supply arguments of the function that it wraps.
         signature = inspect.signature(function, follow_wrapped=False)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return
     try:
         signature.bind(None)

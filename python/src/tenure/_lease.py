@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import datetime
 import threading
-from typing import TYPE_CHECKING, Any, Callable, NoReturn
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from . import _arguments, _callers
 from ._connection import boot_clock_ms, encode_fields
@@ -91,8 +92,7 @@ class Lease:
     def scheduled_at(self) -> datetime.datetime | None:
         """The scheduled time that the run of a daily or cron job serves, with the offset of the job's time zone."""
         text = self._grant.get("scheduled_at")
-        # Python reads the suffix Z only from version 3.11 on.
-        return None if text is None else datetime.datetime.fromisoformat(text.replace("Z", "+00:00"))
+        return None if text is None else datetime.datetime.fromisoformat(text)
 
     @property
     def mode(self) -> str:

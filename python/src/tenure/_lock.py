@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import functools
-from typing import TYPE_CHECKING, Any, Callable, NamedTuple, Optional, TypeVar, cast, overload
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, NamedTuple, TypedDict, cast, overload
 
 from . import _arguments, _callers
 from ._claim import Terms
@@ -19,15 +20,13 @@ from ._template import warn_of_fields
 if TYPE_CHECKING:
     from collections.abc import Coroutine
 
-    from typing_extensions import ParamSpec, TypedDict
+    from typing_extensions import TypedDict
 
     from ._arguments import Duration, Key, Value
     from ._claim import OnLost
     from ._client import Client
     from ._inspection import Holder, Waiting
     from ._policy import Policy, Retry
-
-    Parameters = ParamSpec("Parameters")
 
     class LockOptions(TypedDict, total=False):
         """The keyword arguments of :meth:`Client.lock` that do not select the mode."""
@@ -44,10 +43,6 @@ if TYPE_CHECKING:
         on_wait: Callable[[Waiting], object] | None
         max_hold: Duration | None
 
-
-Result = TypeVar("Result")
-Decorated = TypeVar("Decorated", bound=Callable[..., Any])
-LeaseType = TypeVar("LeaseType", bound=Lease)
 
 #: Stands for the ``wait`` with which the lock was created.
 _OWN_WAIT: Any = object()
@@ -116,7 +111,7 @@ def _describe_lock(terms: Terms, options: LockArguments) -> dict[str, Any]:
     return fields
 
 
-class Attempt(Section[Optional[Lease]]):
+class Attempt(Section[Lease | None]):
     """A block that is entered with ``None`` instead of a lease if the lock is busy, or if the job has already run.
 
     As a decorator, it skips the call in those cases and returns ``None``.
@@ -125,22 +120,22 @@ class Attempt(Section[Optional[Lease]]):
     _is_optional = True
 
     @overload
-    def __call__(
+    def __call__[**Parameters, Result](
         self, function: Callable[Parameters, Coroutine[Any, Any, Result]]
     ) -> Callable[Parameters, Coroutine[Any, Any, Result | None]]: ...
 
     @overload
-    def __call__(self, function: Callable[Parameters, Result]) -> Callable[Parameters, Result | None]: ...
+    def __call__[**Parameters, Result](self, function: Callable[Parameters, Result]) -> Callable[Parameters, Result | None]: ...
 
     def __call__(self, function: Callable[..., Any]) -> Any:
         warn_of_fields(self._claim.keys, function)
         return decorate(function, lambda _args, _kwargs: self)
 
 
-class Acquirable(Section[LeaseType]):
+class Acquirable[LeaseType: Lease](Section[LeaseType]):
     """A section that can also be acquired and released without a block."""
 
-    def __call__(self, function: Decorated) -> Decorated:
+    def __call__[Decorated: Callable[..., Any]](self, function: Decorated) -> Decorated:
         """Holds the lock during each call of a function. :func:`current_lease` returns the lease."""
         warn_of_fields(self._claim.keys, function)
         return cast("Decorated", decorate(function, lambda _args, _kwargs: self))

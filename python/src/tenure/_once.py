@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import datetime
 import threading
-from typing import TYPE_CHECKING, Any, Callable, TypeVar, overload
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, overload
 
 from . import _arguments
 from ._errors import Invalid, Stopped, quoted
@@ -18,17 +19,11 @@ from ._section import Section
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Coroutine
 
-    from typing_extensions import ParamSpec
-
     from ._claim import Claim, Terms
     from ._entry import Entry
     from ._errors import Deadlock
     from ._hold import Hold
     from ._inspection import LastRun
-
-    Parameters = ParamSpec("Parameters")
-
-Result = TypeVar("Result")
 
 
 def describe_job(terms: Terms, options: dict[str, Any]) -> dict[str, Any]:
@@ -83,7 +78,7 @@ def _tick(given: object) -> str:
         if given.utcoffset() is None:
             raise Invalid("a tick that is a datetime must have a time zone, because a local time can occur twice")
         # A fixed width and one zone make the order of the texts equal to the order of the times.
-        return f"{given.astimezone(datetime.timezone.utc):%Y-%m-%dT%H:%M:%S.%fZ}"
+        return f"{given.astimezone(datetime.UTC):%Y-%m-%dT%H:%M:%S.%fZ}"
     if isinstance(given, (datetime.date, int)) and not isinstance(given, bool):
         return str(given)
     if isinstance(given, str):
@@ -139,12 +134,12 @@ class Once:
         return f"<Once of {quoted(self._claim.keys[0])}>"
 
     @overload
-    def __call__(
+    def __call__[**Parameters, Result](
         self, function: Callable[Parameters, Coroutine[Any, Any, Result]]
     ) -> Callable[Parameters, Coroutine[Any, Any, Result | None]]: ...
 
     @overload
-    def __call__(self, function: Callable[Parameters, Result]) -> Callable[Parameters, Result | None]: ...
+    def __call__[**Parameters, Result](self, function: Callable[Parameters, Result]) -> Callable[Parameters, Result | None]: ...
 
     def __call__(self, function: Callable[..., Any]) -> Any:
         """Decorates the job's function. A call returns ``None`` without running it if the job is not due."""

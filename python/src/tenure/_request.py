@@ -6,7 +6,8 @@ The connection may deliver an event twice, after an interrupt. Every handler is 
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Callable
+from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from ._errors import error_of
 

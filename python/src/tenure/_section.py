@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from . import _block, _callers, _nesting
 from ._entry import Entry
@@ -24,10 +24,8 @@ if TYPE_CHECKING:
     from ._claim import Claim
     from ._errors import Lost
 
-Entered = TypeVar("Entered")
 
-
-class Section(Generic[Entered]):
+class Section[Entered]:
     """A context manager that threads and tasks can share. Each acquire is an entry with its own request."""
 
     _lease_class = Lease

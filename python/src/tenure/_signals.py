@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import signal
 import time
-from typing import Callable
+from collections.abc import Callable
 
 from ._platform import can_take_signals_of_main_thread
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import inspect
 import re
 import string
-from typing import Any, Callable
+from collections.abc import Callable
+from typing import Any
 
 from . import _arguments
 from ._errors import Invalid, WrongType, quoted
@@ -32,7 +33,7 @@ def warn_of_fields(keys: tuple[str, ...], function: Callable[..., Any]) -> None:
 def _has_parameter(function: Callable[..., Any], name: str) -> bool:
     try:
         return name in _signature(function).parameters
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
 
 

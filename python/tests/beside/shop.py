@@ -6,8 +6,8 @@ import asyncio
 import os
 import threading
 import time
+from collections.abc import Callable
 from pathlib import Path
-from typing import Callable
 
 from celery import Celery
 from django import http, urls

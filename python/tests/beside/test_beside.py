@@ -90,7 +90,7 @@ class Beside(unittest.TestCase):
         )
 
     def test_under_uwsgi_which_forks_without_hooks(self) -> None:
-        application = f"--plugins python3 --virtualenv {sys.prefix} --module shop:web"
+        application = f"--virtualenv {sys.prefix} --module shop:web"
         self.assert_server_sells(f"uwsgi --master --processes 3 --enable-threads --http-socket fd://{{fd}} {application}")
 
     def test_under_celery(self) -> None:

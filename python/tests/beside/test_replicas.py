@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import re
 import signal
@@ -10,8 +11,8 @@ import sys
 import tempfile
 import time
 import unittest
+from collections.abc import Callable
 from pathlib import Path
-from typing import Callable
 
 import tenure
 
@@ -111,7 +112,9 @@ class Replicas(unittest.TestCase):
         tokens = [int(token) for event, _, token in runs if event == "began"]
         self.assertEqual(tokens, sorted(set(tokens)))
         # Each run has ended before the next began, except for the one that crashed.
-        unfinished = [run for run, following in zip(runs, runs[1:]) if run[0] == "began" and following != ["ended", *run[1:]]]
+        unfinished = [
+            run for run, following in itertools.pairwise(runs) if run[0] == "began" and following != ["ended", *run[1:]]
+        ]
         self.assertEqual([int(replica) for _, replica, _ in unfinished], [crashed.pid])
 
     def assert_gunicorn_finishes_its_run(self, *options: str) -> None:

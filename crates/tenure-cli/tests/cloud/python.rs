@@ -40,7 +40,7 @@ print("passed")
 "#;
 
 fn locks_elections_and_jobs_work(site: &Site) {
-    let mut python = Command::new("/usr/bin/python3");
+    let mut python = Command::new("python3");
     site.isolate(&mut python).args(["-B", "-W", "error", "-c", SCRIPT, &site.url, site.engine]);
     python.env("PYTHONPATH", concat!(env!("CARGO_MANIFEST_DIR"), "/../../python/src"));
     python.env("TENURE_COMMAND", env!("CARGO_BIN_EXE_tenure")).exits(0).prints("passed\n");

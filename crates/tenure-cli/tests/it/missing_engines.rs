@@ -65,7 +65,7 @@ fn every_subcommand_names_the_feature() {
 fn python_names_the_feature() {
     let script = "import sys, tenure\nwith tenure.Client(sys.argv[1]).lock('k'): pass";
     for (feature, url) in missing() {
-        let mut python = Command::new("/usr/bin/python3");
+        let mut python = Command::new("python3");
         python.args(["-B", "-c", script, url]).env("TENURE_COMMAND", env!("CARGO_BIN_EXE_tenure"));
         python.env("PYTHONPATH", concat!(env!("CARGO_MANIFEST_DIR"), "/../../python/src"));
         assert_advises(&python.exits(1).says("Invalid: ").err, feature);

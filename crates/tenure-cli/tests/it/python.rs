@@ -10,7 +10,7 @@ use crate::support::Setup;
 /// Runs the test modules whose file names match `pattern`.
 fn run_tests(url: &str, pattern: &str) {
     let package = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../python");
-    let mut tests = Command::new("/usr/bin/python3");
+    let mut tests = Command::new("python3");
     tests.args(["-W", "error", "-m", "unittest", "discover", "-s", "tests", "-p", pattern]);
     tests.current_dir(&package).env("PYTHONPATH", "src").env("PYTHONDONTWRITEBYTECODE", "1");
     tests.env("TENURE_COMMAND", env!("CARGO_BIN_EXE_tenure")).env("TENURE_URL", url);

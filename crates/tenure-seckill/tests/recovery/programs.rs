@@ -52,7 +52,7 @@ pub(crate) fn start_all(store: &Store) -> Vec<Box<dyn Program>> {
         Box::new(start("Rust", &this, &[client::ARGUMENT], Signs::of_writer(rust_work, "error: "))),
         Box::new(start(
             "Python",
-            Path::new("/usr/bin/python3"),
+            Path::new("python3"),
             &python,
             Signs::of_writer(&["ok lock", "ok observe"], "error: "),
         )),

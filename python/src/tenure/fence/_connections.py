@@ -187,8 +187,7 @@ class _Psycopg(_DbApi):
 class _AsyncPsycopg(_Psycopg):
     async def execute(self, statement: str, parameters: Sequence[object] = ()) -> Sequence[Any] | None:
         async with self._cursor() as cursor:
-            # nullcontext is not asynchronous before Python 3.10.
-            async with self._connection.pipeline() if self._is_in_pipeline() else contextlib.AsyncExitStack():
+            async with self._connection.pipeline() if self._is_in_pipeline() else contextlib.nullcontext():
                 await cursor.execute(self._text(cursor, statement), tuple(parameters))
             return await cursor.fetchone() if cursor.description else None
 

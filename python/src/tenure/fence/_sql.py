@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from typing import Any, Callable
+from collections.abc import Callable
+from typing import Any
 
 from .._errors import Error, Invalid, quoted
 from .._lease import Lease
@@ -116,8 +117,8 @@ async def _upsert(database: Connection, table: str, name: str, lock: tuple[str, 
             await database.execute(*_read_mark(database.dialect, table, name))
             await database.execute(*statement)
     except Exception as error:
-        # The error keeps the driver's type, as that of a missing table does. Notes exist from Python 3.11 on.
-        if _is_key_missing(error) and hasattr(error, "add_note"):
+        # The error keeps the driver's type, as that of a missing table does.
+        if _is_key_missing(error):
             error.add_note(_MISSING_KEY)
         raise
 

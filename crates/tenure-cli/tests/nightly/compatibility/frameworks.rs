@@ -7,10 +7,10 @@ use crate::support::{Launch, Setup, shell};
 
 const SCRIPT: &str = r#"set -e
 export TENURE_COMMAND=$0 PYTHONPATH=$1/src
-/usr/bin/python3 -m venv venv
+python3 -m venv venv
 venv/bin/pip install --quiet --requirement "$1/tests/beside/requirements.txt"
 # gunicorn creates a control socket in the home directory.
-export HOME=$PWD XDG_RUNTIME_DIR=$PWD
+export HOME=$PWD XDG_RUNTIME_DIR=$PWD PATH=$PWD/venv/bin:$PATH
 TENURE_URL=$REDIS_URL venv/bin/python -m unittest discover -s "$1/tests/beside"
 TENURE_URL=$2 venv/bin/python -m unittest discover -s "$1/tests/beside" -p test_beside.py"#;
 

@@ -107,6 +107,7 @@ fn zookeeper() {
     run_on_server("zookeeper", &format!("zk://{}", server.address()));
 }
 
+/// The releases were tested with Debian's Python, and some of their tests fail on a later one.
 #[test]
 fn the_released_python_package_works_with_this_command() {
     let script = r#"

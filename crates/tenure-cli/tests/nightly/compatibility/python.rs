@@ -33,7 +33,7 @@ done"#;
 #[test]
 fn the_restored_programs_pass_with_this_package_and_with_their_own_release() {
     let script = r#"
-/usr/bin/python3 -m venv venv
+python3 -m venv venv
 venv/bin/pip install --quiet eventlet gevent pytest
 export TENURE_URL=$1
 run() {
@@ -52,7 +52,7 @@ fn its_primitives_work_on_the_other_stores() {
     let script = r#"
 for url in "$@"; do
     PYTHONPATH=$root/python/src TENURE_URL=$url \
-        /usr/bin/python3 -W error -m unittest discover -s "$root/python/tests" -p test_primitives.py
+        python3 -W error -m unittest discover -s "$root/python/tests" -p test_primitives.py
 done"#;
     let setup = Setup::new();
     let stores = setup.stores();

@@ -55,7 +55,7 @@ class SharedObject(Case):
             return lock.release()
 
         async def is_cancelled(timeout: float) -> bool:
-            with self.assertRaises(asyncio.TimeoutError):
+            with self.assertRaises(TimeoutError):
                 await asyncio.wait_for(lock.acquire_async(), timeout)
             return await lock.release_async()
 
@@ -416,6 +416,27 @@ class SilentMistakes(Case):
             lock(contextlib.contextmanager(section))()
         with contextlib.contextmanager(lock(section))() as is_locked:
             self.assertTrue(is_locked)
+
+    def test_a_discarded_exit_stack_keeps_the_lock_while_its_object_lives(self) -> None:
+        lock = self.locks.lock(self.key)
+        with contextlib.ExitStack() as stack:
+            lease = stack.enter_context(lock)
+            stack.pop_all()
+        self.assertTrue(lease.is_held and self.is_locked())
+        lock.__exit__(None, None, None)
+        self.assertFalse(self.is_locked())
+
+    def test_a_discarded_asynchronous_exit_stack_keeps_the_lock_too(self) -> None:
+        async def work() -> None:
+            lock = self.locks.lock(self.key)
+            async with contextlib.AsyncExitStack() as stack:
+                lease = await stack.enter_async_context(lock)
+                stack.pop_all()
+            self.assertTrue(lease.is_held and self.is_locked())
+            await lock.__aexit__(None, None, None)
+            self.assertFalse(self.is_locked())
+
+        asyncio.run(work())
 
     def test_dropping_an_open_block_warns_that_its_lock_is_released(self) -> None:
         with self.assertWarnsRegex(RuntimeWarning, self.key), contextlib.ExitStack() as stack:

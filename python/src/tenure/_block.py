@@ -5,22 +5,29 @@ Here that lookup creates a new object each time. The enter method attaches its e
 while the entry is still open, the entry is abandoned, which releases the lock.
 
 This also tells the exit method which entry is its own, when many threads and tasks share one lock object.
-``contextlib.ExitStack`` looks up the method on the class instead, so its entries last at most as long as the lock object.
+Other callers, such as ``contextlib.ExitStack``, may discard the method and keep the lock, so their entries last as long as the
+lock object instead.
 """
 
 from __future__ import annotations
 
+import dis
+import sys
 import threading
 import weakref
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Callable
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from ._entry import Entry
 
+#: The instruction with which a ``with`` statement looks up its methods.
+_LOAD_SPECIAL = dis.opmap["LOAD_SPECIAL"]
+
 
 class _Upcoming(threading.local):
-    #: The exit method that this thread looked up last.
+    #: The exit method that a ``with`` statement of this thread looked up last.
     exit: weakref.ref[partial[Any]] | None = None
 
 
@@ -43,7 +50,9 @@ class GuardedExit:
             return self._call_through_class
         # Unlike a bound method, a partial stays alive for the whole call, and no traceback refers to it.
         bound = partial(self._function, lock, [])
-        _upcoming.exit = weakref.ref(bound)
+        caller = sys._getframe().f_back
+        if caller is not None and caller.f_code.co_code[caller.f_lasti] == _LOAD_SPECIAL:
+            _upcoming.exit = weakref.ref(bound)
         return bound
 
 

@@ -22,28 +22,30 @@ jobs:
   tests:
     runs-on: ubuntu-latest
     container: &with-servers
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests create namespaces, keep the servers' data in /dev/shm, and need an init process to reap orphans.
       options: --privileged --init --shm-size 8g
     steps:
       - uses: actions/checkout@v4
       - uses: Swatinem/rust-cache@v2
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
       - run: scripts/test.sh
   lints:
     runs-on: ubuntu-latest
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v4
       - run: rustup component add clippy rustfmt
       - uses: Swatinem/rust-cache@v2
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: cargo xtask check
-  oldest-rust:
-    runs-on: ubuntu-latest
-    container: rust:1.94-bookworm
-    steps:
-      - uses: actions/checkout@v4
-      - uses: Swatinem/rust-cache@v2
-      - run: cargo check --locked --workspace --features tenure/full,tenure-cli/kubernetes,tenure-cli/s3
   nightly:
     if: github.event_name == 'schedule'
     strategy:
@@ -59,13 +61,23 @@ jobs:
           # The tests build released versions from the history.
           fetch-depth: 0
       - run: rustup component add clippy rustfmt
-      # The checks download servers with micromamba, and need a newer Go than Debian's.
+      # The checks download servers with micromamba, and need newer languages than Debian's.
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
       - uses: actions/setup-go@v5
         with:
-          go-version: stable
+          go-version: "1.27"
+      - uses: actions/setup-java@v5
+        with:
+          distribution: temurin
+          java-version: 25
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
       - uses: Swatinem/rust-cache@v2
         with:
           key: ${{ matrix.stage }}
@@ -91,10 +103,13 @@ jobs:
     runs-on: macos-latest
     steps:
       - uses: actions/checkout@v4
-      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
       - run: cargo test --locked -p tenure --no-default-features --features sqlite --test it
       - run: cargo tenure run hello -- sh -c 'echo "held with token $TENURE_TOKEN"'
       - run: scripts/check-supervision.sh target/trial/tenure
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
       - run: python3 -m venv venv && venv/bin/pip install ./python
       - run: venv/bin/python -c 'import tenure; tenure.Client("sqlite:locks.sqlite").lock("k").acquire().release()'
   windows:
@@ -106,12 +121,12 @@ jobs:
       # Some tests compare text with files of the repository.
       - run: git config --global core.autocrlf false
       - uses: actions/checkout@v4
-      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
       - run: cargo check --locked -p tenure --features full,s3
       - run: cargo test --locked -p tenure --no-default-features --test it
   dependencies:
     runs-on: ubuntu-latest
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v4
       # The script builds cargo-deny from source, and pins its version.

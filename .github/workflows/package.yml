@@ -7,12 +7,15 @@ permissions:
 jobs:
   package:
     runs-on: ubuntu-latest
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     strategy:
       matrix:
         machine: [x86_64, aarch64]
     steps:
       - uses: actions/checkout@v4
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
       - run: cargo xtask package tools
       - run: cargo xtask package ${{ matrix.machine }}
       - uses: actions/upload-artifact@v4

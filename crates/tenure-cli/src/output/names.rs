@@ -47,6 +47,7 @@ mod tests {
             assert!(quoted(&format!("{key}\u{202e}")).contains(key));
             assert_eq!(escape_controls(&format!("{key}\u{202e}\n")), format!("{key}\\u{{202e}}\\n"));
         }
+        assert_eq!(quoted("a\u{200d}\u{3164}"), "$'a\\u200d\\u3164'");
         assert_eq!(quoted("\u{301}e"), "$'\\u0301e'");
     }
 

@@ -5,7 +5,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use unicode_properties::{GeneralCategoryGroup, UnicodeGeneralCategory as _};
+use unicode_ident::{is_xid_continue, is_xid_start};
 
 use super::error::{Error, ErrorKind, Result};
 use super::url::redact;
@@ -155,7 +155,9 @@ pub fn escape_controls(name: &str) -> String {
 
 /// Many scripts need combining marks, so one is escaped only at the start, where it would combine with other text.
 fn needs_escape(index: usize, character: char) -> bool {
-    let is_mark = || character.general_category_group() == GeneralCategoryGroup::Mark;
+    // Of the characters that Rust escapes, only marks and joiners can continue an identifier but not start one.
+    let is_joiner = matches!(character, '\u{200c}' | '\u{200d}');
+    let is_mark = || is_xid_continue(character) && !is_xid_start(character) && !is_joiner;
     character.escape_debug().len() > 1 && !(index > 0 && is_mark())
 }
 

@@ -25,6 +25,9 @@ awk -F ' *[|] *`?|` *[|]' -v commit="$1" '$2 == commit && $3 ~ /^test_/ { print 
 # of such a fork lets its threads settle first, so the released ones get the same pause.
 find "$scratch/python/tests" -name test_lifecycle.py -exec \
     sed -i 's/^\( *\)if ctypes.PyDLL(None).fork() != 0:/\1time.sleep(0.3)\n&/' {} +
+# Some builds of Python lack `memfd_create`, and the one test that uses it only needs a file without a name.
+sed -i 's/os.memfd_create("requests")/os.open(os.path.dirname(__file__), os.O_TMPFILE | os.O_RDWR)/' \
+    "$scratch"/python/tests/test_*.py
 # One test compares the package's Lua scripts with those of the library. Both must come from this tree.
 ln -s "$root/crates" "$scratch/crates"
 # The released tests do not expect Python's warning about a fork in a process with threads.

@@ -27,7 +27,15 @@ if TYPE_CHECKING:
 HANG = 60
 HOUR = 3600
 GEVENT = "from gevent import monkey; monkey.patch_all(); import gevent"
-EVENTLET = "import warnings; warnings.filterwarnings('ignore', '(?s).*Eventlet'); import eventlet; eventlet.monkey_patch()"
+#: Eventlet logs that it could not patch one lock, even in an otherwise empty program.
+EVENTLET = """
+import logging, warnings
+warnings.filterwarnings("ignore", "(?s).*Eventlet")
+import eventlet
+logging.disable()
+eventlet.monkey_patch()
+logging.disable(logging.NOTSET)
+"""
 
 
 def until(condition: Callable[[], object]) -> None:

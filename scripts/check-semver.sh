@@ -9,7 +9,7 @@ baseline=$(scripts/released.sh list | tail -n 1)
 crates=(tenure tenure-kubernetes tenure-raw tenure-testkit tenure-seckill)
 features=tenure/full,tenure/s3,tenure/tls-ring,tenure-kubernetes/earliest-api,tenure-kubernetes/tls-ring,tenure-testkit/s3
 # This version reads rustdoc's JSON format 61, which Rust 1.100 writes.
-tool_version=0.52.0
+tool_version=0.51.0
 tool_folder=${XDG_CACHE_HOME:-$HOME/.cache}/tenure/cargo-semver-checks-$tool_version
 tool=$tool_folder/bin/cargo-semver-checks
 work=$PWD/target/semver

@@ -47,6 +47,7 @@ struct Pause {
     end: Mutex<mpsc::Receiver<()>>,
 }
 
+#[expect(clippy::manual_noop_waker, reason = "unlike `Waker::noop`, this waker acts when it is dropped")]
 impl Wake for Pause {
     fn wake(self: Arc<Self>) {}
 }

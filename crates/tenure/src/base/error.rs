@@ -478,7 +478,7 @@ impl StdError for Error {
     }
 }
 
-/// Wraps the error, which [`io::Error::downcast`] returns again.
+/// Wraps the error, which `io::Error::downcast` returns again.
 impl From<Error> for io::Error {
     fn from(error: Error) -> io::Error {
         let kind = match error.kind() {

@@ -180,8 +180,15 @@ impl Connector {
             if let Some(refusal) = tls::refusal(&error) {
                 return refusal;
             }
-            Error::new(ErrorKind::Unavailable, format!("TLS failed: {error}"))
-                .advice("use the server's secureClientPort; if it has none, write zk://")
+            // An alert shows that the port speaks TLS. With TLS 1.2, the one for a missing certificate is ambiguous.
+            let advice = match tls::rustls_cause(&error) {
+                Some(rustls::Error::AlertReceived(_)) => {
+                    "if the server requires a client certificate, add cert=PATH and key=PATH to the URL; otherwise \
+                     check its TLS versions and cipher suites"
+                }
+                _ => "use the server's secureClientPort; if it has none, write zk://",
+            };
+            Error::new(ErrorKind::Unavailable, format!("TLS failed: {error}")).advice(advice)
         })?);
         let connection = Connection { position, reader: Box::new(reader), writer: Box::new(writer) };
         self.handshake(connection, params, login).await

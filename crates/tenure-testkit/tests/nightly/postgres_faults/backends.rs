@@ -136,7 +136,8 @@ async fn a_waiter_delays_no_index_build(hold: Hold) {
     server.sql("create index concurrently things_n on public.things (n)");
     assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
     let idle = "select count(*) from pg_stat_activity where application_name = 'tenure' and backend_xmin is not null";
-    assert_eq!(server.value(idle).as_deref(), Some("0"));
+    // A poll or a renewal has a snapshot for a moment.
+    until("no client keeps a snapshot", HANG, async || server.value(idle).as_deref() == Some("0")).await;
     assert!(lease.is_held() && !waiting.is_finished());
     let _lease = pass_on(lease, in_time(waiting)).await;
 }

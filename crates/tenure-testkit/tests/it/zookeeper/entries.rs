@@ -186,6 +186,10 @@ async fn r3_an_entry_whose_queue_was_not_read_is_undone() {
                 Ok(entries) => return entries,
                 Err(error) => assert!(began.elapsed() < HANG, "the server rejects every read: {error}"),
             }
+            // The session sends no pings, so it expires if the client under test is slow.
+            if let Ok(reconnected) = server.raw() {
+                raw = reconnected;
+            }
         }
     };
     let url = format!("zk://{}/locks?timeout=60s", server.address());

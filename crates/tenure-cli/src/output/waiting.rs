@@ -44,7 +44,11 @@ pub(crate) async fn reporting<T>(
             time::sleep(delay).await;
             delay = if is_terminal { REDRAW_INTERVAL } else { LOG_INTERVAL };
             let Some((key, ahead)) = awaited() else { continue };
-            let holders = tenure.engine().inspect_holders(&key).await.map(|view| view.holders);
+            let mut holders = tenure.engine().inspect_holders(&key).await.map(|view| view.holders);
+            // A set that has acquired this lock meanwhile may have found itself as the holder.
+            if awaited().is_none_or(|(current, _)| current != key) {
+                holders = Ok(Vec::new());
+            }
             // A job waits for its scheduled time every day, which is no reason for a mail from cron.
             let awaits_time = locks.is_none() && holders.as_ref().is_ok_and(Vec::is_empty);
             let engine = tenure.guarantees().engine;

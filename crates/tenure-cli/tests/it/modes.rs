@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use serde_json::json;
 use tenure_testkit::patience::check_bound;
+use tenure_testkit::proxy::{Direction, Opaque, Proxy};
 
 use crate::piped::{Piped, urls};
 use crate::support::{Launch, Running, Setup, retry_until_answered, runs, tenure, until, until_queued};
@@ -293,4 +294,16 @@ fn hold_supports_shared_locks_and_several_keys() {
         let shown = tenure(&["who", "--engine", &url, "--json", "k"]).finish().json();
         shown["holders"].as_array().unwrap().len() == 1
     });
+}
+
+/// The store is so slow that the set is still acquiring its first key when the holder of that key is looked up.
+#[test]
+fn a_waiting_set_is_not_named_as_its_own_blocker() {
+    let setup = Setup::new();
+    let proxy = Proxy::start(setup.server.address(), Opaque).unwrap();
+    proxy.delay(Direction::Reply, Duration::from_millis(300));
+    let (holder, _) = Piped::holding(&setup.url(), &["b"]);
+    let slow = format!("redis://{}?timeout=60s", proxy.address());
+    let mut waiter = Piped::hold(&slow, &["--and", "b", "a"]);
+    assert_eq!(waiter.waiting_with("pid")["pid"], holder.pid());
 }

@@ -2,8 +2,10 @@
 
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use rustix::process::Signal;
+use tenure_testkit::proxy::{Direction, Opaque, Proxy};
 
 use crate::piped::Piped;
 use crate::support::{Setup, until};
@@ -73,6 +75,21 @@ impl Drop for Terminal<'_> {
 
 fn until_shown(terminal: &Terminal<'_>, text: &str) {
     until(text, || terminal.shows().contains(text));
+}
+
+/// The store is so slow that the set is still acquiring its first key when the holder of that key is looked up.
+#[test]
+fn a_waiting_set_is_not_shown_as_its_own_blocker() {
+    let setup = Setup::new();
+    let proxy = Proxy::start(setup.server.address(), Opaque).unwrap();
+    proxy.delay(Direction::Reply, Duration::from_millis(500));
+    let holder = setup.holder(&["b"]);
+    let terminal = Terminal::open(&setup);
+    let slow = format!("redis://{}?timeout=60s", proxy.address());
+    terminal.type_line(&format!("{} run --engine '{slow}' --and b a -- true", env!("CARGO_BIN_EXE_tenure")));
+    until_shown(&terminal, "held by ");
+    let shown = terminal.shows();
+    assert!(shown.contains(&format!("held by {}@", holder.pid())), "{shown}");
 }
 
 #[test]

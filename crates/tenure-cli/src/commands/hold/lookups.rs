@@ -4,6 +4,7 @@
 //! many waiters.
 
 use std::collections::HashMap;
+use std::ptr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -62,7 +63,12 @@ impl Lookups {
         time::sleep(FIRST_WAITING_DELAY).await;
         let mut lookup = None;
         loop {
-            let blocker = self.blocker(tenure, awaited(), &mut lookup).await;
+            let lock = awaited();
+            let mut blocker = self.blocker(tenure, lock, &mut lookup).await;
+            // A set that has acquired this lock meanwhile may have found itself as the holder.
+            if awaited().map(ptr::from_ref) != lock.map(ptr::from_ref) {
+                blocker = Blocker::default();
+            }
             if let Err(error) = report(blocker) {
                 return error;
             }

@@ -99,8 +99,9 @@ async fn an_overwritten_key_affects_no_other_lease() {
     let spoilt = acquire(&tenure, "spoilt", TTL).await;
     let kept = acquire(&tenure, "kept", TTL).await;
     for server in harness.servers() {
-        command(server, &["DEL", "spoilt"]);
-        command(server, &["HSET", "spoilt", "field", "value"]);
+        // The key is replaced atomically, because the last server's vote may still be in flight.
+        command(server, &["HSET", "hash", "field", "value"]);
+        command(server, &["RENAME", "hash", "spoilt"]);
     }
     in_time(spoilt.lost()).await;
     tokio::time::sleep(TTL).await;

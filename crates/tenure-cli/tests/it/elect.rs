@@ -1,9 +1,10 @@
 //! `tenure elect`, whose command runs only on the leader, and `tenure observe`, which shows the leader.
 
 use std::collections::HashSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
+use serde_json::Value;
 
 use tenure_testkit::patience::HANG;
 use tenure_testkit::raw::Raw;
@@ -65,15 +66,32 @@ fn a_killed_leaders_command_is_dead_before_the_next_one_leads() {
     }
 }
 
+/// Starts the leader "one", and suspends it while its lock can still expire. On SQLite, a renewed lock lasts as long as
+/// its process, so a leader that has renewed before the signal is started again.
+fn suspended_leader(setup: &Setup, url: &str) -> Running {
+    let begun = Instant::now();
+    loop {
+        let leader = candidate(setup, url, &["--ttl", "4s"], "one");
+        until_leaders(setup, "one ");
+        leader.suspend_between_writes();
+        let who = tenure(&["who", "--json", "--engine", url, "k"]).finish();
+        let status: Value = serde_json::from_str(&who.out).unwrap_or_default();
+        if status["holders"][0]["remaining_ms"].as_u64().is_some_and(|remaining_ms| remaining_ms <= 4000) {
+            return leader;
+        }
+        assert!(begun.elapsed() < HANG, "the leader was never suspended in time: {who:?}");
+        leader.signal(Signal::CONT);
+        leader.end_by(Signal::TERM);
+        setup.remove(&["last", "leaders"]);
+    }
+}
+
 #[test]
 fn a_leader_paused_past_its_ttl_becomes_a_candidate_again() {
     let setup = Setup::new();
     for url in [setup.sqlite(), setup.url()] {
-        let start = |name| candidate(&setup, &url, &["--ttl", "4s"], name);
-        let mut one = start("one");
-        until_leaders(&setup, "one ");
-        let two = start("two");
-        one.suspend_between_writes();
+        let mut one = suspended_leader(&setup, &url);
+        let two = candidate(&setup, &url, &["--ttl", "4s"], "two");
         until_leaders(&setup, "one two ");
         one.signal(Signal::CONT);
         std::thread::sleep(Duration::from_millis(500));

@@ -301,24 +301,31 @@ async fn r8_first_come_first_served(h) needs [Queue] {
 async fn r8_tasks_of_a_client_acquire_in_order(h) {
     let tenure = h.tenure().await;
     let key = key("local-handoff");
-    let lease = h.lock(&tenure, &key).ttl(LONG_TTL).acquire().await.expect("acquired");
-    let raw = lease.token().raw();
-    let mut last = Some(lease.token());
-    let mut waiting = Vec::new();
-    for _ in 0..rounds(20) {
-        let lock = h.lock(&tenure, &key).ttl(LONG_TTL);
-        let mut task = Box::pin(async move { lock.acquire().await.expect("acquired") });
-        assert!(!poll_once(task.as_mut()).await);
-        waiting.push(task);
-    }
-    let _ = lease.release().await.expect("released");
-    let mut shared = 0;
-    for task in waiting {
-        let lease = within(HANG, "the lock", task).await;
-        grows(&mut last, &lease);
-        shared += u32::from(lease.token().raw() == raw);
+    let begun = Instant::now();
+    // Local handoffs are allowed for only 50 ms after a grant, which a busy machine can miss.
+    let shared = loop {
+        let lease = h.lock(&tenure, &key).ttl(LONG_TTL).acquire().await.expect("acquired");
+        let raw = lease.token().raw();
+        let mut last = Some(lease.token());
+        let mut waiting = Vec::new();
+        for _ in 0..rounds(20) {
+            let lock = h.lock(&tenure, &key).ttl(LONG_TTL);
+            let mut task = Box::pin(async move { lock.acquire().await.expect("acquired") });
+            assert!(!poll_once(task.as_mut()).await);
+            waiting.push(task);
+        }
         let _ = lease.release().await.expect("released");
-    }
+        let mut shared = 0;
+        for task in waiting {
+            let lease = within(HANG, "the lock", task).await;
+            grows(&mut last, &lease);
+            shared += u32::from(lease.token().raw() == raw);
+            let _ = lease.release().await.expect("released");
+        }
+        if shared > 0 || !h.guise().takes_turns() || begun.elapsed() > HANG {
+            break shared;
+        }
+    };
     assert_eq!(shared > 0, h.guise().takes_turns(), "{shared} leases came from local handoffs");
     assert_no_leftovers(h).await;
 }

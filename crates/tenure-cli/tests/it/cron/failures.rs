@@ -231,22 +231,6 @@ fn each_failure_of_the_command_is_logged_without_its_text_and_changes_nothing() 
 }
 
 #[test]
-fn commands_have_their_own_limits_and_a_graceful_stop_waits_for_them() {
-    let setup = Setup::new();
-    let failing: String = (0..111).map(|number| due(&format!("k{number}"), "false")).collect();
-    setup.write("crontab", failing);
-    let runner = notifying(&setup, &format!("{BLOCKS}; {NOTE}")).args(["--max-jobs", "8"]).launch();
-    // All jobs have run, although more commands are blocked than --max-jobs allows jobs.
-    runner.until_stderr_has("was not started, because 100 others are already waiting");
-    until_lines(&setup, "blocked", 10);
-    runner.signal(Signal::TERM);
-    runner.until_stderr_has("waiting for --on-failure");
-    assert_eq!(setup.read("blocked").lines().count(), 10);
-    setup.write("sent", "");
-    assert_eq!(notes_after_stop(&setup, runner).len(), 110);
-}
-
-#[test]
 fn a_graceful_stop_waits_for_a_command_in_the_background() {
     let setup = Setup::new();
     setup.write("crontab", due("k", &format!("{WAITS}; false")));
@@ -343,4 +327,25 @@ fn the_line_of_the_guide_posts_the_key_and_the_cause() {
     run.exits(3).omits("--on-failure");
     until("the notice has arrived", || body.is_finished());
     assert_eq!(body.join().unwrap(), "@k failed: exit status 3");
+}
+
+/// All jobs must fail before the first command is killed after 30 s. Among other tests, a slow machine can miss that.
+mod alone {
+    use super::*;
+
+    #[test]
+    fn commands_have_their_own_limits_and_a_graceful_stop_waits_for_them() {
+        let setup = Setup::new();
+        let failing: String = (0..111).map(|number| due(&format!("k{number}"), "false")).collect();
+        setup.write("crontab", failing);
+        let runner = notifying(&setup, &format!("{BLOCKS}; {NOTE}")).args(["--max-jobs", "8"]).launch();
+        // All jobs have run, although more commands are blocked than --max-jobs allows jobs.
+        runner.until_stderr_has("was not started, because 100 others are already waiting");
+        until_lines(&setup, "blocked", 10);
+        runner.signal(Signal::TERM);
+        runner.until_stderr_has("waiting for --on-failure");
+        assert_eq!(setup.read("blocked").lines().count(), 10);
+        setup.write("sent", "");
+        assert_eq!(notes_after_stop(&setup, runner).len(), 110);
+    }
 }

@@ -68,45 +68,6 @@ async fn a_link_that_passes_probes_but_loses_orders_causes_no_bypass() {
 }
 
 #[test]
-fn the_cache_is_bypassed_only_once_no_node_reaches_it() {
-    std::thread::scope(|scope| {
-        for database in Database::all() {
-            scope.spawn(move || lose_the_cache_on_one_node_and_then_on_both(&database));
-        }
-    });
-}
-
-fn lose_the_cache_on_one_node_and_then_on_both(database: &Database) {
-    let product = database.product();
-    let redis = redis();
-    let proxy = Proxy::start(redis.address(), Resp).unwrap();
-    let healthy = Served::start(&database.url(), &redis_url(&redis));
-    let cut_off = Served::start(&database.url(), &with_long_timeout(format!("redis://{}", proxy.address())));
-    healthy.open(2);
-    let order = healthy.buy_until_decided("ann").1;
-
-    cut_for_good(&proxy);
-    wait_until("the node without the cache is not ready", || cut_off.get("/ready").0 == 503);
-    assert_eq!(cut_off.buy("bob").unwrap().1["code"], "unavailable", "{product}");
-    assert_eq!(cut_off.buy("ann").unwrap().1, order, "{product}");
-    assert_eq!(healthy.get("/ready").0, 200, "{product}");
-    assert_eq!(database.count(BYPASSES), 0, "{product}");
-
-    redis.kill();
-    assert_eq!(cut_off.buy_until_decided("bob").0, 201, "{product}");
-    assert_eq!(healthy.get("/operator/figures").1["sales"][0]["bypasses_cache"], true, "{product}");
-    cut_off.until_ready();
-    healthy.until_ready();
-
-    redis.restart(Data::Dropped).unwrap();
-    proxy.heal();
-    wait_until("the node uses the cache again", || {
-        cut_off.buy("eve");
-        cut_off.metric("seckill_stopped_total{layer=\"cache\"}") > 0
-    });
-}
-
-#[test]
 fn a_node_starts_while_a_transaction_holds_rows_of_every_table() {
     for database in Database::all() {
         let first = Served::start(&database.url(), "memory");
@@ -193,4 +154,49 @@ fn wait_until_the_sale_is_cached(cache: &RedisServer) {
     wait_until("the sale is loaded again without a buyer", || {
         !cache.raw(0).unwrap().demand(&["KEYS", "seckill:{s}:counts"]).unwrap().texts().is_empty()
     });
+}
+
+/// A healthy node that stalls for a second counts as having lost the cache, and other tests can stall it for longer.
+mod alone {
+    use super::*;
+
+    #[test]
+    fn the_cache_is_bypassed_only_once_no_node_reaches_it() {
+        std::thread::scope(|scope| {
+            for database in Database::all() {
+                scope.spawn(move || lose_the_cache_on_one_node_and_then_on_both(&database));
+            }
+        });
+    }
+
+    fn lose_the_cache_on_one_node_and_then_on_both(database: &Database) {
+        let product = database.product();
+        let redis = redis();
+        let proxy = Proxy::start(redis.address(), Resp).unwrap();
+        let healthy = Served::start(&database.url(), &redis_url(&redis));
+        let cut_off =
+            Served::start(&database.url(), &with_long_timeout(format!("redis://{}", proxy.address())));
+        healthy.open(2);
+        let order = healthy.buy_until_decided("ann").1;
+
+        cut_for_good(&proxy);
+        wait_until("the node without the cache is not ready", || cut_off.get("/ready").0 == 503);
+        assert_eq!(cut_off.buy("bob").unwrap().1["code"], "unavailable", "{product}");
+        assert_eq!(cut_off.buy("ann").unwrap().1, order, "{product}");
+        assert_eq!(healthy.get("/ready").0, 200, "{product}");
+        assert_eq!(database.count(BYPASSES), 0, "{product}");
+
+        redis.kill();
+        assert_eq!(cut_off.buy_until_decided("bob").0, 201, "{product}");
+        assert_eq!(healthy.get("/operator/figures").1["sales"][0]["bypasses_cache"], true, "{product}");
+        cut_off.until_ready();
+        healthy.until_ready();
+
+        redis.restart(Data::Dropped).unwrap();
+        proxy.heal();
+        wait_until("the node uses the cache again", || {
+            cut_off.buy("eve");
+            cut_off.metric("seckill_stopped_total{layer=\"cache\"}") > 0
+        });
+    }
 }

@@ -49,8 +49,9 @@ async fn r30_permits(h) needs [Faults, Permits] is [Nightly] {
 }
 
 /// Each caller takes one of two permits. Replies slow down only a little, so that many callers join the store's queue,
-/// and get their handoff after they have left.
-async fn r30_few_permits(h) needs [Faults, Permits] is [Nightly] {
+/// and get their handoff after they have left. That queue empties only while handoffs outpace the callers, so the delay
+/// that other tests add to each request can prolong the overload.
+async fn r30_few_permits(h) needs [Faults, Permits] is [Nightly] alone on ["postgres"] {
     // Behind a pooler or with one connection, PostgreSQL does not recover from this load yet.
     if h.name() != "postgres" {
         return omit("the load is sized for PostgreSQL with its default connections");

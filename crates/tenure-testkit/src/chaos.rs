@@ -81,6 +81,7 @@ impl fmt::Debug for Chaos {
 #[deny(clippy::missing_trait_methods)]
 impl Engine for Chaos {
     forward_to_inner!(promises, renewal_group, may_lack_clock, takeover_delay, on_doubt);
+    forward_to_inner!(records_complete_since);
     forward_to_inner!(prune, rate_limit);
 
     async fn claim(&self, acquire: &AcquireRequest) -> Result<Answer> {

@@ -24,6 +24,9 @@ macro_rules! forward_to_inner {
     (@named may_lack_clock) => { forward_to_inner!(@fn may_lack_clock() -> bool); };
     (@named takeover_delay) => { forward_to_inner!(@fn takeover_delay() -> Option<std::time::Duration>); };
     (@named renewal_group) => { forward_to_inner!(@fn renewal_group(entry: &tenure::engine::LockEntry) -> u64); };
+    (@named records_complete_since) => {
+        forward_to_inner!(@fn records_complete_since(key: &tenure::Key) -> Option<std::time::Duration>);
+    };
     (@named on_doubt) => { forward_to_inner!(@fn on_doubt(hints: tenure::engine::LossHints) -> ()); };
     (@named note) => {
         forward_to_inner!(

@@ -69,6 +69,7 @@ impl fmt::Debug for BrokenEngine {
 // `update_lock` keeps its default, so that the mistakes in acquire requests also affect a holder's requests.
 impl Engine for BrokenEngine {
     forward_to_inner!(promises, renewal_group, may_lack_clock, takeover_delay, on_doubt);
+    forward_to_inner!(records_complete_since);
     forward_to_inner!(note, look, inspect_holders, list, list_records, time, prune, rate_limit);
 
     async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {

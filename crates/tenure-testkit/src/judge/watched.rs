@@ -66,6 +66,7 @@ impl Watched {
 #[deny(clippy::missing_trait_methods)]
 impl Engine for Watched {
     forward_to_inner!(promises, renewal_group, may_lack_clock, takeover_delay);
+    forward_to_inner!(records_complete_since);
     forward_to_inner!(note, look, inspect_holders, list, list_records, time, prune, rate_limit);
 
     async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {

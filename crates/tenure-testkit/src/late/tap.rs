@@ -187,6 +187,7 @@ async fn run_late<T>(stall: Stall, work: impl Future<Output = T>) {
 #[deny(clippy::missing_trait_methods)]
 impl Engine for Tap {
     forward_to_inner!(promises, renewal_group, may_lack_clock, takeover_delay, on_doubt);
+    forward_to_inner!(records_complete_since);
     forward_to_inner!(look, inspect_holders, list, list_records, time, prune, rate_limit);
 
     async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {

@@ -149,6 +149,10 @@ impl Engine for Lazy {
         self.engine()?.time(key).await
     }
 
+    fn records_complete_since(&self, key: &Key) -> Option<Duration> {
+        self.engine().ok()?.records_complete_since(key)
+    }
+
     fn may_lack_clock(&self) -> bool {
         self.engine().is_ok_and(|engine| engine.may_lack_clock())
     }

@@ -182,6 +182,16 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
         false
     }
 
+    /// Returns the [`time`](Engine::time) before which the store may have lost writes to this key's run record,
+    /// because its server started without durable data or was promoted. The answer covers every read that has
+    /// already returned.
+    ///
+    /// The default is `None`, which suits a store that keeps every confirmed write.
+    fn records_complete_since(&self, key: &Key) -> Option<Duration> {
+        let _ = key;
+        None
+    }
+
     /// Deletes one batch of data that is no longer needed: run records that [have expired](Record::is_expired) and
     /// whose key has no holder, and what the store keeps about keys that have been unused for `idle`.
     ///

@@ -136,6 +136,10 @@ impl Engine for RuntimeBound {
         self.engine.renewal_group(entry)
     }
 
+    fn records_complete_since(&self, key: &Key) -> Option<Duration> {
+        self.engine.records_complete_since(key)
+    }
+
     fn may_lack_clock(&self) -> bool {
         self.engine.may_lack_clock()
     }

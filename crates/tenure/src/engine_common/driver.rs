@@ -66,6 +66,10 @@ pub(crate) trait Driver: Debug + Any + Send + Sync {
 
     fn time(&self, key: &Key) -> impl Future<Output = Result<Duration>> + Send;
 
+    fn records_complete_since(&self, _key: &Key) -> Option<Duration> {
+        None
+    }
+
     /// Deletes nothing by default, which suits a store that keeps neither run records nor unused keys.
     fn prune(
         &self,
@@ -169,6 +173,10 @@ impl<D: Driver> Engine for D {
 
     async fn time(&self, key: &Key) -> Result<Duration> {
         Driver::time(self, key).await.map_err(with_context(self, "time", key))
+    }
+
+    fn records_complete_since(&self, key: &Key) -> Option<Duration> {
+        Driver::records_complete_since(self, key)
     }
 
     fn takeover_delay(&self) -> Option<Duration> {

@@ -245,6 +245,7 @@ impl BrokenEngine {
 // `update_lock` and `inspect_holders` keep their defaults, so that the mistakes in `claim` and `look` affect them too.
 impl Engine for BrokenEngine {
     forward_to_inner!(promises, renewal_group, may_lack_clock, takeover_delay, on_doubt);
+    forward_to_inner!(records_complete_since);
     forward_to_inner!(note, list, list_records, time, prune, rate_limit);
 
     async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {

@@ -219,6 +219,19 @@ impl Url {
         self.parameters.get(name)
     }
 
+    /// Whether the URL has `accept=RISK`, which allows locks on a store that reports that it will lose them.
+    ///
+    /// # Errors
+    /// `Invalid` if the parameter has another value.
+    pub fn accepts(&self, risk: &str) -> Result<bool> {
+        match self.parameter("accept") {
+            Some(accepted) if accepted != risk => {
+                Err(invalid(format!("the value of accept must be {risk} on this engine")))
+            }
+            accepted => Ok(accepted.is_some()),
+        }
+    }
+
     /// Returns the other drivers' names under which the URL has a parameter. To override it, a tool must set them too.
     #[doc(hidden)]
     #[must_use]

@@ -77,6 +77,9 @@ impl Session {
     async fn connect(address: String, url: EngineUrl, mut retries: RetryBudget) -> Result<Session, Failure> {
         // A user who passed no URL needs to know where an invalid one came from.
         let origin = if url.source == OPTION { String::new() } else { format!("{}: ", url.source) };
+        if !log::is_quiet() {
+            log::enable_restart_warnings();
+        }
         let mut signals = Signals::catch()?;
         let connected = signals.interrupt(retries.retry(|_| url.builder(&address).connect())).await?;
         let tenure = connected.map_err(|error| {

@@ -2,10 +2,10 @@
 
 use std::io::{self, IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{LazyLock, OnceLock};
+use std::sync::{LazyLock, Mutex, OnceLock, PoisonError};
 
 use tenure::redact::Redactor;
-use tracing_subscriber::filter::{LevelFilter, Targets};
+use tracing_subscriber::filter::{LevelFilter, dynamic_filter_fn};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
@@ -84,13 +84,22 @@ pub(crate) fn enable_job_warnings() {
     enable_warnings("tenure::once");
 }
 
-fn enable_warnings(target: &str) {
+/// Also prints why a server that has just started delays a lock.
+pub(crate) fn enable_restart_warnings() {
+    enable_warnings("tenure::restart");
+}
+
+fn enable_warnings(target: &'static str) {
+    static TARGETS: Mutex<Vec<&str>> = Mutex::new(Vec::new());
+    let targets = || TARGETS.lock().unwrap_or_else(PoisonError::into_inner);
+    targets().push(target);
     let format = tracing_subscriber::fmt().with_max_level(LevelFilter::WARN);
     let format = format.without_time().with_target(false).with_ansi(false).with_writer(|| WarningWriter);
     // Other crates may log secrets, such as a reply with cloud credentials that they cannot parse.
-    let own_crates = Targets::new().with_target(target, LevelFilter::WARN);
-    // A second call fails, which is harmless.
-    let _ = format.finish().with(own_crates).try_init();
+    let is_enabled =
+        dynamic_filter_fn(move |event, _| targets().iter().any(|target| event.target().starts_with(target)));
+    // A second call fails, and its target takes effect through the first subscriber.
+    let _ = format.finish().with(is_enabled.with_max_level_hint(LevelFilter::WARN)).try_init();
 }
 
 /// Receives each of the library's warnings in one write. It never fails, because the subscriber would report the

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::{fmt, io};
 
 use super::key::{Key, quoted};
+use super::time::Moment;
 
 /// The result type of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -87,6 +88,14 @@ pub struct Context {
     pub engine: Option<&'static str>,
 }
 
+/// A time in which a server that has just begun to serve grants no lock, so that earlier holders can stop.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RestartWait {
+    pub(crate) ends_at: Moment,
+    /// Whether this is the first server that the client has reached. All its acquires then wait, whatever their limit.
+    pub(crate) is_first_server: bool,
+}
+
 #[derive(Clone)]
 struct Inner {
     kind: ErrorKind,
@@ -100,6 +109,7 @@ struct Inner {
     quota_exceeded: bool,
     request_timeout: bool,
     server_untrusted: bool,
+    restart_wait: Option<RestartWait>,
     what: String,
     advice: Option<String>,
     context: Context,
@@ -132,6 +142,7 @@ impl Error {
             quota_exceeded: false,
             request_timeout: false,
             server_untrusted: false,
+            restart_wait: None,
             what: what.into(),
             advice: None,
             context: Context::default(),
@@ -190,6 +201,16 @@ impl Error {
     /// Marks an `Unavailable` error that does not prove an outage, because a healthy store can cause it too.
     pub(crate) fn inconclusive(self) -> Error {
         self.with(|inner| inner.inconclusive = true)
+    }
+
+    /// Marks that the server grants no lock yet, which is not an outage.
+    #[cfg(feature = "redis-plain")]
+    pub(crate) fn delayed_by(self, wait: RestartWait) -> Error {
+        self.inconclusive().with(|inner| inner.restart_wait = Some(wait))
+    }
+
+    pub(crate) fn restart_wait(&self) -> Option<RestartWait> {
+        self.0.restart_wait
     }
 
     /// Returns whether this is evidence of an outage: a failed connection, a request timeout, an open breaker, or a

@@ -13,6 +13,8 @@ pub(crate) enum StoreEvent {
     /// Requests now reach a restarted or different server, which may lack the locks of the previous one. The engine
     /// reports this before it delivers any reply of that server.
     ServerChanged,
+    /// The server has changed or has closed a connection, so every lease must be checked immediately.
+    LocksMayBeLost,
     /// An attempt to connect has failed, and acquire requests wait for the next attempt instead of failing.
     ConnectionFailed(Error),
     /// Acquire requests have a connection again.
@@ -36,6 +38,12 @@ impl EventSender {
         if let Some(callbacks) = callbacks {
             (callbacks.on_event)(event);
         }
+    }
+
+    /// Returns whether the client holds any lock.
+    pub(crate) fn has_leases(&self) -> bool {
+        let callbacks = self.0.lock().clone();
+        callbacks.is_some_and(|callbacks| (callbacks.has_leases)())
     }
 
     /// Tells the renewer that an owner's entry may be gone, so that it checks immediately.

@@ -63,17 +63,23 @@ pub struct LossHints {
     /// Receives what a built-in engine notices about the store. It travels with the callback, because every
     /// wrapper of an engine forwards that.
     pub(crate) on_event: Arc<dyn Fn(StoreEvent) + Send + Sync>,
+    /// Tells a built-in engine whether a loss would concern any lease.
+    pub(crate) has_leases: Arc<dyn Fn() -> bool + Send + Sync>,
 }
 
 impl LossHints {
     /// Creates a callback that passes each reported owner to `on_hint`.
     #[must_use]
     pub fn new(on_hint: impl Fn(Owner) + Send + Sync + 'static) -> LossHints {
-        LossHints { on_hint: Arc::new(on_hint), on_event: Arc::new(drop) }
+        LossHints { on_hint: Arc::new(on_hint), on_event: Arc::new(drop), has_leases: Arc::new(|| false) }
     }
 
     pub(crate) fn with_events(self, on_event: impl Fn(StoreEvent) + Send + Sync + 'static) -> LossHints {
         LossHints { on_event: Arc::new(on_event), ..self }
+    }
+
+    pub(crate) fn with_leases(self, has_leases: impl Fn() -> bool + Send + Sync + 'static) -> LossHints {
+        LossHints { has_leases: Arc::new(has_leases), ..self }
     }
 
     /// Reports that this owner's lock or queue entry may be gone.

@@ -12,6 +12,7 @@
 //! | Handed off | Return the hold, after [extending](super::handoff) it if necessary. If that fails, make another attempt. |
 //! | Busy, not queued, and the caller waits | Wait for a wakeup or the recheck time, then make another attempt. |
 //! | Busy, and the caller tries once | Return the blocker. If that may be this client's own leftover, try again after its undo. |
+//! | The server has just started | Make another attempt when its restart wait has ended. A handoff is kept until then. |
 //! | The queue entry is lost | Make another attempt. |
 //! | The last local waiter leaves | Remove the queue entry. |
 //! | The engine discards the request, because no task waited | Return, so that a task that has joined since gets a new acquisition. |
@@ -103,6 +104,8 @@ enum Step {
     BusyDuringUndo(Blocker),
     /// The request has failed while this process was paused, which says nothing about the store.
     FailedDuringPause(Error),
+    /// The server grants no lock until this time, because it has just begun to serve.
+    Delayed(Moment),
 }
 
 impl<W: Waiters> Acquisition<'_, W> {
@@ -139,6 +142,12 @@ impl<W: Waiters> Acquisition<'_, W> {
                     retried_after_pause = false;
                     last_busy_at = Some(self.now());
                     backoff = Duration::ZERO;
+                }
+                Ok(Step::Delayed(until)) => {
+                    if !Box::pin(self.sleep_while_wanted(until)).await {
+                        return Ok(Outcome::Abandoned);
+                    }
+                    retried_broken_connection = false;
                 }
                 Ok(Step::BusyDuringUndo(blocker)) if undo_waits == MAX_UNDO_WAITS => {
                     return Ok(Outcome::Busy(blocker));
@@ -240,6 +249,13 @@ impl<W: Waiters> Acquisition<'_, W> {
                     Step::Done(Outcome::Busy(blocker))
                 })
             }
+            Err(error) if let Some(wait) = error.restart_wait() => {
+                if error.may_have_taken_effect() {
+                    undo(self.core, acquire.lock_entry(), sent);
+                }
+                self.waiters.report(Report::Delayed(&error));
+                Ok(Step::Delayed(wait.ends_at))
+            }
             Err(error) => {
                 if error.may_have_taken_effect() {
                     undo_unanswered(self.core, acquire.lock_entry(), sent);
@@ -283,6 +299,15 @@ impl<W: Waiters> Acquisition<'_, W> {
         }
     }
 
+    /// Returns whether a task still waits at that time.
+    async fn sleep_while_wanted(&self, until: Moment) -> bool {
+        tokio::select! {
+            biased;
+            () = self.waiters.all_left() => false,
+            () = self.core.background.sleep_until(until) => true,
+        }
+    }
+
     /// Waits without a queue entry until a wakeup or the recheck time.
     async fn wait_unqueued(&self, busy: Busy) -> Result<Step> {
         let blocker = Blocker { holder: busy.holder, ahead: None };
@@ -305,7 +330,12 @@ impl<W: Waiters> Acquisition<'_, W> {
         let entry = Arc::new(entry);
         let wait = Some(StoreWait::Queued(entry.clone()));
         self.waiters.report(Report::Blocked { blocker: entry.blocker(), wait });
-        let step = match self.wait_for_handoff(&entry, wake, ask_within).await {
+        let mut step = self.wait_for_handoff(&entry, wake, ask_within).await;
+        // The refreshes keep a delayed handoff, so the waiters behind it keep their order too.
+        while let Ok(Step::Delayed(until)) = step {
+            step = self.wait_for_handoff(&entry, Wake::never(), until.since(self.now())).await;
+        }
+        let step = match step {
             Ok(Step::Done(Outcome::Held(hold))) => self.prepare_handoff(&entry, hold).await,
             step => step,
         };
@@ -420,6 +450,10 @@ impl<W: Waiters> Acquisition<'_, W> {
             }
             Err(error) => error,
         };
+        if let Some(wait) = error.restart_wait() {
+            self.waiters.report(Report::Delayed(&error));
+            return Ok(Step::Delayed(wait.ends_at));
+        }
         undo(self.core, lock_entry.clone(), sent);
         // The next attempt finds out whether the store is reachable.
         if error.is_unavailable() || error.is_lost() { Ok(Step::Restart) } else { Err(error) }

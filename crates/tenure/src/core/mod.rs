@@ -55,6 +55,7 @@ use crate::base::observe::{ClassMeters, DEFAULT_CLASS};
 use crate::base::request_slots::RequestSlots;
 use crate::base::shutdown::runtime_shut_down;
 use crate::base::unpoisoned::Mutex;
+use crate::contract::events::StoreEvent;
 use crate::contract::{Engine, LossHints};
 use crate::policy::PolicyStates;
 
@@ -198,10 +199,21 @@ fn callbacks(renewer: &Arc<Renewer>, store_events: &Arc<StoreEvents>, background
     let renewer = Arc::downgrade(renewer);
     let store_events = store_events.clone();
     let background = background.clone();
-    let on_hint = move |owner| {
-        if let Some(renewer) = renewer.upgrade() {
-            renewer.handle_loss_hint(owner);
+    let on_hint = {
+        let renewer = renewer.clone();
+        move |owner| {
+            if let Some(renewer) = renewer.upgrade() {
+                renewer.handle_loss_hint(owner);
+            }
         }
     };
-    LossHints::new(on_hint).with_events(move |event| store_events.record(event, background.now()))
+    let on_event = {
+        let renewer = renewer.clone();
+        move |event| match (event, renewer.upgrade()) {
+            (StoreEvent::LocksMayBeLost, Some(renewer)) => renewer.recheck_all(),
+            (event, _) => store_events.record(event, background.now()),
+        }
+    };
+    let has_leases = move || renewer.upgrade().is_some_and(|renewer| renewer.has_holds());
+    LossHints::new(on_hint).with_events(on_event).with_leases(has_leases)
 }

@@ -8,6 +8,7 @@
 //! | Any | Its send time arrives | A request is sent, and [another attempt](attempts) is scheduled in case no reply arrives. |
 //! | Any | A loss hint or a wakeup arrives | The request is sent immediately. |
 //! | Any | [`forget`](Renewer::forget) | The entry is removed, and replies in flight are ignored. |
+//! | Hold | The engine reports that any lock may be lost | The request is sent immediately, or with the next such round. |
 //! | Hold | Reply `Kept` | Validity is extended. With automatic renewal, the next one is due after a third of the TTL. |
 //! | Hold | Reply `Lost` or `Waiting` | The hold is lost with `Taken`, and removed. |
 //! | Hold | Reply `Unknown` | The renewal is retried. |
@@ -164,13 +165,19 @@ impl Renewer {
 
     fn add(&self, subject: Subject, mut send_at: Option<Moment>) -> (Ticket, Wakeup<'_>) {
         let mut schedule = self.lock();
+        let mut missed_recheck = None;
         if let Subject::Hold { hold, .. } = &subject {
             send_at = schedule.unmatched_loss_hint.filter(|at| *at >= hold.since).or(send_at);
+            missed_recheck = schedule.last_recheck.filter(|at| *at >= hold.since);
         }
         schedule.last_ticket += 1;
         let ticket = Ticket(schedule.last_ticket);
         schedule.by_owner.insert(subject.owner(), ticket);
-        schedule.entries.insert(ticket, Entry::new(subject, send_at));
+        let mut entry = Entry::new(subject, send_at);
+        if let Some(at) = missed_recheck {
+            entry.recheck(at);
+        }
+        schedule.entries.insert(ticket, entry);
         (ticket, self.reschedule(schedule, ticket))
     }
 
@@ -195,6 +202,16 @@ impl Renewer {
             Some(&ticket) => self.apply_hint(schedule, ticket, now),
             None => schedule.unmatched_loss_hint = schedule.unmatched_loss_hint.max(Some(now)),
         }
+    }
+
+    /// Checks every hold, because the engine has reported that its server may have lost any of them.
+    pub(super) fn recheck_all(&self) {
+        self.lock().request_recheck(self.background.now());
+        self.changed.notify_one();
+    }
+
+    pub(super) fn has_holds(&self) -> bool {
+        self.lock().entries.values().any(Entry::is_hold)
     }
 
     fn apply_hint(&self, mut schedule: MutexGuard<'_, Schedule>, ticket: Ticket, now: Moment) {
@@ -277,6 +294,7 @@ impl Renewer {
         }
         let idle_wakeup = self.background.now() + Duration::from_secs(3600);
         let next = schedule.by_time.first().map_or(idle_wakeup, |(due, _)| *due);
+        let next = schedule.next_recheck.map_or(next, |recheck| recheck.min(next));
         schedule.sleeps_until = Some(next);
         Some(next)
     }
@@ -284,6 +302,7 @@ impl Renewer {
     fn take_due(&self, now: Moment) -> Due {
         let mut schedule = self.lock();
         schedule.sleeps_until = None;
+        schedule.recheck_if_due(now);
         let mut due = Due::default();
         while let Some(&(at, ticket)) = schedule.by_time.first() {
             if at > now || due.requests.len() == MOST_RENEWED {

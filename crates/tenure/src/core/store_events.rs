@@ -34,6 +34,7 @@ impl StoreEvents {
         let mut latest = self.lock();
         match event {
             StoreEvent::ServerChanged => latest.server_change = Some(now),
+            StoreEvent::LocksMayBeLost => {}
             StoreEvent::ConnectionFailed(error) => latest.connection_failure = Some((now, error)),
             StoreEvent::Connected => latest.connection_failure = None,
             StoreEvent::StepAnswered(owner) => {

@@ -27,6 +27,8 @@ pub(super) enum Report<'a> {
     Blocked { blocker: Blocker, wait: Option<StoreWait> },
     /// The lock has been handed off, and its extension begins at this time.
     Extending(Moment),
+    /// The server grants no lock yet, as this error's [`restart_wait`](Error::restart_wait) describes.
+    Delayed(&'a Error),
     /// The acquisition no longer waits for that owner.
     WaitEnded,
     /// The single attempts fail with this error, while the other tasks keep waiting.

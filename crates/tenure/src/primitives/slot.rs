@@ -1,6 +1,5 @@
 //! Numbered permits: each holder gets a slot number that no concurrent holder has.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::base::error::{Error, ErrorKind, Result};
@@ -86,7 +85,7 @@ impl Lock {
             return self.try_acquire_slot().await?.ok_or_else(all_taken);
         }
         // Report that all slots are taken only after a complete pass has shown it.
-        let completed_a_pass = AtomicBool::new(false);
+        let mut obstacle = None;
         let no_reply = |wait: Duration| {
             let kind = if wait < MIN_UNANSWERED_TIME { ErrorKind::TimedOut } else { ErrorKind::Unavailable };
             Error::new(kind, format!("the store did not report a free slot within {wait:?}"))
@@ -94,20 +93,19 @@ impl Lock {
         let searching = async {
             let mut backoff = MIN_BACKOFF;
             loop {
-                if let Some(found) = self.try_acquire_slot().await? {
-                    return Ok(found);
-                }
-                completed_a_pass.store(true, Ordering::Relaxed);
+                obstacle = match self.try_acquire_slot().await {
+                    Ok(Some(found)) => return Ok(found),
+                    Ok(None) => Some(all_taken()),
+                    Err(error) if error.restart_wait().is_some() => Some(error),
+                    Err(error) => return Err(error),
+                };
                 tokio::time::sleep(self.tenure().core().background.jitter(backoff / 2..backoff)).await;
                 backoff = (backoff * 2).min(MAX_BACKOFF);
             }
         };
-        match wait {
-            None => searching.await,
-            Some(wait) => tokio::time::timeout(wait, searching).await.unwrap_or_else(|_| {
-                Err(if completed_a_pass.load(Ordering::Relaxed) { all_taken() } else { no_reply(wait) })
-            }),
-        }
+        let Some(wait) = wait else { return searching.await };
+        let found = tokio::time::timeout(wait, searching).await;
+        found.unwrap_or_else(|_| Err(obstacle.unwrap_or_else(|| no_reply(wait))))
     }
 }
 

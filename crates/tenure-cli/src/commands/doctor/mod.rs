@@ -97,7 +97,12 @@ pub(crate) async fn doctor(args: Doctor) -> Result<Exit, Failure> {
 }
 
 async fn examine(url: &EngineUrl, ttl: Option<Duration>) -> Result<Report, Error> {
-    let tenure = match tenure::connect(url.secret()).await {
+    let mut builder = Tenure::builder().url(url.secret());
+    if url.secret().starts_with("redis") {
+        // Nobody else uses the lock that measures the latency, so no earlier holder has to stop.
+        builder = builder.parameter("restart_wait", "0");
+    }
+    let tenure = match builder.connect().await {
         Err(error) if error.is_schema_missing() => return report_missing_keys(url, ttl, error).await,
         connected => connected?,
     };

@@ -50,15 +50,15 @@ fn doctor_approves_nothing_that_the_server_hides() {
 }
 
 #[test]
-fn a_client_warns_unless_it_knows_that_nothing_is_evicted() {
-    for (limit, policy, hidden, warns) in [
-        ("100mb", "volatile-lru", &["maxmemory"], true),
-        ("100mb", "volatile-lru", &["maxmemory_policy"], true),
-        ("100mb", "noeviction", &["maxmemory"], false),
-        ("0", "volatile-lru", &["maxmemory_policy"], false),
+fn only_a_reported_eviction_policy_is_rejected() {
+    for (limit, policy, hidden, status) in [
+        ("100mb", "volatile-lru", &["maxmemory"], 64),
+        ("100mb", "volatile-lru", &["maxmemory_policy"], 0),
+        ("100mb", "noeviction", &["maxmemory"], 0),
+        ("0", "volatile-lru", &["connected_clients"], 0),
     ] {
         let server = redis(&["--maxmemory", limit, "--maxmemory-policy", policy]);
-        let end = tenure(&["run", "-v", "--engine", &hiding(&server, hidden), "k", "--", "true"]).exits(0);
-        assert_eq!(end.err.contains("can evict"), warns, "{limit}, {policy} without {hidden:?}: {end:?}");
+        let end = tenure(&["run", "--engine", &hiding(&server, hidden), "k", "--", "true"]).exits(status);
+        assert_eq!(end.err.contains("accept=eviction"), status != 0, "{policy} without {hidden:?}: {end:?}");
     }
 }

@@ -1,6 +1,7 @@
 //! The behavior that is specific to the engine for one Redis server. The conformance suite covers the rest.
 
 mod connections;
+mod eviction;
 mod fence;
 mod full;
 mod handoffs;
@@ -10,6 +11,7 @@ mod merging;
 mod migration;
 mod permits;
 mod queues;
+mod restarts;
 mod roles;
 mod services;
 mod sharing;

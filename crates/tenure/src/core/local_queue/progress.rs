@@ -5,9 +5,10 @@
 
 use super::LocalQueue;
 use super::timeout::Requests;
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, RestartWait, Result};
 use crate::base::time::Moment;
 use crate::contract::demand::Callers;
+use crate::core::Core;
 use crate::core::queue_entry::{Blocker, QueueEntry};
 use crate::core::waiters::{Report, StoreWait, Waiters};
 
@@ -21,6 +22,8 @@ pub(super) struct Progress {
     pub(super) requests: Requests,
     /// When the extension of a handoff began. It stays set if that fails, until the store answers the next request.
     pub(super) handed_off_at: Option<Moment>,
+    /// The error of a server that grants no lock yet. It stays set until the store answers the next request.
+    pub(super) delay: Option<Error>,
     place: Place,
 }
 
@@ -48,6 +51,21 @@ impl Progress {
 
     pub(super) fn forget_blocker(&mut self) {
         self.blocker = Blocker::default();
+        self.delay = None;
+    }
+
+    /// Returns the restart wait that delays the acquisition, if there is one.
+    pub(super) fn restart_wait(&self) -> Option<RestartWait> {
+        self.delay.as_ref()?.restart_wait()
+    }
+
+    /// Fails if a single attempt would have to wait for a restarted server.
+    pub(super) fn check_delay(&self, core: &Core) -> Result<()> {
+        let is_active = |wait: RestartWait| !wait.is_first_server && core.background.now() < wait.ends_at;
+        match &self.delay {
+            Some(error) if error.restart_wait().is_some_and(is_active) => Err(error.clone()),
+            _ => Ok(()),
+        }
     }
 
     fn place(&self) -> Place {
@@ -116,6 +134,7 @@ impl Waiters for LocalQueue {
                 state.progress.requests =
                     Requests { owner: None, unanswered_since: None, last_answered: Some(sent), is_contended };
                 state.progress.handed_off_at = None;
+                state.progress.delay = None;
                 // An `Unavailable` reply still counts toward the time for which the policy waits.
                 if !error.is_some_and(Error::is_unavailable) {
                     state.outage.end();
@@ -133,6 +152,15 @@ impl Waiters for LocalQueue {
                 state.progress.blocker = blocker;
                 state.progress.store_wait = wait;
                 self.dismiss_single_attempts(state, || Ok(None));
+            }
+            Report::Delayed(error) => {
+                // The acquisition undoes or keeps whatever its request has left, so no caller has to.
+                let error = error.clone().surely();
+                state.progress.delay = Some(error.clone());
+                state.outage.end();
+                if !error.restart_wait().is_some_and(|wait| wait.is_first_server) {
+                    self.dismiss_single_attempts(state, || Err(error.clone()));
+                }
             }
             Report::Extending(began) => state.progress.handed_off_at = Some(began),
             Report::WaitEnded => state.progress.end_wait(),

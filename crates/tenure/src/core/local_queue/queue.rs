@@ -122,8 +122,11 @@ impl LocalQueue {
         // Checked under the lock that `close` takes, so that no task joins a closed queue.
         core.check_open()?;
         let was_idle = matches!(state.phase, Phase::Idle);
-        if wait_mode == WaitMode::TryOnce && state.is_known_to_be_held()? {
-            return Ok(None);
+        if wait_mode == WaitMode::TryOnce {
+            state.progress.check_delay(core)?;
+            if state.is_known_to_be_held()? {
+                return Ok(None);
+            }
         }
         if state.waiting.len() >= MAX_WAITERS {
             let what = format!("{MAX_WAITERS} tasks of this client are already waiting for this key");
@@ -203,6 +206,7 @@ impl LocalQueue {
         let first = state.waiting.front().map(|first| (first.settings.clone(), first.wait_mode));
         state.cleanup = None;
         state.progress.handed_off_at = None;
+        state.progress.delay = None;
         if first.is_none() {
             state.phase = Phase::Idle;
         }

@@ -17,6 +17,10 @@ use crate::core::FastMap;
 use crate::core::hold::{Hold, LossCause};
 use crate::core::queue_entry::QueueEntry;
 
+/// The shortest time between two checks of all holds. The connections to a server close one after another, and a server
+/// that keeps closing them must not cause a flood of renewals.
+const MIN_RECHECK_INTERVAL: Duration = Duration::from_millis(250);
+
 #[derive(Default)]
 pub(super) struct Schedule {
     pub(super) last_ticket: u64,
@@ -28,6 +32,10 @@ pub(super) struct Schedule {
     /// When the latest loss hint arrived for an owner that was not in the schedule. The hint may have overtaken that
     /// owner's grant, so every hold that was being acquired at that time is checked when it is added.
     pub(super) unmatched_loss_hint: Option<Moment>,
+    /// When all holds are checked next, if the engine has asked for that.
+    pub(super) next_recheck: Option<Moment>,
+    /// When all holds were last checked. A hold that was being acquired at that time is checked when it is added.
+    pub(super) last_recheck: Option<Moment>,
     /// How long the latest successful first attempt took.
     pub(super) latency: Duration,
     pub(super) closed: bool,
@@ -44,11 +52,25 @@ pub(super) struct Entry {
     pub(super) hints: u64,
     /// How many of them had arrived when the latest request was sent.
     hints_sent: u64,
+    /// Whether requests only verify the lock, because its holder has not asked for a renewal.
+    only_verifies: bool,
 }
 
 impl Entry {
     pub(super) fn new(subject: Subject, send_at: Option<Moment>) -> Entry {
-        Entry { subject, due: Moment::default(), send_at, extension: None, hints: 0, hints_sent: 0 }
+        let due = Moment::default();
+        Entry { subject, due, send_at, extension: None, hints: 0, hints_sent: 0, only_verifies: false }
+    }
+
+    pub(super) fn is_hold(&self) -> bool {
+        matches!(self.subject, Subject::Hold { .. })
+    }
+
+    /// Makes a hold due, because its server may have changed. A reply that is already in flight does not count.
+    pub(super) fn recheck(&mut self, now: Moment) {
+        self.send_at = Some(now);
+        self.hints += 1;
+        self.only_verifies = self.subject.renewal() == Renewal::Single;
     }
 
     /// Adds this entry's request to `due`, unless it can wait for the reply to an earlier one.
@@ -58,6 +80,10 @@ impl Entry {
         let (lock_entry, attempt, interest) = match &mut self.subject {
             Subject::Hold { hold, attempts, .. } => {
                 let mut lock_entry = hold.lock_entry();
+                if self.only_verifies {
+                    // A renewal never shortens a TTL, so this one changes nothing.
+                    lock_entry.term = hold.valid_until().since(now);
+                }
                 if is_retry && let Some(since) = attempts.unanswered_since() {
                     let error = no_reply(now.since(since));
                     if hold.record_first_renewal_error(&error) {
@@ -166,6 +192,25 @@ impl Schedule {
         entry.due = due;
         self.by_time.insert((due, ticket));
         Some(due)
+    }
+
+    pub(super) fn request_recheck(&mut self, now: Moment) {
+        self.next_recheck = Some(self.last_recheck.map_or(now, |last| last + MIN_RECHECK_INTERVAL));
+    }
+
+    pub(super) fn recheck_if_due(&mut self, now: Moment) {
+        if self.next_recheck.take_if(|at| *at <= now).is_none() {
+            return;
+        }
+        self.last_recheck = Some(now);
+        let mut tickets = Vec::new();
+        for (ticket, entry) in self.entries.iter_mut().filter(|(_, entry)| entry.is_hold()) {
+            entry.recheck(now);
+            tickets.push(*ticket);
+        }
+        for ticket in tickets {
+            self.reschedule(ticket);
+        }
     }
 
     pub(super) fn remove(&mut self, ticket: Ticket) -> Option<Entry> {

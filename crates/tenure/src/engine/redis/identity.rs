@@ -89,6 +89,8 @@ pub(super) struct Identity {
     pub(super) server: Server,
     /// When the latest check was sent.
     last_check_sent: Instant,
+    /// Whether the next request needs a check, however recent the last one is.
+    is_requested: bool,
     /// When the checks that have no reply yet were sent, oldest first.
     pending: VecDeque<Instant>,
     /// When the latest successful check was sent. It stays `None` once a check has failed.
@@ -101,11 +103,16 @@ impl Identity {
 
     /// Starts with the identity that a handshake has just reported.
     pub(super) fn new(server: Server, now: Instant) -> Identity {
-        Identity { server, last_check_sent: now, pending: VecDeque::new(), verified: Some(now) }
+        let pending = VecDeque::new();
+        Identity { server, last_check_sent: now, is_requested: false, pending, verified: Some(now) }
     }
 
     pub(super) fn is_due(&self, now: Instant) -> bool {
-        !self.has_changed() && now >= self.last_check_sent + CHECK_INTERVAL
+        !self.has_changed() && (self.is_requested || now >= self.last_check_sent + CHECK_INTERVAL)
+    }
+
+    pub(super) fn request_check(&mut self) {
+        self.is_requested = true;
     }
 
     pub(super) fn has_changed(&self) -> bool {
@@ -119,6 +126,7 @@ impl Identity {
     /// Returns the commands of a check. There are two, because Redis 6 accepts only one section per `INFO`.
     pub(super) fn start_check(&mut self, now: Instant) -> Vec<u8> {
         self.last_check_sent = now;
+        self.is_requested = false;
         self.pending.push_back(self.last_check_sent);
         [command(&[b"INFO", b"server"]), command(&[b"INFO", b"replication"])].concat()
     }

@@ -12,10 +12,12 @@
 // server's order. The other carries renewals, so that a stalled acquire request cannot delay them. With
 // `min_replicas`, a third runs WAIT. A spare for renewals is open only while one of them is overdue.
 //
-// `lock` encodes requests and parses replies, `connection` sends them, and `handshake` prepares each new socket.
+// `lock` encodes requests and parses replies, `connection` sends them, and `handshake` prepares each new socket. After
+// a restart or a failover, `watch` notifies the holders while `restart` delays new grants.
 
 pub mod cluster;
 mod connection;
+mod eviction;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 mod handoff;
@@ -30,15 +32,17 @@ pub mod redlock;
 mod renew;
 mod replicas;
 mod resp;
+mod restart;
 mod sentinel;
 mod server_error;
+mod watch;
 
 #[cfg(test)]
 mod tests;
 
 use std::borrow::Cow;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -56,6 +60,7 @@ pub use self::options::{DEFAULT_REQUEST_LIMIT, Options};
 use self::replicas::Acks;
 use self::resp::Value;
 use self::server_error::{is_out_of_memory, server_error, unexpected};
+use self::watch::{RefreshMap, Watch};
 use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::{Ends, Guarantees, Wakes};
@@ -101,13 +106,23 @@ pub struct Redis {
     process: String,
     /// Carries acquire requests, releases and wakeups.
     commands: Connection,
-    renewals: RenewalConnections<Connection>,
+    renewals: Arc<RenewalConnections<Connection>>,
+    /// Starts the [`Watch`] when the server first has a lock of this client.
+    watch: Once,
+    refresh_map: Option<RefreshMap>,
     group: Arc<ConnectionGroup>,
     mailboxes: Arc<Mailboxes>,
     /// Set if replicas must acknowledge grants.
     acks: Option<Acks>,
     rate_limits: RateQueue<Value>,
     background: Background,
+}
+
+/// What all nodes of a cluster share.
+#[derive(Clone)]
+struct ClusterLink {
+    mailboxes: Arc<Mailboxes>,
+    refresh_map: RefreshMap,
 }
 
 impl fmt::Debug for Redis {
@@ -168,29 +183,30 @@ impl Redis {
         Options::from_url(url).map_err(|error| error.operation("connect").engine(ENGINE))
     }
 
-    /// Creates an engine whose connections are not started yet. All nodes of a cluster share `cluster_mailboxes`
-    /// and `events`.
+    /// Creates an engine whose connections are not started yet.
     fn new(
         options: Options,
         client: Owner,
-        cluster_mailboxes: Option<Arc<Mailboxes>>,
+        cluster: Option<ClusterLink>,
         events: EventSender,
         background: &Background,
     ) -> Redis {
         let prefix = &options.prefix;
-        let group = Arc::new(ConnectionGroup::new(events));
+        let group = Arc::new(ConnectionGroup::new(events, background));
         let mut commands = Connection::new(options.clone(), &group, background.requests());
         let counter = names::counter(prefix);
-        let channel = cluster_mailboxes.is_none().then(|| names::channel(prefix, client));
+        let channel = cluster.is_none().then(|| names::channel(prefix, client));
         let own = || Arc::new(Mailboxes::new(prefix, release_unwanted(&commands, prefix, &counter)));
-        let mailboxes = cluster_mailboxes.unwrap_or_else(own);
+        let mailboxes = cluster.as_ref().map_or_else(own, |cluster| cluster.mailboxes.clone());
         commands.subscriber = Some(Subscriber { channel, mailboxes: mailboxes.clone() });
         Redis {
             client,
             counter,
             process: crate::base::process::plain_label(),
             commands,
-            renewals: Connection::for_renewals(&options, &group, background),
+            renewals: Arc::new(Connection::for_renewals(&options, &group, background)),
+            watch: Once::new(),
+            refresh_map: cluster.map(|cluster| cluster.refresh_map),
             mailboxes,
             // Renewals also wait for acknowledgments, and the application may block the runtime of the requests.
             acks: (options.min_replicas > 0).then(|| Acks::new(&options, &group, background.renewals())),
@@ -205,6 +221,23 @@ impl Redis {
         [&self.commands, &self.renewals.main]
             .into_iter()
             .chain(self.acks.as_ref().map(|acks| &acks.connection))
+    }
+
+    fn start_watch(&self) {
+        self.watch.call_once(|| {
+            let watch = Watch {
+                connections: Arc::downgrade(&self.renewals),
+                events: self.group.events.clone(),
+                refresh_map: self.refresh_map.clone(),
+                background: self.background.clone(),
+            };
+            self.background.renewals().spawn(watch.run());
+        });
+    }
+
+    /// Fails while the server has only just begun to serve.
+    fn check_restart_wait(&self) -> Result<()> {
+        self.group.restart_wait.check(&self.options)
     }
 
     /// Whether the server is a cluster node, which has a counter and a channel for each slot.
@@ -266,7 +299,12 @@ impl Redis {
                 self.mailboxes.accept(request.owner);
                 return Ok(Answer::Granted(Grant { raw, term: request.term, made: true }));
             }
-            FastPath::Acquired { .. } | FastPath::Unconfirmed => AcquireKind::AfterCreation,
+            FastPath::Acquired { .. } => {
+                // The counter was lost, so an empty server may have replaced this one behind a proxy.
+                self.commands.lock().request_identity_check();
+                AcquireKind::AfterCreation
+            }
+            FastPath::Unconfirmed => AcquireKind::AfterCreation,
             FastPath::Occupied => AcquireKind::Ordinary,
         };
         self.group.events.send(StoreEvent::StepAnswered(request.owner));
@@ -365,11 +403,13 @@ pub(crate) fn guarantees() -> Guarantees {
                 not lowered in a running server (restart the server after restoring keys into it); no failover \
                 happens behind an open connection (it is detected within 10 s, and tokens issued in that time \
                 may be too small)",
-        exclusion: "a server clock that steps forward; a restart that loses the last writes (no persistence, \
-                    or appendfsync other than always); a failover to a replica that had not received them, \
-                    or whose clock is ahead; a primary that is partitioned from the Sentinels and still \
-                    accepts writes; the demotion of a primary that has replica-read-only off, for up to 5 s; \
-                    eviction, FLUSHALL or DEL of a held key by another client; an Active-Active or \
+        exclusion: "a restart or a failover that loses the last writes, if the holder cannot reach the new \
+                    primary within restart_wait, its work needs over 2 s to stop, or either client is of \
+                    version 0.1.7; a failover behind an open connection, for up to 5 s; a server clock that \
+                    steps forward, or a replica's clock that is ahead; a primary that is partitioned from the \
+                    Sentinels and still accepts writes; the demotion of a primary that has \
+                    replica-read-only off, for up to 5 s; eviction that was accepted, hidden or enabled \
+                    later; FLUSHALL or DEL of a held key by another client; an Active-Active or \
                     geo-replicated database, which grants each key once in each region; an eventually \
                     consistent database, which can grant a key on each side of a partition",
         shortest_term: options::MIN_TTL,
@@ -385,9 +425,19 @@ impl driver::Driver for Redis {
 
     /// With `min_replicas`, a grant counts only after the replicas have acknowledged it.
     async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
+        self.commands.require_no_eviction().await?;
+        self.check_restart_wait()?;
+        self.start_watch();
         let server_changes = self.group.server_changes();
         let answer = self.acquire_on_server(request).await?;
-        let Answer::Granted(grant) = answer else { return Ok(answer) };
+        // The request may have waited for a socket, and reached a new server.
+        let grant = match answer {
+            Answer::Granted(grant) => grant,
+            // A waiter keeps its position, because a handoff is checked too.
+            Answer::Busy(Busy { ahead: Some(_), .. }) => return Ok(answer),
+            Answer::Busy(_) => return self.check_restart_wait().map(|()| answer),
+        };
+        self.check_restart_wait().map_err(Error::maybe)?;
         if self.acks.is_some() {
             // Boxing keeps the future small for clients that need no acknowledgment.
             Box::pin(self.confirm_grant(request, grant, server_changes)).await?;
@@ -402,11 +452,17 @@ impl driver::Driver for Redis {
         let answer =
             self.acquire_by_script(&request, self.names(&entry.key)?, AcquireKind::HolderOnly).await?;
         let grant = update::grant_of(answer)?;
+        // An owner without a token is a waiter, which is about to become a holder.
+        if entry.raw.is_none() {
+            self.check_restart_wait().map_err(Error::maybe)?;
+        }
         self.await_replicas(server_changes, &entry.key).await.map_err(Error::maybe)?;
         Ok(grant)
     }
 
     async fn renew(&self, entries: &[LockEntry]) -> Result<Vec<Renewed>> {
+        // On a cluster, a lock can move to a node from which this client has acquired nothing.
+        self.start_watch();
         self.renewals.send(|connection| self.renew_on(connection, entries)).await
     }
 
@@ -480,6 +536,10 @@ impl driver::Driver for Redis {
 
     async fn time(&self, _key: &Key) -> Result<Duration> {
         self.commands.request(Request::command(&[b"TIME"])).await?.time()
+    }
+
+    fn records_complete_since(&self, _key: &Key) -> Option<Duration> {
+        self.group.restart_wait.records_complete_since()
     }
 
     fn on_loss_hint(&self, hints: LossHints) {

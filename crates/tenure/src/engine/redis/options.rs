@@ -25,7 +25,7 @@ use crate::engine_common::credentials::{Credentials, Source};
 use crate::engine_common::settings::Settings;
 
 /// The parameters that every form of Redis URL accepts, in addition to those that all engines share.
-const PARAMETERS: [&str; 3] = ["db", "min_replicas", "ack_timeout"];
+const PARAMETERS: [&str; 5] = ["db", "min_replicas", "ack_timeout", "restart_wait", "accept"];
 const SENTINEL_PARAMETERS: [&str; 3] = ["master", "sentinel_user", "sentinel_password"];
 
 #[cfg(feature = "redis")]
@@ -55,6 +55,9 @@ pub const DEFAULT_REQUEST_LIMIT: Duration = Duration::from_secs(2);
 
 /// The default time that replicas have to acknowledge a grant.
 const DEFAULT_ACK_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a new primary grants no lock by default. A holder needs up to two seconds to find out about its loss, and
+/// the command gives its program two more to stop.
+const DEFAULT_RESTART_WAIT: Duration = Duration::from_secs(5);
 const DEFAULT_PORT: u16 = 6379;
 
 /// The role that a server has for this client. It determines the last step of the handshake.
@@ -119,6 +122,11 @@ pub struct Options {
     /// How many replicas must have a grant before it counts.
     pub(super) min_replicas: u32,
     pub(super) ack_timeout: Duration,
+    /// How long a server grants no lock after it has begun to serve as a primary.
+    pub(super) restart_wait: Duration,
+    /// Whether this cluster node became known only after the client had used another slot map.
+    pub(super) follows_change: bool,
+    pub(super) accepts_eviction: bool,
     pub(super) redactor: Redactor,
     /// The servers that the URL names, in its order.
     pub(super) url_servers: Arc<[(String, u16)]>,
@@ -216,6 +224,8 @@ impl Options {
         let min_replicas = url.parameter("min_replicas").unwrap_or("0").parse();
         let ack_timeout =
             url.parameter("ack_timeout").map(|text| parse_duration_parameter("ack_timeout", text));
+        let restart_wait =
+            url.parameter("restart_wait").map(|text| parse_duration_parameter("restart_wait", text));
         let options = Options {
             socket: None,
             host: "localhost".to_owned(),
@@ -234,9 +244,15 @@ impl Options {
             deployment: Deployment::Single,
             min_replicas: min_replicas.map_err(|_| invalid("min_replicas must be a nonnegative integer"))?,
             ack_timeout: DEFAULT_ACK_TIMEOUT,
+            restart_wait: restart_wait.unwrap_or(Ok(DEFAULT_RESTART_WAIT))?,
+            follows_change: false,
+            accepts_eviction: url.accepts("eviction")?,
             redactor: url.redactor.clone(),
             url_servers: url.servers(DEFAULT_PORT).unwrap_or_default().into(),
         };
+        if options.restart_wait > MAX_TTL {
+            return Err(invalid("restart_wait must not exceed the longest possible TTL"));
+        }
         let options = options.prefix(url.prefix()).map_err(|error| url.redactor.error(error))?;
         options.ack_timeout(ack_timeout.unwrap_or(Ok(DEFAULT_ACK_TIMEOUT))?)
     }
@@ -446,6 +462,9 @@ mod tests {
             ("redis+sentinel://:secret@a,,b?master=main", "host"),
             ("redis+sentinel://a?master=main&sentinel_user=secret", "sentinel_password"),
             ("redis://:secret@h/?master=main", "\"master\""),
+            ("redis://:secret@h/?restart_wait=5", "restart_wait"),
+            ("redis://:secret@h/?restart_wait=99999d", "restart_wait"),
+            ("redis://:secret@h/?accept=all", "must be eviction"),
             ("redis://:secret@h/?min_replicas=one", "min_replicas"),
             ("redis://:secret@h/?min_replicas=1&ack_timeout=0s", "ack_timeout"),
         ] {

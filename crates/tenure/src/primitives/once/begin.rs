@@ -183,7 +183,7 @@ impl Caller<'_> {
                 return Ok(Attempt::Skipped(skip));
             }
             return match self.lock.acquire_for_job(None, Some(Duration::ZERO)).await {
-                Err(error) if error.is_timed_out() => Ok(Attempt::Skipped(skip)),
+                Err(error) if calls_for_wait(&error) => Ok(Attempt::Skipped(skip)),
                 acquired => self.attempt_under(acquired?).await,
             };
         }
@@ -192,7 +192,7 @@ impl Caller<'_> {
             // A single attempt gets the whole request timeout, so a short wait never fails on a free lock. It also
             // reports a store that is full for good, and needs no timer on the caller's runtime.
             let busy = match self.lock.acquire_for_job(None, Some(Duration::ZERO)).await {
-                Err(error) if error.is_timed_out() => error,
+                Err(error) if calls_for_wait(&error) => error,
                 acquired => return self.attempt_under(acquired?).await,
             };
             let skip = match self.wait(busy).await? {
@@ -412,4 +412,10 @@ fn overtaken(skip: &Skip) -> Error {
     Error::new(ErrorKind::Unavailable, what)
         .advice("rewind the job if this tick must still run")
         .inconclusive()
+}
+
+/// Whether a single attempt has failed only because it does not wait: for a holder, or for a server that has just
+/// started.
+fn calls_for_wait(error: &Error) -> bool {
+    error.is_timed_out() || error.restart_wait().is_some()
 }

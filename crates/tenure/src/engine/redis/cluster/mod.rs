@@ -13,6 +13,7 @@ mod slot_map;
 use std::fmt;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -21,6 +22,7 @@ use tokio::net::TcpStream;
 use self::node::Node;
 use self::nodes::{Nodes, Repeat, redirect_as_outage};
 use self::slot_map::Address;
+pub(super) use self::slot_map::{first_slot_of, map_request};
 use super::lock::requests::invalid_cursor;
 use super::options::{Deployment, Options as ServerOptions, invalid};
 use super::server_error::RetryHint;
@@ -62,13 +64,14 @@ pub(crate) fn guarantees() -> Guarantees {
                 clock of the node that issues the next token is behind by less than that event took, and by at \
                 most 10 s; no former primary regains its slots behind an open connection (that is detected \
                 within 10 s, and tokens issued in that time may be too small)",
-        exclusion: "a failover to a replica that had not received the last writes, or whose clock is ahead; \
-                    a primary that is partitioned from the other nodes, for up to cluster-node-timeout; a \
-                    node's clock that steps forward; a slot migration to a primary whose clock is ahead, \
-                    which ends locks early and ages run records by the offset; a failover during a slot \
-                    migration; a restart that loses the last writes; eviction, FLUSHALL or DEL of a held \
-                    key by another client; an Active-Active or geo-replicated database, which grants each key \
-                    once in each region",
+        exclusion: "a restart or a failover that loses the last writes, if the holder cannot reach the new \
+                    primary within restart_wait, its work needs over 2 s to stop, or either client is of \
+                    version 0.1.7; a primary that is partitioned from the other nodes, for up to \
+                    cluster-node-timeout; a node's clock that steps forward, or a replica's clock that is \
+                    ahead; a slot migration to a primary whose clock is ahead, which ends locks early and \
+                    ages run records by the offset; a failover during a slot migration; eviction that was \
+                    accepted, hidden or enabled later; FLUSHALL or DEL of a held key by another client; an \
+                    Active-Active or geo-replicated database, which grants each key once in each region",
         ..super::guarantees()
     }
 }
@@ -329,12 +332,14 @@ impl driver::Driver for Cluster {
     }
 
     async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
-        self.nodes
-            .request(self.nodes.slot(&request.key)?, Repeat::OnlyIfNotExecuted, |node| async move {
-                node.open_renewal_socket()?;
-                node.redis.acquire(request).await
-            })
-            .await
+        let acquire = |node: Arc<Node>| async move {
+            node.open_renewal_socket()?;
+            node.redis.acquire(request).await
+        };
+        let answer =
+            self.nodes.request(self.nodes.slot(&request.key)?, Repeat::OnlyIfNotExecuted, acquire).await?;
+        self.nodes.has_acquired.store(true, Ordering::Relaxed);
+        Ok(answer)
     }
 
     async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
@@ -442,6 +447,11 @@ impl driver::Driver for Cluster {
         self.nodes
             .request(self.nodes.slot(key)?, Repeat::Always, |node| async move { node.redis.time(key).await })
             .await
+    }
+
+    fn records_complete_since(&self, key: &Key) -> Option<Duration> {
+        let node = self.nodes.of_slot(self.nodes.slot(key).ok()?).ok()?;
+        node.redis.records_complete_since(key)
     }
 
     fn on_loss_hint(&self, hints: LossHints) {

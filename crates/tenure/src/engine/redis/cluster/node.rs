@@ -4,12 +4,11 @@ use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
 
-use super::slot_map::{Address, SlotMap};
+use super::slot_map::{Address, SlotMap, map_request};
 use crate::base::error::{Error, Result};
 use crate::contract::{Engine as _, LockEntry, Renewed};
 use crate::engine::redis::Redis;
 use crate::engine::redis::connection::Request;
-use crate::engine::redis::resp::command;
 
 /// A cluster node. Its sockets are opened on the first request.
 pub(super) struct Node {
@@ -25,6 +24,11 @@ impl Node {
         self.redis.renewals.spare.close_as_replaced();
     }
 
+    /// Whether this client has ever acquired or renewed a lock on this node.
+    pub(super) fn may_have_leases(&self) -> bool {
+        self.redis.watch.is_completed()
+    }
+
     /// Whether a waiter may be expecting a wakeup from this node.
     pub(super) fn has_subscriptions(&self) -> bool {
         !self.redis.commands.lock().subscribed.is_empty()
@@ -33,8 +37,7 @@ impl Node {
     /// Fetches this node's view of the slot map.
     pub(super) async fn map(&self) -> Result<SlotMap> {
         self.ready().await?;
-        let commands = [command(&[b"CLUSTER", b"INFO"]), command(&[b"CLUSTER", b"SLOTS"])].concat();
-        let replies = self.redis.commands.request(Request::several(commands, 2)).await?;
+        let replies = self.redis.commands.request(Request::several(map_request(), 2)).await?;
         SlotMap::read(replies.list()?, &self.address)
     }
 

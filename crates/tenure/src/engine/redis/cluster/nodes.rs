@@ -26,7 +26,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::pin::pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, MutexGuard, Weak};
 use std::time::Duration;
 
@@ -41,13 +41,14 @@ use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
 use crate::contract::events::{EventSender, StoreEvent};
 use crate::contract::{Engine as _, LockEntry, Mode, Released};
-use crate::engine::redis::Redis;
 use crate::engine::redis::connection::Request;
 use crate::engine::redis::handshake::check_probe;
 use crate::engine::redis::lock::names::{self, Names};
 use crate::engine::redis::lock::requests;
 use crate::engine::redis::options::Options;
 use crate::engine::redis::server_error::RetryHint;
+use crate::engine::redis::watch::RefreshMap;
+use crate::engine::redis::{ClusterLink, Redis};
 use crate::engine_common::host_errors::HostErrors;
 use crate::engine_common::mailboxes::{self, Mailboxes};
 
@@ -83,6 +84,9 @@ pub(super) struct Nodes {
     client: Owner,
     pub(super) mailboxes: Arc<Mailboxes>,
     pub(super) events: EventSender,
+    /// Whether a node has answered an acquire request, and has therefore passed the check for eviction.
+    pub(super) has_acquired: AtomicBool,
+    refresh_map: RefreshMap,
     topology: Mutex<Topology>,
     /// When the latest refresh of the map started. It stays locked during that refresh.
     last_refresh: tokio::sync::Mutex<Moment>,
@@ -94,6 +98,8 @@ pub(super) struct Nodes {
 struct Topology {
     map: SlotMap,
     map_updated: Moment,
+    /// Whether the map differs from the client's first one.
+    has_changed: bool,
     /// When each node was last reported as the target of a migration. Such a node may have no slots yet, but is kept
     /// for a while.
     importing: HashMap<Address, Moment>,
@@ -106,6 +112,8 @@ impl Nodes {
         Arc::new_cyclic(|nodes| Nodes {
             mailboxes: Arc::new(Mailboxes::new(&options.prefix, release_unwanted(nodes.clone(), background))),
             events: EventSender::default(),
+            has_acquired: AtomicBool::new(false),
+            refresh_map: refresh_map(nodes.clone()),
             options,
             background: background.clone(),
             seeds,
@@ -151,14 +159,12 @@ impl Nodes {
         let aliases =
             topology.map.host_names.get(address).into_iter().chain(self.seeds.iter().map(|seed| &seed.host));
         let Address { host, port } = address.clone();
-        let options = Options { host, port, aliases: aliases.cloned().collect(), ..self.options.clone() };
-        let redis = Redis::new(
-            options,
-            self.client,
-            Some(self.mailboxes.clone()),
-            self.events.clone(),
-            &self.background,
-        );
+        let mut options = Options { host, port, aliases: aliases.cloned().collect(), ..self.options.clone() };
+        options.follows_change = topology.has_changed;
+        // As on a single server, the setting of a promoted node must not stop a running service.
+        options.accepts_eviction |= topology.has_changed && self.has_acquired.load(Ordering::Relaxed);
+        let link = ClusterLink { mailboxes: self.mailboxes.clone(), refresh_map: self.refresh_map.clone() };
+        let redis = Redis::new(options, self.client, Some(link), self.events.clone(), &self.background);
         for connection in redis.connections() {
             connection.start(None);
         }
@@ -280,6 +286,7 @@ impl Nodes {
         let address = before.named_by(host, port);
         topology.map.assign(slot..=slot, address.clone());
         if address != before {
+            topology.has_changed = true;
             self.events.send(StoreEvent::ServerChanged);
         }
         address != before
@@ -378,6 +385,7 @@ impl Nodes {
             addresses.extend(topology.importing.keys().cloned());
             addresses.sort();
             if topology.map.slots != map.slots {
+                topology.has_changed = !topology.map.slots.is_empty();
                 self.events.send(StoreEvent::ServerChanged);
             }
             topology.map = map;
@@ -393,6 +401,9 @@ impl Nodes {
             node.close();
             had_subscriptions |= node.has_subscriptions();
         }
+        if removed.iter().any(|node| node.may_have_leases()) {
+            self.events.send(StoreEvent::LocksMayBeLost);
+        }
         if had_subscriptions {
             // The queue entries of those nodes' waiters are now on other nodes.
             self.mailboxes.ask_all();
@@ -407,6 +418,14 @@ pub(super) fn redirect_as_outage(what: &str, error: &Error) -> Error {
         .advice("check CLUSTER INFO and CLUSTER NODES: a slot migration may have been left unfinished")
         .source_error(error.clone());
     if error.may_have_taken_effect() { outage.maybe() } else { outage }
+}
+
+fn refresh_map(nodes: Weak<Nodes>) -> RefreshMap {
+    Arc::new(move || {
+        if let Some(nodes) = nodes.upgrade() {
+            nodes.refresh_map_in_background();
+        }
+    })
 }
 
 /// Returns the callback that releases a lock that was handed to a waiter that has left. The release goes to whichever

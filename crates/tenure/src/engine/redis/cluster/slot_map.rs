@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine::redis::lock::slots::SLOTS;
-use crate::engine::redis::resp::{Value, field};
+use crate::engine::redis::options::Options;
+use crate::engine::redis::resp::{Value, command, field};
 use crate::engine::redis::server_error::{server_error, unexpected};
 
 /// The endpoint of a node.
@@ -43,8 +44,20 @@ pub(super) struct SlotMap {
     pub(super) slots: BTreeMap<u16, Option<Arc<Address>>>,
 }
 
+/// Returns the two commands whose replies describe the map.
+pub(crate) fn map_request() -> Vec<u8> {
+    [command(&[b"CLUSTER", b"INFO"]), command(&[b"CLUSTER", b"SLOTS"])].concat()
+}
+
+/// Returns the first slot of a node, by its own replies to [`map_request`].
+pub(crate) fn first_slot_of(node: &Options, replies: &[Value]) -> Option<u16> {
+    let address = Address { host: node.host.clone(), port: node.port };
+    let map = SlotMap::read(replies, &address).ok()?;
+    map.slots.into_iter().find(|(_, primary)| primary.as_deref() == Some(&address)).map(|(slot, _)| slot)
+}
+
 impl SlotMap {
-    /// Parses the replies to `CLUSTER INFO` and `CLUSTER SLOTS`.
+    /// Parses the replies to [`map_request`].
     pub(super) fn read(replies: &[Value], asked: &Address) -> Result<SlotMap> {
         let (info, ranges) = match replies {
             [Value::Error(text), ..] | [_, Value::Error(text)]

@@ -14,17 +14,21 @@ use std::sync::{Arc, MutexGuard};
 
 use super::shared::Shared;
 use super::socket::Writer;
+use crate::base::background::Background;
 use crate::base::unpoisoned::Mutex;
 use crate::contract::events::{EventSender, StoreEvent};
+use crate::engine::redis::eviction::EvictionCheck;
 use crate::engine::redis::identity::Server;
+use crate::engine::redis::restart::RestartWait;
 use crate::engine::redis::sentinel::Primary;
 
 /// The connections of one client to one server.
-#[derive(Default)]
 pub(crate) struct ConnectionGroup {
     members: Mutex<Members>,
     server_changes: AtomicU64,
     pub(crate) events: EventSender,
+    pub(crate) restart_wait: RestartWait,
+    pub(super) eviction_check: EvictionCheck,
 }
 
 #[derive(Default)]
@@ -35,8 +39,14 @@ struct Members {
 }
 
 impl ConnectionGroup {
-    pub(crate) fn new(events: EventSender) -> ConnectionGroup {
-        ConnectionGroup { events, ..ConnectionGroup::default() }
+    pub(crate) fn new(events: EventSender, background: &Background) -> ConnectionGroup {
+        ConnectionGroup {
+            members: Mutex::default(),
+            server_changes: AtomicU64::new(0),
+            events,
+            restart_wait: RestartWait::new(background),
+            eviction_check: EvictionCheck::default(),
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, Members> {
@@ -54,12 +64,12 @@ impl ConnectionGroup {
         if !members.connections.iter().any(|other| Arc::ptr_eq(other, shared)) {
             members.connections.push(shared.clone());
         }
-        if members.server.as_ref() != Some(&server) {
-            if members.server.replace(server.clone()).is_some() {
-                self.server_changes.fetch_add(1, Ordering::SeqCst);
-                self.events.send(StoreEvent::ServerChanged);
-            }
+        if members.server.replace(server.clone()).is_some_and(|previous| previous != server) {
+            self.server_changes.fetch_add(1, Ordering::SeqCst);
+            self.events.send(StoreEvent::ServerChanged);
             members.abandon_sockets("another connection of this client reached a different server");
+            // This comes last, so that no renewal reaches the previous server.
+            self.events.send(StoreEvent::LocksMayBeLost);
         }
         shared.lock().install(writer, server, repl_id);
     }

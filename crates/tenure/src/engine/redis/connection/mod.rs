@@ -120,7 +120,8 @@ impl Drop for Connection {
 impl Reconnecting for Connection {
     fn close_socket(&self) {
         let mut pipeline = self.lock();
-        pipeline.broken = Some(std::io::Error::other("it was replaced, because it had stopped responding"));
+        let reason = "it was replaced, because it had stopped responding";
+        pipeline.broken = Some(std::io::Error::new(std::io::ErrorKind::TimedOut, reason));
         pipeline.repl_id = None;
         drop(pipeline);
         self.task_waker.wake();
@@ -164,6 +165,15 @@ impl Connection {
         });
         spare.start(None);
         RenewalConnections::new(main, spare, halved.timeout, background)
+    }
+
+    pub(super) fn options(&self) -> &Options {
+        &self.options
+    }
+
+    /// Fails until a server of this connection's group has been found not to evict locks.
+    pub(super) async fn require_no_eviction(&self) -> Result<()> {
+        self.group.eviction_check.require(self).await
     }
 
     /// Pings an idle socket, so that it is replaced before a request needs it. Call this when another socket to the

@@ -281,6 +281,10 @@ impl Pipeline {
     /// Returns an identity check, if one must precede this request.
     fn identity_check_before(&mut self, request: &Request, now: Instant) -> Option<Request> {
         let identity = self.identity.as_mut()?;
+        // A replica grants a lock only if it has been promoted since the handshake.
+        if request.check == Check::Required && identity.server.is_replica {
+            identity.request_check();
+        }
         if request.check == Check::Never || !identity.is_due(now) {
             return None;
         }
@@ -291,6 +295,13 @@ impl Pipeline {
             interest: request.interest.clone(),
             ..check
         })
+    }
+
+    /// Makes an identity check precede the next request that relies on one.
+    pub(crate) fn request_identity_check(&mut self) {
+        if let Some(identity) = &mut self.identity {
+            identity.request_check();
+        }
     }
 
     fn has_server_changed(&self) -> bool {
@@ -490,8 +501,9 @@ mod tests {
     use std::task::Poll;
 
     use super::*;
+    use crate::contract::events::EventSender;
     use crate::engine::redis::connection::shared::WriteScope;
-    use crate::engine::redis::connection::{Connection, WriteAccess, halves};
+    use crate::engine::redis::connection::{Connection, ConnectionGroup, WriteAccess, halves};
     use crate::engine::redis::{DEFAULT_REQUEST_LIMIT, Redis};
 
     /// A request that reached its deadline while it waited for a socket fails, but the new socket is kept.
@@ -499,7 +511,8 @@ mod tests {
     async fn a_new_socket_is_not_abandoned_for_a_request_that_is_older() {
         let options = Redis::options("redis://never.invalid").unwrap();
         let background = crate::Background::on_this_runtime(1);
-        let shared = Connection::for_renewals(&options, &Arc::default(), &background).main;
+        let group = Arc::new(ConnectionGroup::new(EventSender::default(), &background));
+        let shared = Connection::for_renewals(&options, &group, &background).main;
         shared.lock().grace = Duration::ZERO;
         shared.lock().enqueue(Request::command(&[b"PING"])).unwrap();
         tokio::time::advance(DEFAULT_REQUEST_LIMIT * 2).await;

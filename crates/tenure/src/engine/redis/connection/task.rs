@@ -132,13 +132,21 @@ impl Task {
             });
             let failed = self.shared.lock().socket_broke(&error);
             notify(failed);
+            if suggests_change_of_server(&error) {
+                self.group.events.send(StoreEvent::LocksMayBeLost);
+            }
             self.last_error = Some(error);
         }
     }
 
     /// Makes a new socket the connection's current one, and returns its read half.
     pub(super) fn install(&mut self, established: Established) -> Reader {
-        let Established { reader, writer, minimum, server, repl_id, early_pushes } = established;
+        let Established { reader, writer, minimum, server, repl_id, start, eviction, early_pushes } =
+            established;
+        if let Some(start) = start {
+            self.group.restart_wait.record(start, &self.options);
+        }
+        self.group.eviction_check.record(eviction);
         self.shared.minimum.fetch_max(minimum, Ordering::AcqRel);
         self.last_error = None;
         self.last_read = Instant::now();
@@ -262,7 +270,8 @@ impl Task {
         // The publisher may not have noticed a failover that lost tokens, so this connection's own identity check
         // decides.
         let is_trusted = self.shared.lock().identity.as_ref().is_some_and(Identity::is_trusted);
-        if is_grant && is_trusted { self.shared.minimum() } else { u64::MAX }
+        let may_deliver = is_grant && is_trusted && !self.group.restart_wait.is_active();
+        if may_deliver { self.shared.minimum() } else { u64::MAX }
     }
 
     /// Strips the replication id from a shard message, and returns the rest if this node published the message itself.
@@ -336,6 +345,7 @@ impl Task {
                 Demand::AfterIdle => delay = MIN_RECONNECT_DELAY,
                 Demand::Closed => return None,
             }
+            let began = Instant::now();
             match self.expire_during(establish(&options, channel.as_deref(), timeout)).await {
                 Ok(established) => {
                     // The old socket's subscriptions are gone, so later acquire requests must subscribe again.
@@ -364,7 +374,8 @@ impl Task {
                 }
             }
             let _ = self.shared.has_tried_to_connect.set(());
-            self.expire_during(tokio::time::sleep(delay)).await;
+            // The delay includes the attempt, because a holder must reach a server soon after it has returned.
+            self.expire_during(tokio::time::sleep_until(began + delay)).await;
             delay = (delay * 2).min(MAX_RECONNECT_DELAY);
         }
     }
@@ -424,6 +435,13 @@ impl Drop for Task {
 /// Whether a push confirms `SSUBSCRIBE`. Its second item is then the channel.
 fn is_subscription_reply(items: &[Value]) -> bool {
     matches!(items, [kind, _channel, ..] if kind.text() == Some(b"ssubscribe"))
+}
+
+/// Whether a socket was closed by its server or left for another server. Silence is no such sign, and renewing all
+/// leases would add to the load of a slow server.
+fn suggests_change_of_server(error: &Error) -> bool {
+    let cause = std::error::Error::source(error).and_then(|source| source.downcast_ref::<io::Error>());
+    cause.is_some_and(|cause| cause.kind() != io::ErrorKind::TimedOut)
 }
 
 fn connection_lost(error: io::Error) -> Error {

@@ -1,11 +1,12 @@
-//! Prepares a new socket for use: it logs in, checks the server and the user's permissions, and raises the token
-//! counter.
+//! Prepares a new socket for use: it logs in, checks the server and the user's permissions, raises the token counter,
+//! and dates the server's start.
 //!
 //! The handshake runs on every socket, because each reconnect may reach a different server. It is cancel safe:
 //! dropping it closes the socket, and its writes to the server are safe to repeat.
 
 mod dialog;
 mod permissions;
+mod start;
 mod transport;
 
 use std::time::Duration;
@@ -14,17 +15,17 @@ pub(super) use self::dialog::{Dialog, NotResp};
 pub(super) use self::permissions::{check_permitted, check_probe};
 pub(super) use self::transport::Dial;
 use self::transport::{ADVICE_TRY_PLAIN, ADVICE_TRY_TLS};
-use super::ENGINE;
 use super::connection::{Reader, Writer};
-use super::identity::{Server, promotion_in};
+use super::identity::Server;
 use super::lock::names;
 use super::lock::requests::{self, micros};
-use super::lock::scripts::{RAISE, RENEW, Script, VOTE_OPEN, VOTE_RELEASE, VOTE_RENEW};
+use super::lock::scripts::{RENEW, Script, VOTE_OPEN, VOTE_RELEASE, VOTE_RENEW};
 use super::options::{Deployment, Options};
 use super::resp::{Encoder, Value, command, field};
+use super::restart::Start;
 use super::sentinel::Primary;
 use super::server_error::{is_no_script, is_unknown_command};
-use crate::base::background::log_off_renewal_thread;
+use super::{ENGINE, cluster, eviction};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine_common::login::while_answered;
 
@@ -46,6 +47,10 @@ pub(super) struct Established {
     pub(super) server: Server,
     /// On a cluster, the replication id under which the socket obtains tokens.
     pub(super) repl_id: Option<u64>,
+    /// It is `None` for a Redlock voter, which has its own quarantine, and for a replica in a cluster.
+    pub(super) start: Option<Start>,
+    /// An error if the server can evict locks. It does not fail the handshake, because only acquires are rejected.
+    pub(super) eviction: Result<()>,
     /// Pushes that arrived during the handshake.
     pub(super) early_pushes: Vec<Value>,
 }
@@ -91,7 +96,8 @@ async fn handshake(mut dialog: Dialog<'_>, channel: Option<&[u8]>) -> Result<Est
     if matches!(options.deployment, Deployment::Cluster) {
         // A node's renewal socket opens alongside its first lease, whose first renewal must not wait for more round
         // trips than necessary.
-        commands.extend([permissions::may_renew(&options.prefix), RENEW.load()].concat());
+        commands
+            .extend([permissions::may_renew(&options.prefix), RENEW.load(), cluster::map_request()].concat());
     }
     let info = checked_info(options, &dialog.request_permitted("INFO", &commands).await?)?;
     if options.database != 0 {
@@ -107,7 +113,6 @@ async fn handshake(mut dialog: Dialog<'_>, channel: Option<&[u8]>) -> Result<Est
             None
         }
     };
-    warn_of_eviction(options, &info);
     if let Some(channel) = channel {
         dialog.subscribe(channel).await?;
         // The probe tries every command that the scripts use, so that a missing permission is reported now and not
@@ -118,20 +123,29 @@ async fn handshake(mut dialog: Dialog<'_>, channel: Option<&[u8]>) -> Result<Est
             check_wait(&mut dialog).await?;
         }
     }
-    let minimum = match options.deployment {
-        Deployment::Single => raise_counter(&mut dialog, &server, promotion_in(&info)).await?,
+    let (minimum, start) = match options.deployment {
+        Deployment::Single => {
+            let (counter, start) = start::of_server(&mut dialog, &server, &info).await?;
+            (counter, Some(start))
+        }
         Deployment::Cluster => {
             permissions::check_node_renews(options, &dialog.receive().await?)?;
             // The reply to SCRIPT LOAD is ignored, because that permission is optional.
             dialog.receive().await?;
-            MIN_CLUSTER_TOKEN
+            let slot_map = [dialog.receive().await?, dialog.receive().await?];
+            if server.is_replica {
+                (MIN_CLUSTER_TOKEN, None)
+            } else {
+                (MIN_CLUSTER_TOKEN, Some(start::of_node(&mut dialog, &info, &slot_map).await?))
+            }
         }
         Deployment::Redlock { silence, ahead } => {
-            open_vote(&mut dialog, &server.run_id, silence, ahead).await?
+            (open_vote(&mut dialog, &server.run_id, silence, ahead).await?, None)
         }
     };
+    let eviction = eviction::check_policy(options, &info);
     let Dialog { reader, writer, early_pushes, .. } = dialog;
-    Ok(Established { reader, writer, minimum, server, repl_id, early_pushes })
+    Ok(Established { reader, writer, minimum, server, repl_id, start, eviction, early_pushes })
 }
 
 /// Returns the server's `INFO`. Fails if the server is too old, is Garnet, or is a Sentinel.
@@ -174,17 +188,6 @@ async fn check_wait(dialog: &mut Dialog<'_>) -> Result<()> {
     }
 }
 
-/// Raises the token counter to the server's clock, and returns its value. After a restart or a promotion, the script
-/// adds a margin for tokens that the server may have lost.
-async fn raise_counter(dialog: &mut Dialog<'_>, server: &Server, promotion: &str) -> Result<u64> {
-    let prefix = &dialog.options.prefix;
-    let mut call = Encoder::default();
-    RAISE.call(&mut call, 3, 2).word(&names::counter(prefix)).word(&names::counter_run(prefix));
-    call.word(&names::counter_promotion(prefix));
-    call.word(server.stored_run_id().as_bytes()).word(promotion.as_bytes());
-    call_for_number(dialog, &RAISE, &call.into_bytes()).await
-}
-
 /// Sends a Redlock voter its run id, and returns its clock. By the run id, the voter detects a restart in which it
 /// may have lost its grants.
 async fn open_vote(dialog: &mut Dialog<'_>, run_id: &str, silence: Duration, ahead: Duration) -> Result<u64> {
@@ -192,7 +195,7 @@ async fn open_vote(dialog: &mut Dialog<'_>, run_id: &str, silence: Duration, ahe
     let mut call = Encoder::default();
     VOTE_OPEN.call(&mut call, 1, 3).word(&voter).word(run_id.as_bytes());
     call.number(micros(silence)).number(micros(ahead));
-    let clock = call_for_number(dialog, &VOTE_OPEN, &call.into_bytes()).await?;
+    let clock = token_number(&VOTE_OPEN, &call_script(dialog, &VOTE_OPEN, &call.into_bytes()).await?)?;
     // These scripts are loaded in advance. A release that a stalled server reads from its socket much later must not
     // fail with NOSCRIPT, and the first renewal may have no time for a second attempt.
     let mut calls = Encoder::default();
@@ -207,13 +210,17 @@ async fn open_vote(dialog: &mut Dialog<'_>, run_id: &str, silence: Duration, ahe
     Ok(clock)
 }
 
-/// Calls a script that returns a number below 2^53.
-async fn call_for_number(dialog: &mut Dialog<'_>, script: &Script, call: &[u8]) -> Result<u64> {
+/// Sends a call by hash, and repeats it with the source if the server has not cached the script.
+async fn call_script(dialog: &mut Dialog<'_>, script: &Script, call: &[u8]) -> Result<Value> {
     let mut reply = dialog.request(call).await?;
     if is_no_script(&reply) {
         reply = dialog.request(&script.with_source(call)).await?;
     }
-    let reply = check_permitted(&dialog.options.prefix, reply, "EVALSHA")?;
+    check_permitted(&dialog.options.prefix, reply, "EVALSHA")
+}
+
+/// Parses a script's result that must be a number below 2^53.
+fn token_number(script: &Script, reply: &Value) -> Result<u64> {
     let what = || format!("the script {} returned the unexpected value {reply:?}", script.name);
     let number = reply.parse().filter(|number| *number < crate::Token::RAW_END);
     number.ok_or_else(|| Error::new(ErrorKind::Internal, what()))
@@ -249,21 +256,4 @@ fn check_standalone(options: &Options, server: &Server, info: &str) -> Result<()
 /// Returns the server's mode: `standalone`, `sentinel` or `cluster`. Valkey has a different name for the field.
 fn mode_in(info: &str) -> Option<&str> {
     field(info, "redis_mode").or_else(|| field(info, "server_mode"))
-}
-
-/// Warns if the server may evict keys when it runs out of memory, because it would lose locks silently. A managed
-/// service can have a limit that it does not report.
-fn warn_of_eviction(options: &Options, info: &str) {
-    let policy = field(info, "maxmemory_policy").unwrap_or("unknown");
-    if policy != "noeviction" && field(info, "maxmemory") != Some("0") {
-        let server = options.address();
-        let policy = policy.to_owned();
-        log_off_renewal_thread(move || {
-            tracing::warn!(
-                server,
-                policy,
-                "the server can evict held locks when it runs out of memory: set maxmemory-policy to noeviction"
-            );
-        });
-    }
 }

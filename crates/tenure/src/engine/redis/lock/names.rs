@@ -12,6 +12,7 @@ pub(crate) const AUXILIARY_PREFIX: &str = "tenure:{";
 const COUNTER: &str = "tenure:token";
 const COUNTER_RUN: &str = "tenure:token:run";
 const COUNTER_PROMOTION: &str = "tenure:{token}:promotion";
+const START: &str = "tenure:{token}:start";
 const VOTER: &str = "tenure:voter";
 const CHANNEL_PREFIX: &str = "tenure:mail:";
 
@@ -182,6 +183,16 @@ pub(crate) fn counter_run(prefix: &str) -> Vec<u8> {
 /// The key that stores the replication id of the last promotion after which the counter was raised.
 pub(crate) fn counter_promotion(prefix: &str) -> Vec<u8> {
     [prefix.as_bytes(), COUNTER_PROMOTION.as_bytes()].concat()
+}
+
+/// The key that stores since when the server has served as a primary.
+pub(crate) fn start(prefix: &str) -> Vec<u8> {
+    [prefix.as_bytes(), START.as_bytes()].concat()
+}
+
+/// Like [`start`], for the cluster node whose first slot is `slot`.
+pub(crate) fn slot_start(prefix: &str, slot: u16) -> Vec<u8> {
+    name_in_slot(prefix, slot, "start")
 }
 
 /// The key that stores a Redlock voter's own state.

@@ -67,7 +67,8 @@ script!(WRITE_RECORD, "note", "lua/common/constants.lua", "lua/record/expiry.lua
 script!(PRUNE, "prune", "lua/record/expiry.lua", "lua/record/prune.lua");
 script!(INSPECT, "look", "lua/common/constants.lua", "lua/lock/inspect.lua");
 script!(RATE, "rate", "lua/rate/take.lua");
-script!(RAISE, "raise", "lua/counter/raise.lua");
+script!(RAISE, "raise", "lua/restart/start.lua", "lua/counter/raise.lua");
+script!(NODE_START, "node_start", "lua/restart/start.lua", "lua/restart/node.lua");
 script!(PROBE, "probe", "lua/permissions/probe.lua");
 script!(STEP, "step", "lua/counter/touch.lua");
 

@@ -65,6 +65,10 @@ impl Options {
         if servers[0].min_replicas > 0 {
             return Err(invalid("Redlock does not use replicas, so the URL must not set min_replicas"));
         }
+        if url.parameter("restart_wait").is_some() {
+            return Err(invalid("Redlock has its own quarantine, so the URL must not set restart_wait")
+                .advice("set max_ttl, which determines the length of the quarantine"));
+        }
         let mut sorted: Vec<&ServerOptions> = servers.iter().collect();
         sorted.sort_unstable_by_key(|server| (&server.host, server.port));
         let is_duplicate =

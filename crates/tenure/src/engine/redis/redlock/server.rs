@@ -19,7 +19,9 @@ use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::base::time::{Moment, millis};
+use crate::contract::events::EventSender;
 use crate::contract::{Holder, Page};
+use crate::engine::redis::connection::ConnectionGroup;
 use crate::engine::redis::connection::{Connection, Request};
 use crate::engine::redis::handshake::check_probe;
 use crate::engine::redis::identity::Check;
@@ -67,7 +69,7 @@ impl fmt::Debug for Server {
 impl Server {
     fn new(options: Options, silence: Duration, background: &Background) -> Server {
         let options = Options { deployment: Deployment::Redlock { silence, ahead: AHEAD }, ..options };
-        let group = Arc::default();
+        let group = Arc::new(ConnectionGroup::new(EventSender::default(), background));
         Server {
             address: options.address(),
             prefix: options.prefix.clone(),
@@ -387,6 +389,7 @@ fn decode_value(value: &[u8], remaining: Duration) -> Holder {
 impl Voter for Server {
     async fn bid(&self, bids: &[Bid]) -> Result<Votes> {
         self.check_renewals().await?;
+        self.commands.require_no_eviction().await?;
         let batch_error = match self.bid_batch(bids).await {
             Err(error) if bids.len() > 1 && is_caused_by_one_member(&error) => error,
             votes => return votes,

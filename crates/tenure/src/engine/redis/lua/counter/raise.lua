@@ -1,13 +1,18 @@
--- Raises the token counter to the server's clock in microseconds, during a connection's handshake.
+-- Raises the token counter to the server's clock in microseconds, and dates the server's start, during a
+-- connection's handshake.
 --
 -- KEYS[1]  the token counter
 -- KEYS[2]  the run ID of the server that last raised it
 -- KEYS[3]  the replication ID of the last promoted server
+-- KEYS[4]  the key for find_start
 -- ARGV[1]  this server's run ID, or empty if it has none. Every connection may then lead to another server.
 -- ARGV[2]  this server's replication ID if it was promoted from a replica, and otherwise empty
+-- ARGV[3…] the other arguments of find_start
 --
--- Reply: the counter in decimal, which becomes the connection's token floor, or an error if it is not a
--- number.
+-- Reply: the counter in decimal, which becomes the connection's token floor, and the results of find_start.
+-- It is an error if the counter is not a number.
+--
+-- Needs: restart/start.lua
 --
 -- Invariants:
 -- * The counter never decreases.
@@ -21,7 +26,6 @@ local promotion_key = KEYS[3]
 local run_id = ARGV[1]
 local repl_id = ARGV[2]
 
-local time = redis.call('TIME')
 local target = time[1] * 1000000 + time[2]
 local stored_counter = redis.call('GET', counter_key)
 local counter = tonumber(stored_counter or '0')
@@ -50,4 +54,4 @@ if target > counter then
   redis.call('SET', counter_key, string.format('%.0f', target))
   counter = target
 end
-return string.format('%.0f', counter)
+return {string.format('%.0f', counter), find_start(KEYS[4], unpack(ARGV, 3))}

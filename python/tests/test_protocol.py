@@ -162,8 +162,8 @@ class Protocol(Case):
 
     def test_the_newest_renewal_follows_a_full_pipe(self) -> None:
         ttl = 9000
-        with redis_server() as (server_pid, path), tenure.Client(f"redis+unix://{path}?timeout=60s") as observer:
-            helpers = [Helper(self, ("--protocol", version), f"redis+unix://{path}?timeout=60s") for version in "12"]
+        with redis_server() as (server_pid, path), tenure.Client(f"redis+unix://{path}?restart_wait=0&timeout=60s") as observer:
+            helpers = [Helper(self, ("--protocol", version), f"redis+unix://{path}?restart_wait=0&timeout=60s") for version in "12"]
             helpers[0].write(json.dumps({"id": 1, "hold": [f"--ttl={ttl}ms", "1"]}).encode())
             helpers[1].send(1, "acquire", key="2", ttl_ms=ttl)
             grants = [helper.next() for helper in helpers]
@@ -190,7 +190,7 @@ class Protocol(Case):
         reservation = contextlib.ExitStack()
         self.addCleanup(reservation.close)
         port = reservation.enter_context(reserved_port())
-        helper = Helper(self, url=f"redis://127.0.0.1:{port}?timeout=60s")
+        helper = Helper(self, url=f"redis://127.0.0.1:{port}?restart_wait=0&timeout=60s")
         self.assertEqual(helper.first["event"], "ready")
         self.assertEqual(helper.ask(1, "acquire", key="k", wait_ms=0)["kind"], "unavailable")
         helper.send(2, "acquire", key="patient", policy={"outage_wait_ms": HANG * 1000})

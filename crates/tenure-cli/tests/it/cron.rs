@@ -119,7 +119,7 @@ fn a_time_is_served_after_an_outage() {
     let setup = Setup::new();
     setup.write("crontab", due("k", "echo > ran"));
     setup.server.pause().unwrap();
-    let runner = start(&setup, &format!("{}?timeout=500ms", setup.bare_url()));
+    let runner = start(&setup, &format!("{}&timeout=500ms", setup.bare_url()));
     runner.until_stderr_has("\"k\" will be tried again");
     setup.server.resume().unwrap();
     setup.until_written("ran");

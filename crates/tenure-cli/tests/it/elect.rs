@@ -267,7 +267,7 @@ fn a_leader_a_standby_and_an_observer_outlast_a_sentinel_that_has_forgotten_its_
             .demand(&[&["SENTINEL"], words].concat())
             .unwrap();
     };
-    let url = format!("redis+sentinel://{}?master={PRIMARY}", sentinel.address());
+    let url = format!("redis+sentinel://{}?restart_wait=0&master={PRIMARY}", sentinel.address());
     let leader = candidate(&setup, &url, &["--ttl", "3s"], "any");
     until_leaders(&setup, "any ");
     let standby = candidate(&setup, &url, &["--ttl", "3s"], "any");

@@ -28,7 +28,7 @@ impl Helper {
     fn with_timeout(timeout: &str) -> Helper {
         let setup = Setup::new();
         let proxy = Proxy::start(setup.server.address(), Opaque).unwrap();
-        let url = format!("redis://{}?timeout={timeout}", proxy.address());
+        let url = format!("redis://{}?restart_wait=0&timeout={timeout}", proxy.address());
         let process = Piped::tenure(&["hold", "--many", "--protocol", "2", "--engine", &url]);
         Helper { process, proxy, setup }
     }

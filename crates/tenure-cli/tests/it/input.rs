@@ -112,7 +112,8 @@ fn the_option_overrides_the_variable_which_overrides_the_file() {
         (named(None, Some(""), Some(&url)), "TENURE_URL_FILE"),
     ] {
         assert_eq!(end.code(), 0, "{end:?}");
-        assert!(end.err.contains(&format!("engine {} (from {source})", setup.bare_url())), "{}", end.err);
+        let shown = format!("engine redis://{} (from {source})", setup.server.address());
+        assert!(end.err.contains(&shown), "{}", end.err);
     }
     let end = tenure(&["run", "k", "--", "true"]).env("TENURE_URL_FILE", setup.file("none")).finish();
     assert_rejected(end, "cannot be read");
@@ -147,7 +148,7 @@ fn the_default_engine_is_sqlite_in_the_state_directory() {
 fn a_wrong_password_fails_immediately_and_is_never_shown() {
     let setup = Setup::with_password("right-secret");
     let with_password = |password: &str| {
-        let url = format!("redis://:{password}@{}?timeout=60s", setup.server.address());
+        let url = format!("redis://:{password}@{}?restart_wait=0&timeout=60s", setup.server.address());
         tenure(&["run", "-v", "--engine", &url, "k", "--", "echo", "ran"]).finish()
     };
     with_password("right-secret").exits(0).prints("ran\n").omits("right-secret");

@@ -303,7 +303,7 @@ fn a_waiting_set_is_not_named_as_its_own_blocker() {
     let proxy = Proxy::start(setup.server.address(), Opaque).unwrap();
     proxy.delay(Direction::Reply, Duration::from_millis(300));
     let (holder, _) = Piped::holding(&setup.url(), &["b"]);
-    let slow = format!("redis://{}?timeout=60s", proxy.address());
+    let slow = format!("redis://{}?restart_wait=0&timeout=60s", proxy.address());
     let mut waiter = Piped::hold(&slow, &["--and", "b", "a"]);
     assert_eq!(waiter.waiting_with("pid")["pid"], holder.pid());
 }

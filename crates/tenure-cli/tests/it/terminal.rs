@@ -85,7 +85,7 @@ fn a_waiting_set_is_not_shown_as_its_own_blocker() {
     proxy.delay(Direction::Reply, Duration::from_millis(500));
     let holder = setup.holder(&["b"]);
     let terminal = Terminal::open(&setup);
-    let slow = format!("redis://{}?timeout=60s", proxy.address());
+    let slow = format!("redis://{}?restart_wait=0&timeout=60s", proxy.address());
     terminal.type_line(&format!("{} run --engine '{slow}' --and b a -- true", env!("CARGO_BIN_EXE_tenure")));
     until_shown(&terminal, "held by ");
     let shown = terminal.shows();

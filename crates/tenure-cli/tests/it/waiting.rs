@@ -89,7 +89,7 @@ fn five_concurrent_commands_run_one_at_a_time() {
 /// A proxy in front of the server, and the URL through it.
 fn proxy(setup: &Setup) -> (Proxy, String) {
     let proxy = Proxy::start(setup.server.address(), Opaque).unwrap();
-    let url = format!("redis://{}", proxy.address());
+    let url = format!("redis://{}?restart_wait=0", proxy.address());
     (proxy, url)
 }
 

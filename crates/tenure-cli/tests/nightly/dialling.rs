@@ -66,7 +66,7 @@ fn redis_with_a_self_made_certificate_authenticates_clients() {
     let files = Files::new();
     let extra = files.words("--tls-cert-file ~/own.crt --tls-key-file ~/own.key --tls-ca-cert-file ~/own.crt --tls-auth-clients yes");
     let setup = Setup::with(RedisOptions { tls: true, extra, ..Default::default() });
-    files.assert_mutual_tls(&format!("rediss://{}?", setup.server.tls_address().unwrap()));
+    files.assert_mutual_tls(&format!("rediss://{}?restart_wait=0&", setup.server.tls_address().unwrap()));
 }
 
 #[test]

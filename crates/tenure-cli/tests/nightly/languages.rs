@@ -233,7 +233,8 @@ fn its_job_has_a_time_limit(language: &Language) {
 fn finished_work_succeeds_despite_an_outage(language: &Language) {
     let setup = Setup::new();
     let proxy = Proxy::start(setup.server.address(), Opaque).unwrap();
-    let running = example(language, &format!("redis://{}", proxy.address()), "k", "1").launch();
+    let running =
+        example(language, &format!("redis://{}?restart_wait=0", proxy.address()), "k", "1").launch();
     setup.until_held("k", true);
     proxy.hold(Direction::Request, true);
     running.exits(0).shows("released").says("the release was not confirmed");
@@ -248,7 +249,7 @@ fn helper_of(program: &Running) -> Option<String> {
 
 fn stops_when_its_helper_is_stalled(language: &Language) {
     let setup = Setup::new();
-    let running = example(language, &format!("{}?ttl=3s", setup.bare_url()), "k", "60").launch();
+    let running = example(language, &format!("{}&ttl=3s", setup.bare_url()), "k", "60").launch();
     setup.until_held("k", true);
     // The grant must have reached the program.
     std::thread::sleep(std::time::Duration::from_millis(500));

@@ -95,7 +95,7 @@ impl Setup {
 
     /// The URL with the default request timeout, for tests that break the server on purpose.
     pub(crate) fn bare_url(&self) -> String {
-        format!("redis://{}", self.server.address())
+        format!("redis://{}?restart_wait=0", self.server.address())
     }
 
     /// The URL of an SQLite store in this test's folder.
@@ -180,10 +180,12 @@ impl Setup {
         self.server.raw(0).unwrap().demand(words).unwrap()
     }
 
-    /// All keys of the server, except the token counter, which each client sets as it connects.
+    /// All keys of the server, except the token counter and the server's start, which each client sets as it connects.
     pub(crate) fn stored_keys(&self) -> Vec<String> {
         let keys = self.redis(&["KEYS", "*"]).texts();
-        keys.into_iter().filter(|key| !key.starts_with("tenure:token")).collect()
+        keys.into_iter()
+            .filter(|key| !key.starts_with("tenure:token") && key != "tenure:{token}:start")
+            .collect()
     }
 
     pub(crate) fn is_held(&self, key: &str) -> bool {

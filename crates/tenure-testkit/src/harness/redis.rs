@@ -118,13 +118,14 @@ impl RedisHarness {
             self.server.password().map(|password| format!(":{}@", percent(password))).unwrap_or_default();
         if self.options.unix {
             let path = percent(&self.server.socket().to_string_lossy()).replace("%2F", "/");
-            format!("redis+unix://{path}?db={database}")
+            format!("redis+unix://{path}?restart_wait=0&db={database}")
         } else if self.is_cluster() {
-            format!("redis+cluster://{address}")
+            format!("redis+cluster://{address}?restart_wait=0")
         } else if self.options.tls {
-            format!("rediss://{login}{address}/{database}?prefix={prefix}&ca={}", self.server.ca())
+            let ca = self.server.ca();
+            format!("rediss://{login}{address}/{database}?restart_wait=0&prefix={prefix}&ca={ca}")
         } else {
-            format!("redis://{login}{address}/{database}?prefix={prefix}")
+            format!("redis://{login}{address}/{database}?restart_wait=0&prefix={prefix}")
         }
     }
 
@@ -142,11 +143,13 @@ impl RedisHarness {
         self.all_keys().into_iter().filter(|name| self.is_counter(name)).collect()
     }
 
-    /// Returns whether a Redis key is a token counter or its metadata. These never expire.
+    /// Returns whether a Redis key is a token counter, its metadata, or the server's start. These never expire.
     fn is_counter(&self, name: &str) -> bool {
         let in_slot = |name: &str| self.is_cluster() && name.ends_with("}:token");
         name.strip_prefix(self.prefix).is_some_and(|name| {
-            ["tenure:token", "tenure:token:run", "tenure:{token}:promotion"].contains(&name) || in_slot(name)
+            ["tenure:token", "tenure:token:run", "tenure:{token}:promotion"].contains(&name)
+                || in_slot(name)
+                || name.ends_with("}:start")
         })
     }
 }

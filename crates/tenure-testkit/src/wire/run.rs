@@ -88,9 +88,12 @@ async fn connect(plan: &Plan, client: u32, background: &Background) -> Result<Ar
     let hosts = hosts.join(",");
     let timeout = format!("timeout={}ms", plan.timeout().as_millis());
     match plan.deployment {
-        Deployment::Redis => redis::open(&format!("redis://{hosts}?{timeout}"), background).await,
+        Deployment::Redis => {
+            redis::open(&format!("redis://{hosts}?restart_wait=0&{timeout}"), background).await
+        }
         Deployment::Cluster => {
-            redis::cluster::open(&format!("redis+cluster://{hosts}?{timeout}"), background).await
+            redis::cluster::open(&format!("redis+cluster://{hosts}?restart_wait=0&{timeout}"), background)
+                .await
         }
         Deployment::Redlock => {
             let options = Redlock::options(&format!("redlock://{hosts}?{timeout}"))?;

@@ -116,7 +116,11 @@ async fn the_example_service_writes_its_report_at_two_and_not_before() {
     let server = PostgresServer::start(PostgresOptions::default()).unwrap();
     let database = PgPool::connect(&server.url()).await.unwrap();
     let redis = RedisServer::start(RedisOptions { own_clock: true, ..RedisOptions::default() }).unwrap();
-    let locks = || Tenure::builder().url(format!("redis://{}", redis.address())).parameter("timeout", "60s");
+    let locks = || {
+        Tenure::builder()
+            .url(format!("redis://{}?restart_wait=0", redis.address()))
+            .parameter("timeout", "60s")
+    };
     let two: jiff::Timestamp = "2040-03-01T02:00:00Z".parse().unwrap();
     let set_clock_before_two = |seconds: i64| {
         redis.step_clock(two.as_second() - seconds - jiff::Timestamp::now().as_second()).unwrap()

@@ -47,7 +47,8 @@ async fn assert_rejected(builder: Builder, kind: ErrorKind, part: &str) {
 #[tokio::test]
 async fn all_choices_combine_on_redis() {
     let server = redis(true);
-    let store = Tenure::builder().url(format!("redis://app@{}?ttl=1s", server.tls_address().unwrap()));
+    let store =
+        Tenure::builder().url(format!("redis://app@{}?restart_wait=0&ttl=1s", server.tls_address().unwrap()));
     all_choices_combine(store, &server.certificate(), || log_out(&server)).await;
 }
 
@@ -94,14 +95,15 @@ fn calls_fail_after_the_runtime_has_shut_down() {
 #[tokio::test]
 async fn the_typed_setters_replace_the_parameters_of_the_url() {
     let server = RedisServer::start(RedisOptions::default()).unwrap();
-    let builder = Tenure::builder().url(format!("redis://{}?prefix=old/&timeout=1ms", server.address()));
+    let builder =
+        Tenure::builder().url(format!("redis://{}?restart_wait=0&prefix=old/&timeout=1ms", server.address()));
     let tenure = builder.clone().prefix("new &/").request_timeout(HANG).connect().await.unwrap();
     assert_eq!(tenure.inspect("k").await.unwrap().physical[0], "new &/k");
     for timeout in [Duration::ZERO, Duration::MAX] {
         let builder = builder.clone().request_timeout(timeout);
         assert_rejected(builder, ErrorKind::Invalid, "Builder::request_timeout is out of bounds").await;
     }
-    let builder = Tenure::builder().url(format!("redis://{}?max_ttl=2.5s", server.address()));
+    let builder = Tenure::builder().url(format!("redis://{}?restart_wait=0&max_ttl=2.5s", server.address()));
     assert_rejected(builder.parameter("ttl", "2s"), ErrorKind::Invalid, "max_ttl in the URL").await;
     let builder = Tenure::builder().url("memory:").prefix("a");
     assert_rejected(builder, ErrorKind::Invalid, "no parameter other than ttl").await;
@@ -156,7 +158,8 @@ async fn a_choice_that_cannot_be_honored_is_rejected_by_name() {
 #[tokio::test]
 async fn a_provider_that_is_always_slower_than_the_timeout_still_connects() {
     let server = redis(false);
-    let builder = Tenure::builder().url(format!("redis://app@{}?timeout=300ms", server.address()));
+    let builder =
+        Tenure::builder().url(format!("redis://app@{}?restart_wait=0&timeout=300ms", server.address()));
     let builder = builder.credentials(|| async {
         tokio::time::sleep(Duration::from_millis(400)).await;
         Ok(Credentials::password(PASSWORD))
@@ -171,7 +174,8 @@ async fn a_synchronous_callback_or_a_dialer_that_panics_or_blocks_costs_one_atte
     let asked = vault.clone();
     let dials = Arc::new(AtomicUsize::new(0));
     let dialed = dials.clone();
-    let options = Redis::options(&format!("redis://{}?timeout=500ms", server.address())).unwrap();
+    let options =
+        Redis::options(&format!("redis://{}?restart_wait=0&timeout=500ms", server.address())).unwrap();
     let options = options.credentials(move || {
         let token = tokio::runtime::Handle::current().block_on(asked.clone().token()).ok()?;
         Some(Credentials::new("app", token.password))
@@ -198,7 +202,8 @@ async fn a_synchronous_callback_or_a_dialer_that_panics_or_blocks_costs_one_atte
     }
     assert!(lease.is_held());
 
-    let panicking = Redis::options(&format!("redis://{}?timeout=60s", server.address())).unwrap();
+    let panicking =
+        Redis::options(&format!("redis://{}?restart_wait=0&timeout=60s", server.address())).unwrap();
     let panicking = panicking.dialer(|_, _| async { panic!("no route") });
     let error = panicking.connect(&Background::threads().unwrap()).await.unwrap_err();
     assert!(error.to_string().contains("the dialer panicked: no route"), "{error}");

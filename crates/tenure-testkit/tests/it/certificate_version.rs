@@ -91,8 +91,11 @@ async fn a_server_without_the_key_of_the_pinned_certificate_is_rejected() {
             .with_no_client_auth()
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(identity)));
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let url =
-            format!("rediss://{}?timeout=60s&ca={}", listener.local_addr().unwrap(), pinned.path().display());
+        let url = format!(
+            "rediss://{}?restart_wait=0&timeout=60s&ca={}",
+            listener.local_addr().unwrap(),
+            pinned.path().display()
+        );
         let config = Arc::new(config);
         std::thread::spawn(move || {
             for mut stream in listener.incoming().flatten() {

@@ -123,7 +123,7 @@ fn redis(extra: &[&str]) -> RedisServer {
 fn redis_for(files: &Files) -> (RedisServer, String) {
     let server = redis(&["--tls-auth-clients", "yes", "--tls-ca-cert-file", &files.clients()]);
     files.trust(&server.certificate());
-    let url = format!("rediss://{}?{}", server.tls_address().unwrap(), files.all());
+    let url = format!("rediss://{}?restart_wait=0&{}", server.tls_address().unwrap(), files.all());
     (server, url)
 }
 
@@ -208,7 +208,7 @@ async fn sentinels_and_redlock_use_the_current_files() {
     let servers = [(); 3].map(|()| RedisServer::start(options.clone()).unwrap());
     let sentinel = Sentinel::secured(&servers[0], "watch").unwrap();
     let watched = format!(
-        "rediss+sentinel://:secret@{}?master=main&sentinel_password=watch&{ca}",
+        "rediss+sentinel://:secret@{}?restart_wait=0&master=main&sentinel_password=watch&{ca}",
         sentinel.tls_address()
     );
     let watched = Redis::options(&watched).unwrap();

@@ -50,7 +50,7 @@ async fn release_reports_the_loss(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_release_reports_a_lock_that_a_restart_of_redis_has_lost() {
     let server = RedisServer::start(RedisOptions::default()).unwrap();
-    let url_at = |address| format!("redis://{address}?timeout=60s");
+    let url_at = |address| format!("redis://{address}?restart_wait=0&timeout=60s");
     release_reports_the_loss(server.address(), url_at, || server.restart(Data::Dropped).unwrap()).await;
 }
 
@@ -90,7 +90,7 @@ async fn a_release_reports_a_lock_that_another_mariadb_server_lacks() {
 async fn a_short_wait_degrades_if_redis_is_down_but_not_if_it_is_slow() {
     let server = RedisServer::start(RedisOptions::default()).unwrap();
     let proxy = Proxy::start(server.address(), Opaque).unwrap();
-    let tenure = connect(format!("redis://{}?timeout=600s", proxy.address())).await;
+    let tenure = connect(format!("redis://{}?restart_wait=0&timeout=600s", proxy.address())).await;
     let lock = tenure.mutex("k").policy(Policy::new().outage(Outage::RunWithoutLock(LONG)));
     let wait = Duration::from_millis(200);
     proxy.hold(Direction::Reply, true);

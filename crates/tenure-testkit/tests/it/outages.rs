@@ -73,7 +73,7 @@ async fn r13_the_breaker_opens_in_an_outage_and_closes_after_it() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_may_start_before_its_store() {
     let server = RedisServer::start(RedisOptions::default()).unwrap();
-    let url = format!("redis://{}", server.address());
+    let url = format!("redis://{}?restart_wait=0", server.address());
     server.kill();
     assert_eq!(tenure::connect(&url).await.unwrap_err().kind(), ErrorKind::Unavailable);
     let tenure = Tenure::builder().url(&url).lazy().connect().await.unwrap();

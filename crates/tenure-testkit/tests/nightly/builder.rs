@@ -41,7 +41,10 @@ fn redis() -> RedisServer {
 async fn all_choices_combine_with_sentinels() {
     let servers = [redis()];
     let sentinel = Sentinel::secured(&servers[0], "watch").unwrap();
-    let url = format!("redis+sentinel://app@{}?master=main&sentinel_password=watch", sentinel.tls_address());
+    let url = format!(
+        "redis+sentinel://app@{}?restart_wait=0&master=main&sentinel_password=watch",
+        sentinel.tls_address()
+    );
     all_choices_combine(Tenure::builder().url(url), &servers[0].certificate(), || log_out(&servers)).await;
 }
 

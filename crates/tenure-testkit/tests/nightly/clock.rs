@@ -31,7 +31,7 @@ async fn assert_lost(lease: &Lease) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r1_r6_a_clock_that_steps_forward_under_a_holder() {
     let Some(server) = server() else { return };
-    let url = format!("redis://{}", server.address());
+    let url = format!("redis://{}?restart_wait=0", server.address());
     let one = tenure::connect(&url).await.unwrap();
     let two = tenure::connect(&url).await.unwrap();
     assert!(one.guarantees().exclusion.contains("steps forward"));
@@ -66,7 +66,7 @@ async fn r1_r6_a_clock_that_steps_forward_under_a_holder() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r7_a_clock_that_steps_forward_under_waiters() {
     let Some(server) = server() else { return };
-    let url = format!("redis://{}", server.address());
+    let url = format!("redis://{}?restart_wait=0", server.address());
     let holder = tenure::connect(&url).await.unwrap();
     let lease = holder.mutex("clock").ttl(TTL).acquire().await.unwrap();
     let mut waiting = Vec::new();
@@ -101,7 +101,7 @@ async fn a_cluster_slot_that_migrates_to_a_primary_whose_clock_is_ahead() {
     let source = node(Member::Alone);
     let target = node(Member::New);
     target.step_clock(3700).unwrap();
-    let url = format!("redis+cluster://{}?timeout=60s", source.address());
+    let url = format!("redis+cluster://{}?restart_wait=0&timeout=60s", source.address());
     let one = connect(&url).await;
     let two = connect(&url).await;
     let reader = one.rw_lock("{k}read").read_lock().ttl(HOUR).acquire().await.unwrap();

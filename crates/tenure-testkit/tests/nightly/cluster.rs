@@ -110,7 +110,8 @@ async fn connect_with_late_sockets(
         }
     };
     // The seed is the node that connecting probes, so its second socket is always the one for renewals.
-    let url = format!("redis+cluster://{}", cluster.nodes()[cluster.pair("{probe}").0].address());
+    let url =
+        format!("redis+cluster://{}?restart_wait=0", cluster.nodes()[cluster.pair("{probe}").0].address());
     let background = Background::threads().unwrap();
     let options = Cluster::options(&url).unwrap().dialer(dial).request_limit(timeout);
     Tenure::with_background(Arc::new(options.connect(&background).await.unwrap()), background)
@@ -168,7 +169,8 @@ async fn connecting_uses_the_last_free_connection_of_a_node_for_commands() {
         }
     };
     // The seed is a replica, so the probe is the first request to its primary.
-    let url = format!("redis+cluster://{}", cluster.nodes()[cluster.pair("{probe}").1].address());
+    let url =
+        format!("redis+cluster://{}?restart_wait=0", cluster.nodes()[cluster.pair("{probe}").1].address());
     let background = Background::threads().unwrap();
     let engine = Cluster::options(&url).unwrap().dialer(dial).connect(&background).await.unwrap();
     let tenure = Tenure::with_background(Arc::new(engine), background);
@@ -218,7 +220,7 @@ async fn keys_of_every_kind_are_held_at_their_nodes() {
         let _ = acquire(&one, key, LONG).await.release().await.unwrap();
     }
     // If replicas must acknowledge a grant, it counts only after they have.
-    let sure = tenure::connect(format!("{}?min_replicas=1", cluster.url())).await.unwrap();
+    let sure = tenure::connect(format!("{}&min_replicas=1", cluster.url())).await.unwrap();
     for key in ["a", "b", "c"] {
         let lease = acquire(&one, key, LONG).await;
         let next = waiting(&sure, key, 0).await;
@@ -253,7 +255,7 @@ async fn the_documented_permissions_are_sufficient() {
         let users = vec![format!("user app on >secret {rights}")];
         let options = RedisOptions { users, member: Member::Alone, ..RedisOptions::default() };
         let server = RedisServer::start(options).unwrap_or_else(|error| panic!("{error}"));
-        let url = format!("redis+cluster://app:secret@{}", server.address());
+        let url = format!("redis+cluster://app:secret@{}?restart_wait=0", server.address());
         (server, url)
     };
     let (_server, url) = start(&rights);
@@ -390,7 +392,7 @@ async fn a_replica_replaces_a_failed_primary() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_silent_primary_delays_only_its_own_rate_limits() {
     let cluster = cluster();
-    let tenure = connect(format!("{}?timeout=60s", cluster.url())).await;
+    let tenure = connect(format!("{}&timeout=60s", cluster.url())).await;
     let (primary, _) = cluster.pair("a");
     let healthy = ["b", "c"].into_iter().find(|name| cluster.pair(name).0 != primary).unwrap();
     // Unlike a stopped process, this causes no failover.

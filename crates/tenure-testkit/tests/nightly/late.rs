@@ -74,7 +74,7 @@ fn redis() {
     let harness = Arc::new(RedisHarness::plain());
     let server = harness.server().address();
     let open: Open = |url, background| Box::pin(engine::redis::open(url, background));
-    check_server(harness, server, Resp, |proxy| format!("redis://{proxy}"), open);
+    check_server(harness, server, Resp, |proxy| format!("redis://{proxy}?restart_wait=0"), open);
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn cluster() {
     let route = move || {
         // The client learns the port from the node, and keeps the host of its URL.
         let proxy = Proxy::beside(server, Resp).unwrap();
-        let url = format!("redis+cluster://{}", proxy.address());
+        let url = format!("redis+cluster://{}?restart_wait=0", proxy.address());
         (proxy, url)
     };
     let open: Open = |url, background| Box::pin(engine::redis::cluster::open(url, background));

@@ -127,10 +127,10 @@ async fn the_client_leaves_a_replaced_primary_that_still_replies() {
     // The sentinel that is down may know a newer configuration.
     assert_error(&error, ErrorKind::Unavailable, "\"main\"");
     assert!(error.to_string().contains(&dead.to_string()), "{error}");
-    let url = format!("redis+sentinel://{}?master=mian", watched.sentinels()[1].address());
+    let url = format!("redis+sentinel://{}?restart_wait=0&master=mian", watched.sentinels()[1].address());
     let error = tenure::connect(url).await.expect_err("there is none");
     assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
-    let url = format!("redis+sentinel://{}?master=main", servers[successor].address());
+    let url = format!("redis+sentinel://{}?restart_wait=0&master=main", servers[successor].address());
     let error = tenure::connect(url).await.expect_err("it is a server");
     assert!(error.to_string().contains("is not a Sentinel"), "{error}");
 }
@@ -143,7 +143,7 @@ async fn each_has_its_own_password() {
     let sentinel = Sentinel::secured(&server, "wh1sper").unwrap();
     let address = sentinel.tls_address();
     let ca = server.certificate();
-    let url = format!("rediss+sentinel://:s3cret@{address}?master=main&ca={}", ca.display());
+    let url = format!("rediss+sentinel://:s3cret@{address}?restart_wait=0&master=main&ca={}", ca.display());
     let error = tenure::connect(&url).await.expect_err("the sentinel wants a password");
     assert_error(&error, ErrorKind::Denied, "sentinel_password");
     let error = tenure::connect(format!("{url}&sentinel_password=l0ud")).await.expect_err("it is another");
@@ -174,7 +174,7 @@ fn primary_and_replica() -> [RedisServer; 2] {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_replica_nothing_is_granted_handed_over_or_renewed() {
     let [primary, replica] = primary_and_replica();
-    let url = format!("redis://{}?min_replicas=1&ack_timeout=800ms&ttl=4s", primary.address());
+    let url = format!("redis://{}?restart_wait=0&min_replicas=1&ack_timeout=800ms&ttl=4s", primary.address());
     let tenure = connect(&url).await;
     let other = connect(&url).await;
     let acquire = async |key| tenure.mutex(key).acquire().await.unwrap();

@@ -55,7 +55,7 @@ async fn redis_is_found_through_a_slow_sentinel() {
     let address = sentinel.tls_address();
     let ca = server.certificate();
     let url = format!(
-        "rediss+sentinel://:secret@{address}?master=main&sentinel_password=watch&ca={}",
+        "rediss+sentinel://:secret@{address}?restart_wait=0&master=main&sentinel_password=watch&ca={}",
         ca.display()
     );
     let dial = move |host: String, port| async move { through(gateway, &host, port).await };

@@ -100,7 +100,7 @@ async fn run(flush: bool) {
     let mut tasks = Vec::new();
     for _ in 0..CLIENTS {
         let proxy = Proxy::start(server.address(), Resp).unwrap();
-        let tenure = tenure::connect(format!("redis://{}", proxy.address())).await.unwrap();
+        let tenure = tenure::connect(format!("redis://{}?restart_wait=0", proxy.address())).await.unwrap();
         proxies.push(proxy);
         for _ in 0..if flush { 1 } else { TASKS } {
             tasks.push(tokio::spawn(work(tenure.clone(), protected.clone(), until, !flush)));

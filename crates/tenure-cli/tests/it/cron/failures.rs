@@ -107,7 +107,7 @@ fn an_outage_is_reported_only_for_the_run_whose_lock_it_ends() {
         "crontab",
         due("lost --ttl 3s", &format!("trap 'exit 0' TERM; {WAITS}")) + &due("late", "false"),
     );
-    let url = format!("{}?timeout=1s", setup.bare_url());
+    let url = format!("{}&timeout=1s", setup.bare_url());
     let runner = cron(&setup, &["--engine", &url, "--max-jobs", "1", "--on-failure", NOTE]).launch();
     setup.until_written("pid");
     setup.server.pause().unwrap();

@@ -101,7 +101,7 @@ fn a_time_that_was_missed_during_an_outage_keeps_the_job_overdue() {
     let setup = Setup::new();
     let proxy = Proxy::start(setup.server.address(), Opaque).unwrap();
     proxy.refuse(true);
-    let url = format!("redis://{}", proxy.address());
+    let url = format!("redis://{}?restart_wait=0", proxy.address());
     // The minute must not change between the two readings of the clock.
     let now = || std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
     until("a minute has time left", || now() % 60 < 58);

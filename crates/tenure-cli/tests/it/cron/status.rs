@@ -70,7 +70,7 @@ fn an_outage_fails_every_path_but_the_liveness_probe() {
     let setup = Setup::new();
     let proxy = Proxy::start(setup.server.address(), Opaque).unwrap();
     setup.write("crontab", due("k", "true"));
-    let (runner, address) = listen(&setup, &format!("redis://{}", proxy.address()));
+    let (runner, address) = listen(&setup, &format!("redis://{}?restart_wait=0", proxy.address()));
     runner.until_stderr_has("succeeded");
     proxy.refuse(true);
     let answers = ["GET /", "GET /check", "GET /metrics", "GET /health"].map(|line| request(&address, line));

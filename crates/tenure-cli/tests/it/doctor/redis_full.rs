@@ -51,6 +51,6 @@ fn who_doctor_and_a_forced_release_work_on_full_voters() {
 #[test]
 fn the_doctor_warns_of_a_primary_that_would_be_a_writable_replica() {
     let server = redis(&["--replica-read-only", "no"]);
-    let (json, _) = examined(&[&format!("redis://{}?timeout=60s", server.address())]);
+    let (json, _) = examined(&[&format!("redis://{}?restart_wait=0&timeout=60s", server.address())]);
     assert_levels(&json, &[("writes", "warning")]);
 }

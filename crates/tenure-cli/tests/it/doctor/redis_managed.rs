@@ -12,7 +12,7 @@ use crate::support::{Launch, redis, tenure};
 /// Returns the URL of a relay that hides fields of `INFO` by renaming them.
 fn hiding(server: &RedisServer, fields: &'static [&'static str]) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let url = format!("redis://{}?timeout=60s", listener.local_addr().unwrap());
+    let url = format!("redis://{}?restart_wait=0&timeout=60s", listener.local_addr().unwrap());
     let address = server.address();
     thread::spawn(move || {
         while let Ok((client, _)) = listener.accept() {

@@ -176,7 +176,7 @@ impl Fleet<'_> {
     }
 
     fn launch(&self, replica: usize) -> Running {
-        let url = format!("redis://{}", self.proxies[replica].address());
+        let url = format!("redis://{}?restart_wait=0", self.proxies[replica].address());
         let mut command = with_tenure((self.service.command)(), &url);
         command.env("TENURE_TEST_REPLICA", replica.to_string()).current_dir(self.setup.file("")).launch()
     }

@@ -182,10 +182,10 @@ impl RedisCluster {
         let address = |node: &RedisServer| node.tls_address().unwrap_or(node.address()).to_string();
         let addresses: Vec<String> = self.nodes.iter().map(address).collect();
         match &self.tls {
-            None => format!("redis+cluster://{}", addresses.join(",")),
+            None => format!("redis+cluster://{}?restart_wait=0", addresses.join(",")),
             Some(folder) => {
                 let ca = folder.path().join("certificate.pem");
-                format!("rediss+cluster://{}?ca={}", addresses.join(","), ca.display())
+                format!("rediss+cluster://{}?restart_wait=0&ca={}", addresses.join(","), ca.display())
             }
         }
     }

@@ -30,7 +30,7 @@ impl ReplicatedRedis {
     /// The URL for clients.
     #[must_use]
     pub fn url(&self) -> String {
-        format!("redis://{}", self.address())
+        format!("redis://{}?restart_wait=0", self.address())
     }
 
     /// Swaps the roles with `FAILOVER`, which loses no write, and moves the address. The old primary keeps its

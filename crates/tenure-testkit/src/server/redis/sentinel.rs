@@ -193,6 +193,6 @@ impl WatchedRedis {
     pub fn url(&self) -> String {
         let addresses: Vec<String> =
             self.sentinels.iter().map(|sentinel| sentinel.address().to_string()).collect();
-        format!("redis+sentinel://{}?master={PRIMARY}", addresses.join(","))
+        format!("redis+sentinel://{}?restart_wait=0&master={PRIMARY}", addresses.join(","))
     }
 }

@@ -16,7 +16,9 @@ use crate::support::{connect, take_a_turn};
 /// Returns a proxy to the server, and a client behind it with this timeout.
 async fn proxied(server: &RedisServer, limit: Duration) -> (Proxy, Redis) {
     let proxy = Proxy::start(server.address(), Resp).unwrap();
-    let redis = open(patient(&format!("redis://{}", proxy.address())).request_limit(limit)).await.unwrap();
+    let redis = open(patient(&format!("redis://{}?restart_wait=0", proxy.address())).request_limit(limit))
+        .await
+        .unwrap();
     (proxy, redis)
 }
 
@@ -197,7 +199,7 @@ async fn r16_thousands_of_renewals_get_their_own_replies_even_if_the_script_must
 /// connections.
 async fn balancer(first: &RedisServer) -> (String, watch::Sender<SocketAddr>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = format!("redis://{}", listener.local_addr().unwrap());
+    let url = format!("redis://{}?restart_wait=0", listener.local_addr().unwrap());
     let target = watch::Sender::new(first.address());
     let carry = async |mut client: TcpStream, mut target: watch::Receiver<SocketAddr>| {
         let mut is_moved = false;
@@ -267,7 +269,8 @@ async fn r6_tokens_grow_across_a_new_replication_id_behind_an_open_connection() 
     let extra = ["--enable-debug-command", "yes"].map(str::to_owned).to_vec();
     let node =
         RedisServer::start(RedisOptions { member: Member::Alone, extra, ..Default::default() }).unwrap();
-    let tenure = connect(format!("redis+cluster://{}?timeout=60s&ttl=1h", node.address())).await;
+    let tenure =
+        connect(format!("redis+cluster://{}?restart_wait=0&timeout=60s&ttl=1h", node.address())).await;
     let held = tenure.mutex("{a}held").acquire().await.unwrap();
     let before = take_a_turn(tenure.mutex("a")).await;
     let counter = run(&node, "KEYS *:token").texts().remove(0);
@@ -314,7 +317,7 @@ async fn replicas_of_another_server_do_not_count() {
     let new = server(&["--repl-diskless-sync-delay", "0"]);
     let replica = server(&["--replicaof", "127.0.0.1", &new.address().port().to_string()]);
     let (url, balancer) = balancer(&old).await;
-    let redis = client(&format!("{url}?min_replicas=1&ack_timeout=2s")).await;
+    let redis = client(&format!("{url}&min_replicas=1&ack_timeout=2s")).await;
     assert_refused(&redis.fails(&acquire_request("a", 1, ALONE)).await, ErrorKind::Unavailable, "0 of the 1");
     let mut raw = new.raw(0).unwrap();
     raw.demand(&["SET", "b", "1"]).unwrap();

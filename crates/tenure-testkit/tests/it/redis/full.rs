@@ -16,13 +16,13 @@ struct Deployment {
 impl Deployment {
     fn single() -> Deployment {
         let server = server(&[]);
-        Deployment { url: format!("{}?timeout=60s", url(&server)), servers: vec![server], _sentinel: None }
+        Deployment { url: format!("{}&timeout=60s", url(&server)), servers: vec![server], _sentinel: None }
     }
 
     fn watched() -> Deployment {
         let server = server(&[]);
         let sentinel = Sentinel::start(server.address()).unwrap();
-        let url = format!("redis+sentinel://{}?master=main&timeout=60s", sentinel.address());
+        let url = format!("redis+sentinel://{}?restart_wait=0&master=main&timeout=60s", sentinel.address());
         Deployment { url, servers: vec![server], _sentinel: Some(sentinel) }
     }
 
@@ -30,7 +30,7 @@ impl Deployment {
         let options = RedisOptions { member: Member::Alone, ..RedisOptions::default() };
         let servers = vec![RedisServer::start(options).unwrap()];
         Deployment {
-            url: format!("redis+cluster://{}?timeout=60s", hosts(&servers)),
+            url: format!("redis+cluster://{}?restart_wait=0&timeout=60s", hosts(&servers)),
             servers,
             _sentinel: None,
         }

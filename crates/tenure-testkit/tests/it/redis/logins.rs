@@ -72,7 +72,7 @@ async fn the_documented_permissions_allow_records_and_listings_but_neither_other
 #[tokio::test]
 async fn a_listing_of_records_needs_the_permission_for_their_locks() {
     let server = server(&[]);
-    let admin = client(&format!("redis://{}", server.address())).await;
+    let admin = client(&format!("redis://{}?restart_wait=0", server.address())).await;
     let foreign = acquire_request("billing/1", 1, ALONE);
     admin.granted(&foreign).await;
     admin.note(&foreign.lock_entry(), &Record(b"x".to_vec())).await.unwrap();
@@ -192,13 +192,14 @@ async fn a_certificate_may_be_for_another_name_of_the_server() {
     let sentinel = Sentinel::secured(&server, "s3cret").unwrap();
     let port = sentinel.tls_address().port();
     let hosts = format!("other.example:{port},redis.example:{port}");
-    let url = format!("rediss+sentinel://:s3cret@{hosts}?master=main&sentinel_password=s3cret&{ca}");
+    let url =
+        format!("rediss+sentinel://:s3cret@{hosts}?restart_wait=0&master=main&sentinel_password=s3cret&{ca}");
     let here = |_host, port| tokio::net::TcpStream::connect(("127.0.0.1", port));
     open(patient(&url).dialer(here)).await.unwrap().granted(&acquire_request("a", 1, ALONE)).await;
 }
 
 async fn refused_at(socket: &Path) -> Error {
-    let url = format!("redis+unix://:s3cret@{}?timeout=60s", socket.display());
+    let url = format!("redis+unix://:s3cret@{}?restart_wait=0&timeout=60s", socket.display());
     let error = tenure::connect(url).await.unwrap_err();
     assert!(!format!("{error:?}").contains("s3cret"), "{error:?}");
     assert!(error.to_string().starts_with("connect on redis: "), "{error}");
@@ -231,7 +232,7 @@ async fn a_user_connects_through_the_socket_and_reconnects_after_a_restart() {
     let options = RedisOptions { unix: true, password: Some("right".to_owned()), ..Default::default() };
     let server = RedisServer::start(options).unwrap();
     assert_eq!(refused_at(&server.socket()).await.kind(), ErrorKind::Denied, "a wrong password");
-    let url = format!("redis+unix://default:right@{}?db=3", server.socket().display());
+    let url = format!("redis+unix://default:right@{}?restart_wait=0&db=3", server.socket().display());
     let redis = open(Redis::options(&url).unwrap()).await.unwrap();
     redis.granted(&acquire_request("a", 1, ALONE)).await;
     assert_eq!(server.raw(3).unwrap().demand(&["EXISTS", "a"]).unwrap(), Value::Int(1));

@@ -108,7 +108,7 @@ async fn a_merged_acquire_bypasses_no_queue() {
 async fn a_user_without_the_optional_permissions_is_denied_only_once() {
     let server = server(&[]);
     run(&server, "ACL SETUSER bob on >s3cret ~* &* +@all -incrby -mget");
-    let redis = batching_client(&format!("redis://bob:s3cret@{}", server.address())).await;
+    let redis = batching_client(&format!("redis://bob:s3cret@{}?restart_wait=0", server.address())).await;
     let mut last = 0;
     for round in 1..100 {
         last = cycle(&redis, round, last).await;
@@ -122,7 +122,7 @@ async fn a_user_without_the_optional_permissions_is_denied_only_once() {
 async fn a_forbidden_key_neither_fails_its_batch_nor_ends_merging() {
     let server = server(&[]);
     run(&server, "ACL SETUSER bob on >s3cret ~orders/* ~tenure:* &* +@all");
-    let redis = batching_client(&format!("redis://bob:s3cret@{}", server.address())).await;
+    let redis = batching_client(&format!("redis://bob:s3cret@{}?restart_wait=0", server.address())).await;
     let mut requests = attempts(1);
     requests.push(attempt("forbidden", 999, ALONE));
     let mut answers = join_all(requests.iter().map(|request| redis.claim(request))).await;
@@ -138,7 +138,7 @@ async fn a_forbidden_key_neither_fails_its_batch_nor_ends_merging() {
 async fn a_lost_reply_makes_every_merged_acquire_unknown() {
     let server = server(&[]);
     let proxy = Proxy::start(server.address(), Resp).unwrap();
-    let redis = batching_client(&format!("redis://{}", proxy.address())).await;
+    let redis = batching_client(&format!("redis://{}?restart_wait=0", proxy.address())).await;
     proxy.rule(|message| if message.answers("INCRBY") { Verdict::Cut } else { Verdict::Pass });
     let requests = attempts(1);
     let answers = join_all(requests.iter().map(|request| redis.claim(request))).await;
@@ -214,7 +214,7 @@ async fn a_forbidden_write_charges_no_other_rate_limit_twice() {
 async fn merged_takes_are_not_repeated_after_a_lost_reply() {
     let server = server(&[]);
     let proxy = Proxy::start(server.address(), Resp).unwrap();
-    let redis = batching_client(&format!("redis://{}", proxy.address())).await;
+    let redis = batching_client(&format!("redis://{}?restart_wait=0", proxy.address())).await;
     assert_takes(&redis, 2, &[]).await;
     let replies = std::sync::atomic::AtomicU32::new(0);
     proxy.rule(move |message| {

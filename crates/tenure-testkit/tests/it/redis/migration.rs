@@ -21,7 +21,7 @@ async fn locks_are_renewed_before_and_after_their_keys_have_left_a_migrating_slo
             && text(&target, "CLUSTER INFO").contains("cluster_state:ok")
     })
     .await;
-    let tenure = connect(format!("redis+cluster://{}?timeout=60s", source.address())).await;
+    let tenure = connect(format!("redis+cluster://{}?restart_wait=0&timeout=60s", source.address())).await;
     let engine = tenure.engine();
     let holders = [
         acquire_request("{k}a", 1, ALONE),
@@ -55,7 +55,7 @@ async fn locks_are_renewed_before_and_after_their_keys_have_left_a_migrating_slo
     migrate.extend(names.iter().map(String::as_str));
     command(&source, &migrate);
     are_renewed(TTL * 3).await;
-    let impatient = connect(format!("redis+cluster://{}?timeout=5s", source.address())).await;
+    let impatient = connect(format!("redis+cluster://{}?restart_wait=0&timeout=5s", source.address())).await;
     let error = impatient.engine().fails(&attempt("{k}new", 4, ALONE)).await;
     assert!(error.kind() == ErrorKind::Unavailable && !error.to_string().contains("connect with"), "{error}");
 

@@ -40,7 +40,7 @@ fn server(extra: &[&str]) -> RedisServer {
 }
 
 fn url(server: &RedisServer) -> String {
-    format!("redis://{}", server.address())
+    format!("redis://{}?restart_wait=0", server.address())
 }
 
 /// Returns the URL for a client that waits for its replies, however busy the machine is.

@@ -112,7 +112,7 @@ async fn writers_that_keep_no_sum_are_noticed() {
 #[tokio::test]
 async fn closing_a_client_frees_thousands_of_permits() {
     let server = server(&[]);
-    let tenure = tenure::connect(format!("{}?timeout=60s", url(&server))).await.unwrap();
+    let tenure = tenure::connect(format!("{}&timeout=60s", url(&server))).await.unwrap();
     let semaphore = tenure.semaphore("a", TOTAL).ttl(TTL);
     let leases =
         try_join_all((0..2000).map(|index| semaphore.permits(index % 3 + 1).acquire())).await.unwrap();

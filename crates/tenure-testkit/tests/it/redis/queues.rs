@@ -124,7 +124,7 @@ async fn r8_behind_a_foreign_holder_only_the_first_waiter_polls_and_the_value_st
 #[tokio::test]
 async fn a_listing_names_locks_only() {
     let server = server(&[]);
-    let redis = client(&format!("{}?prefix=p:", url(&server))).await;
+    let redis = client(&format!("{}&prefix=p:", url(&server))).await;
     redis.granted(&acquire_request("a*1", 1, ALONE)).await;
     redis.granted(&acquire_request("a*2", 2, READER)).await;
     redis.granted(&acquire_request("ab", 3, ALONE)).await;
@@ -141,7 +141,7 @@ async fn handoffs_continue_while_scripts_are_flushed_and_renewals_are_cut() {
     let protected = Arc::new(AtomicU64::new(0));
     let mut clients = Vec::new();
     for _ in 0..8 {
-        let lock = connect(format!("{}?timeout=60s", url(&server))).await.mutex("a").ttl(TTL);
+        let lock = connect(format!("{}&timeout=60s", url(&server))).await.mutex("a").ttl(TTL);
         let protected = protected.clone();
         clients.push(tokio::spawn(async move {
             for _ in 0..50 {

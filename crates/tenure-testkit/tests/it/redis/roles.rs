@@ -59,7 +59,7 @@ async fn a_waiter_gets_a_handoff() {
     let (server, redis) = start().await;
     let holder = acquire_request("a", 1, ALONE);
     redis.granted(&holder).await;
-    let tenure = connect(format!("{}?timeout=60s", url(&server))).await;
+    let tenure = connect(format!("{}&timeout=60s", url(&server))).await;
     let waiting = acquiring(tenure.mutex("a").ttl(TTL));
     until("it waits", HANG, async || number(&server, "EXISTS tenure:{a}:queue") == 1).await;
     let missed = miss_a_primary(&server).await;
@@ -116,7 +116,7 @@ async fn a_writable_replica_is_rejected() {
         run(server, "CONFIG SET replica-read-only no");
         demote(server)
     });
-    for url in [url(&servers[0]), format!("redlock://{}", hosts(&servers))] {
+    for url in [format!("redis://{}", servers[0].address()), format!("redlock://{}", hosts(&servers))] {
         let error = tenure::connect(format!("{url}?timeout=60s")).await.expect_err(&url);
         assert_refused(&error, ErrorKind::Unavailable, "is a replica");
     }
@@ -128,7 +128,7 @@ async fn a_primary_is_left_when_a_majority_of_the_sentinels_is_pointed_at_anothe
     let old = server(&[]);
     let new = server(&[]);
     let sentinels = [(); 3].map(|()| Sentinel::start(old.address()).unwrap());
-    let url = format!("redis+sentinel://{}?master=main", hosts(&sentinels));
+    let url = format!("redis+sentinel://{}?restart_wait=0&master=main", hosts(&sentinels));
     let redis = client(&url).await;
     redis.granted(&acquire_request("before", 1, ALONE)).await;
     for sentinel in &sentinels[1..] {

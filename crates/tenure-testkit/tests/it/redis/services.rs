@@ -47,7 +47,7 @@ async fn garnet_is_rejected() {
     let server = server(&[]);
     // The two names have the same length, so the reply stays well formed.
     let address = relay(&server, |reply| Some(reply.replace("redis_git_sha1:", "garnet_version:"))).await;
-    let error = open(patient(&format!("redis://{address}"))).await.unwrap_err();
+    let error = open(patient(&format!("redis://{address}?restart_wait=0"))).await.unwrap_err();
     assert_refused(&error, ErrorKind::Unsupported, "Garnet");
 }
 
@@ -59,7 +59,7 @@ async fn the_time_may_be_two_integers() {
         ["*2", "$10", seconds, _, micros] => Some(format!("*2\r\n:{seconds}\r\n:{micros}\r\n")),
         _ => Some(reply.to_owned()),
     };
-    let redis = client(&format!("redis://{}", relay(&server, as_integers).await)).await;
+    let redis = client(&format!("redis://{}?restart_wait=0", relay(&server, as_integers).await)).await;
     let before: u64 = run(&server, "TIME").texts()[0].parse().unwrap();
     assert!(redis.time(&key("a")).await.unwrap().as_secs() >= before);
 }
@@ -162,6 +162,6 @@ async fn a_connect_waits_while_the_server_loads_its_data() {
             if is_refused { "-LOADING Redis is loading the dataset in memory\r\n" } else { reply }.to_owned(),
         )
     };
-    client(&format!("redis://{}", relay(&server, loading).await)).await;
+    client(&format!("redis://{}?restart_wait=0", relay(&server, loading).await)).await;
     assert!(REFUSALS.load(Ordering::SeqCst) > 2);
 }

@@ -61,7 +61,7 @@ async fn golden_formats_of_shared_holders() {
     redis.released(&permits).await;
     let mut left = run(&server, "KEYS *").texts();
     left.sort();
-    assert_eq!(left, ["tenure:token", "tenure:token:run"]);
+    assert_eq!(left, ["tenure:token", "tenure:token:run", "tenure:{token}:start"]);
 }
 
 #[tokio::test]
@@ -162,7 +162,7 @@ async fn a_marker_whose_set_is_lost_is_waited_for() {
 async fn r10_a_conversion_leaves_no_gap_for_other_programs() {
     let server = server(&[]);
     let proxy = Proxy::start(server.address(), Resp).unwrap();
-    let redis = client(&format!("redis://{}", proxy.address())).await;
+    let redis = client(&format!("redis://{}?restart_wait=0", proxy.address())).await;
     let mut last = redis.granted(&acquire_request("a", 1, ALONE)).await.raw;
     let mut raw = server.raw(0).unwrap();
     let gap = Arc::new(AtomicBool::new(false));

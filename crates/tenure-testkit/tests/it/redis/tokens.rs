@@ -13,7 +13,10 @@ async fn a_lock_that_is_removed_before_its_token_is_taken_is_not_granted() {
         let (server, successor) = start().await;
         let proxy = Proxy::start(server.address(), Resp).unwrap();
         let background = Background::beside_the_caller().unwrap();
-        let delayed = patient(&format!("redis://{}", proxy.address())).connect(&background).await.unwrap();
+        let delayed = patient(&format!("redis://{}?restart_wait=0", proxy.address()))
+            .connect(&background)
+            .await
+            .unwrap();
         let stall = proxy.stall(Direction::Request, move |request| request.holds(command));
 
         let requests = [attempt("a", 1, ALONE), attempt("b", 2, ALONE), attempt("c", 3, ALONE)];

@@ -75,7 +75,8 @@ async fn locked_rows_cost_no_lease_on_a_single_connection() {
 async fn a_million_names_cost_time_and_memory_in_proportion() {
     const STEP: u32 = 250_000;
     let harness = RedisHarness::plain();
-    let tenure = crate::support::connect(format!("redis://{}", harness.server().address())).await;
+    let tenure =
+        crate::support::connect(format!("redis://{}?restart_wait=0", harness.server().address())).await;
     let resident_kib = |pid: u32| {
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
         let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();

@@ -119,7 +119,7 @@ fn on_redis(scene: impl AsyncFnOnce(&Hosts, &str)) {
     isolated(async |hosts| {
         let server = RedisServer::start(RedisOptions::default()).unwrap();
         serve(&hosts, server.address()).await;
-        scene(&hosts, &format!("redis://{NAME}:{PORT}")).await;
+        scene(&hosts, &format!("redis://{NAME}:{PORT}?restart_wait=0")).await;
     });
 }
 
@@ -152,7 +152,7 @@ fn connecting_gives_up_on_a_lookup_after_15_s() {
     isolated(async |hosts| {
         hosts.drop_incoming("udp dport 53");
         let began = Instant::now();
-        let error = hosts.connect(0, &format!("redis://{NAME}")).await.unwrap_err();
+        let error = hosts.connect(0, &format!("redis://{NAME}?restart_wait=0")).await.unwrap_err();
         assert!(error.is_unavailable() && error.to_string().contains("not resolved within 15s"), "{error}");
         check_bound(began.elapsed(), Duration::from_secs(17));
     });

@@ -121,7 +121,7 @@ impl Cluster {
         let cluster = RedisCluster::start(3)?;
         let url = if plan.operations.is_empty() {
             // The failover after a crash may lose writes.
-            format!("{}?{}", cluster.url(), acknowledged_by(1))
+            format!("{}&{}", cluster.url(), acknowledged_by(1))
         } else {
             cluster.allow_only_planned_failovers()?;
             cluster.url()

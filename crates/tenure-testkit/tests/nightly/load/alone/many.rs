@@ -18,7 +18,7 @@ const TTL: Duration = Duration::from_secs(6);
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r2_ten_thousand_leases_are_kept_while_one_is_lost() {
     let server = RedisServer::start(RedisOptions { append_only: false, ..RedisOptions::default() }).unwrap();
-    let tenure = tenure::connect(format!("redis://{}", server.address())).await.unwrap();
+    let tenure = tenure::connect(format!("redis://{}?restart_wait=0", server.address())).await.unwrap();
     let locks = (0..LEASES).map(|number| tenure.mutex(format!("many/{number}")).ttl(TTL));
     let tasks = stream::iter(locks).map(acquiring).buffer_unordered(TASKS);
     let mut leases: Vec<_> = tasks.map(Result::unwrap).collect().await;

@@ -27,6 +27,7 @@
 //! - A hold is returned only if the renewer would not report it lost immediately.
 
 use std::pin::pin;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -38,7 +39,7 @@ use super::queue_entry::{Blocker, EntryEvent, QueueEntry};
 use super::renewer::{Renewal, Ticket};
 use super::undo::{undo, undo_unanswered};
 use super::waiters::{Report, StoreWait, Waiters};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, RestartWait, Result};
 use crate::base::guarantees::Wakes;
 use crate::base::key::Key;
 use crate::base::time::{DEFAULT_TIMEOUT, Moment, pushed_term};
@@ -253,8 +254,7 @@ impl<W: Waiters> Acquisition<'_, W> {
                 if error.may_have_taken_effect() {
                     undo(self.core, acquire.lock_entry(), sent);
                 }
-                self.waiters.report(Report::Delayed(&error));
-                Ok(Step::Delayed(wait.ends_at))
+                Ok(self.delayed(&error, wait))
             }
             Err(error) => {
                 if error.may_have_taken_effect() {
@@ -299,6 +299,14 @@ impl<W: Waiters> Acquisition<'_, W> {
         }
     }
 
+    fn delayed(&self, error: &Error, wait: RestartWait) -> Step {
+        if wait.is_first_server {
+            self.core.limits_count_from.fetch_max(wait.ends_at.as_nanos(), Ordering::AcqRel);
+        }
+        self.waiters.report(Report::Delayed(error));
+        Step::Delayed(wait.ends_at)
+    }
+
     /// Returns whether a task still waits at that time.
     async fn sleep_while_wanted(&self, until: Moment) -> bool {
         tokio::select! {
@@ -334,6 +342,10 @@ impl<W: Waiters> Acquisition<'_, W> {
         // The refreshes keep a delayed handoff, so the waiters behind it keep their order too.
         while let Ok(Step::Delayed(until)) = step {
             step = self.wait_for_handoff(&entry, Wake::never(), until.since(self.now())).await;
+            if matches!(step, Ok(Step::Restart)) {
+                // The engine already counts this owner as a holder, and only a release finishes that.
+                undo(self.core, entry.lock_entry.clone(), self.now());
+            }
         }
         let step = match step {
             Ok(Step::Done(Outcome::Held(hold))) => self.prepare_handoff(&entry, hold).await,
@@ -451,8 +463,7 @@ impl<W: Waiters> Acquisition<'_, W> {
             Err(error) => error,
         };
         if let Some(wait) = error.restart_wait() {
-            self.waiters.report(Report::Delayed(&error));
-            return Ok(Step::Delayed(wait.ends_at));
+            return Ok(self.delayed(&error, wait));
         }
         undo(self.core, lock_entry.clone(), sent);
         // The next attempt finds out whether the store is reachable.

@@ -33,7 +33,7 @@ mod waiters;
 pub(crate) mod work;
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -54,6 +54,7 @@ use crate::base::guarantees::Guarantees;
 use crate::base::observe::{ClassMeters, DEFAULT_CLASS};
 use crate::base::request_slots::RequestSlots;
 use crate::base::shutdown::runtime_shut_down;
+use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
 use crate::contract::events::StoreEvent;
 use crate::contract::{Engine, LossHints};
@@ -87,6 +88,8 @@ pub(crate) struct Core {
     pub(crate) default_ttl: Duration,
     /// Whether even a fresh handoff gets its full TTL before it is delivered.
     pub(crate) extends_every_handoff: AtomicBool,
+    /// The end of the restart wait on the client's first server. See [`start_of_limit`](Core::start_of_limit).
+    limits_count_from: AtomicU64,
     queues: LocalQueues,
     rate_limits: RateLimits,
     pub(crate) policy_states: PolicyStates,
@@ -120,6 +123,7 @@ impl Core {
             guarantees,
             default_ttl,
             extends_every_handoff: AtomicBool::new(false),
+            limits_count_from: AtomicU64::new(0),
             queues: LocalQueues::default(),
             policy_states: PolicyStates::default(),
             running_work: RunningWork::default(),
@@ -127,6 +131,12 @@ impl Core {
             closed: AtomicBool::new(false),
             closing: Notify::new(),
         })
+    }
+
+    /// Returns from when the limit of a wait counts that has begun at `began`. Programs often start together with their
+    /// store, so the time in which the client's first server grants no lock does not count.
+    pub(crate) fn start_of_limit(&self, began: Moment) -> Moment {
+        began.max(Moment::from_nanos(self.limits_count_from.load(Ordering::Acquire)))
     }
 
     pub(crate) fn is_closed(&self) -> bool {

@@ -255,7 +255,8 @@ impl LockSet {
         let now = || locks.first().map_or_else(Moment::default, |lock| lock.tenure().core().background.now());
         let began = now();
         let mut remaining = wait;
-        let remaining_wait = || wait.map(|wait| wait.saturating_sub(now().since(began)));
+        let start = || locks.first().map_or(began, |lock| lock.tenure().core().start_of_limit(began));
+        let remaining_wait = || wait.map(|wait| wait.saturating_sub(now().since(start())));
         'restart: loop {
             let mut leases = self.empty_lease_set();
             for current_index in 0..locks.len() + usize::from(self.numbered) {

@@ -98,9 +98,11 @@ pub(crate) async fn doctor(args: Doctor) -> Result<Exit, Failure> {
 
 async fn examine(url: &EngineUrl, ttl: Option<Duration>) -> Result<Report, Error> {
     let mut builder = Tenure::builder().url(url.secret());
+    // Nobody else uses the lock that measures the latency, so its loss would do no harm.
     if url.secret().starts_with("redis") {
-        // Nobody else uses the lock that measures the latency, so no earlier holder has to stop.
-        builder = builder.parameter("restart_wait", "0");
+        builder = builder.parameter("restart_wait", "0").parameter("accept", "eviction");
+    } else if url.secret().starts_with("redlock") {
+        builder = builder.parameter("accept", "eviction");
     }
     let tenure = match builder.connect().await {
         Err(error) if error.is_schema_missing() => return report_missing_keys(url, ttl, error).await,

@@ -252,11 +252,6 @@ fn check_eviction(node: &Node<'_>) -> Finding {
     let limit = node.info.get::<f64>("maxmemory");
     let policy = node.info.text("maxmemory_policy");
     let advice = "Set maxmemory-policy noeviction, or use a dedicated server for locks.";
-    let unknown = |found: &str| {
-        let why =
-            "When memory is full, the server may evict held locks, and other clients can then acquire them.";
-        Level::Warning.finding(Check::Eviction, found, why, advice)
-    };
     match (policy, limit) {
         (_, Some(0.0)) => Finding::ok(Check::Eviction, "memory has no limit, so nothing is evicted"),
         ("noeviction", _) => match limit.map(|limit| node.info.number("used_memory") / limit) {
@@ -268,12 +263,16 @@ fn check_eviction(node: &Node<'_>) -> Finding {
             ),
             _ => Finding::ok(Check::Eviction, "noeviction"),
         },
-        ("", _) => unknown("the server does not report its maxmemory-policy"),
-        (_, None) => unknown(&format!("maxmemory-policy is {policy}, and the memory limit is unknown")),
-        (_, Some(_)) => Level::Error.finding(
+        ("", _) => Level::Warning.finding(
+            Check::Eviction,
+            "the server does not report its maxmemory-policy",
+            "When memory is full, the server may evict held locks, and other clients can then acquire them.",
+            advice,
+        ),
+        _ => Level::Error.finding(
             Check::Eviction,
             format!("maxmemory-policy is {policy}"),
-            "When memory is full, the server evicts held locks, and other clients can then acquire them.",
+            "When memory is full, the server evicts held locks, so clients take none without accept=eviction.",
             advice,
         ),
     }

@@ -46,7 +46,9 @@ fn relay(from: &TcpStream, to: &TcpStream, fields: &'static [&'static str]) {
 fn doctor_approves_nothing_that_the_server_hides() {
     let server = redis(&["--maxmemory", "100mb", "--maxmemory-policy", "volatile-lru"]);
     let (json, _) = examined(&[&hiding(&server, &["maxmemory", "connected_clients"])]);
-    assert_levels(&json, &[("eviction", "warning"), ("connections", "note")]);
+    assert_levels(&json, &[("eviction", "error"), ("connections", "note")]);
+    let (json, _) = examined(&[&hiding(&server, &["maxmemory_policy"])]);
+    assert_levels(&json, &[("eviction", "warning")]);
 }
 
 #[test]

@@ -54,11 +54,6 @@ impl Progress {
         self.delay = None;
     }
 
-    /// Returns the restart wait that delays the acquisition, if there is one.
-    pub(super) fn restart_wait(&self) -> Option<RestartWait> {
-        self.delay.as_ref()?.restart_wait()
-    }
-
     /// Fails if a single attempt would have to wait for a restarted server.
     pub(super) fn check_delay(&self, core: &Core) -> Result<()> {
         let is_active = |wait: RestartWait| !wait.is_first_server && core.background.now() < wait.ends_at;

@@ -10,7 +10,6 @@ use super::queue::Reply;
 use super::timeout::{MIN_STALL, blame_extension};
 use crate::base::error::{Error, ErrorKind};
 use crate::base::process::has_own_pid;
-use crate::base::time::Moment;
 
 /// How long after a handoff its extension may outlast a wait. The store keeps a handoff for this long at most.
 const EXTENSION_ALLOWANCE: Duration = Duration::from_secs(3);
@@ -34,11 +33,9 @@ impl Waiting<'_> {
         let OperationPoller { core, queue, .. } = self.poller;
         let began = core.background.now();
         let mut reply = self.turn_despite_stall(timeout).await;
-        // A program that starts together with its server has done nothing wrong, so its limit counts only afterwards.
-        if reply.is_none()
-            && let Some(ends_at) = self.end_of_first_restart_wait()
-        {
-            reply = self.turn_despite_stall(ends_at.since(core.background.now()) + timeout).await;
+        if reply.is_none() && core.start_of_limit(began) > began {
+            let deadline = core.start_of_limit(began) + timeout;
+            reply = self.turn_despite_stall(deadline.since(core.background.now())).await;
         }
         // A client that extends every handoff would otherwise give up locks that it has got in time.
         if reply.is_none()
@@ -55,17 +52,13 @@ impl Waiting<'_> {
             None => {
                 let requests = queue.lock().progress.requests;
                 let delay = queue.lock().progress.delay.clone();
-                Err(delay
-                    .or_else(|| requests.blame_store(core, began, timeout))
+                Err(requests
+                    .blame_store(core, began, timeout)
+                    .or(delay)
                     .or_else(|| blame_extension(core, queue.limit_to_handoff(self.id)?, timeout))
                     .unwrap_or_else(|| self.timeout_error(timeout)))
             }
         }
-    }
-
-    fn end_of_first_restart_wait(&self) -> Option<Moment> {
-        let wait = self.poller.queue.lock().progress.restart_wait()?;
-        wait.is_first_server.then_some(wait.ends_at)
     }
 
     /// Waits `timeout` for this task's turn, and up to as long again if its runtime has stalled during a request.

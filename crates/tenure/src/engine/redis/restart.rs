@@ -34,13 +34,15 @@ pub(super) struct Start {
 
 impl Start {
     /// The number of words that [`write_arguments`](Start::write_arguments) appends.
-    pub(super) const ARGUMENTS: usize = 5;
+    pub(super) const ARGUMENTS: usize = 6;
 
     /// Appends the arguments of `find_start` in `lua/restart/start.lua` to a script call.
     pub(super) fn write_arguments(info: &str, out: &mut Encoder) {
         let flag = |is_set: bool| u64::from(is_set);
         out.word(field(info, "run_id").unwrap_or_default().as_bytes());
         out.word(promotion_in(info).as_bytes());
+        // A server without replicas forgets its promotion after a while, but keeps this counter.
+        out.number(flag(field(info, "total_net_repl_input_bytes").is_some_and(|bytes| bytes != "0")));
         out.word(field(info, "uptime_in_seconds").unwrap_or_default().as_bytes());
         out.number(flag(may_have_loaded_keys(info)));
         out.number(flag(field(info, "aof_enabled") == Some("1")));

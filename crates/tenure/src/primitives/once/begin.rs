@@ -45,7 +45,8 @@ struct Caller<'a> {
     request: &'a Request,
     lock: &'a Lock,
     max_hold: Option<Duration>,
-    deadline: Option<Moment>,
+    began: Moment,
+    timeout: Option<Duration>,
     has_been_due: bool,
     /// Whether a fault has cost the caller its place in the queue, or its turn, since the job was due.
     has_lost_place: bool,
@@ -72,11 +73,18 @@ enum Wait {
 /// Returns the run that has begun, or else the reason to skip the job.
 pub(super) async fn begin(once: &Once, timeout: Option<Duration>) -> Result<Result<Run, Skip>> {
     let Once { lock, request, max_hold } = once;
-    let deadline = timeout.map(|timeout| lock.tenure().core().background.now() + timeout);
-    let caller =
-        Caller { request, lock, max_hold: *max_hold, deadline, has_been_due: false, has_lost_place: false };
+    let began = lock.tenure().core().background.now();
+    let caller = Caller {
+        request,
+        lock,
+        max_hold: *max_hold,
+        began,
+        timeout,
+        has_been_due: false,
+        has_lost_place: false,
+    };
     check(once)?;
-    if deadline.is_none() && (request.retry_failed || request.force) {
+    if timeout.is_none() && (request.retry_failed || request.force) {
         lock.warn_of_deadlock();
     }
     caller.begin().await
@@ -110,7 +118,12 @@ impl Caller<'_> {
 
     /// Limits a delay to the time that the caller may still wait.
     fn limited(&self, delay: Duration) -> Duration {
-        self.deadline.map_or(delay, |deadline| delay.min(deadline.since(self.now())))
+        self.remaining().map_or(delay, |remaining| delay.min(remaining))
+    }
+
+    /// Returns how long the caller may still wait, unless it has no limit.
+    fn remaining(&self) -> Option<Duration> {
+        Some(self.timeout?.saturating_sub(self.now().since(self.core().start_of_limit(self.began))))
     }
 
     async fn begin(mut self) -> Result<Result<Run, Skip>> {
@@ -247,7 +260,7 @@ impl Caller<'_> {
     async fn wait_in_queue(&self, queue: &Arc<LocalQueue>, busy: Error) -> Wait {
         // An error shows this time, so it is rounded to milliseconds.
         let rounded = |time: Duration| time - Duration::from_nanos((time.subsec_nanos() % 1_000_000).into());
-        let remaining = self.deadline.map(|deadline| rounded(deadline.since(self.now())));
+        let remaining = self.remaining().map(rounded);
         if remaining == Some(Duration::ZERO) {
             return Wait::Failed(busy);
         }

@@ -7,7 +7,7 @@
 -- KEYS[4]  the key for find_start
 -- ARGV[1]  this server's run ID, or empty if it has none. Every connection may then lead to another server.
 -- ARGV[2]  this server's replication ID if it was promoted from a replica, and otherwise empty
--- ARGV[3…] the other arguments of find_start
+-- ARGV[3…] the arguments of find_start from run_id on
 --
 -- Reply: the counter in decimal, which becomes the connection's token floor, and the results of find_start.
 -- It is an error if the counter is not a number.
@@ -50,8 +50,11 @@ if may_have_lost_increments then
   if is_newly_promoted then redis.call('SET', promotion_key, repl_id) end
 end
 
+-- Whoever has recorded the promotion has also raised the counter to the clock.
+local promoted_by = repl_id ~= '' and not may_have_lost_increments and math.ceil(counter / 1000) or nil
+
 if target > counter then
   redis.call('SET', counter_key, string.format('%.0f', target))
   counter = target
 end
-return {string.format('%.0f', counter), find_start(KEYS[4], unpack(ARGV, 3))}
+return {string.format('%.0f', counter), find_start(KEYS[4], promoted_by, unpack(ARGV, 3))}

@@ -7,8 +7,10 @@
 local time = redis.call('TIME')
 
 -- key          holds `<run ID>:<promotion>:<serving since>:<complete since>`. If it is nil, nothing is stored.
+-- promoted_by  a time by which the server had certainly been promoted, if one is known
 -- run_id       the server's run ID, or empty if it has none
 -- promotion    its replication ID if it was promoted from a replica, and otherwise empty
+-- was_replica  `1` if it has ever received data from a primary
 -- uptime       in seconds, or empty if it is unknown
 -- has_loaded   `1` unless the server reports that it has loaded no key
 -- is_durable   `1` if it has an append-only file
@@ -17,7 +19,7 @@ local time = redis.call('TIME')
 -- * when the server began to serve
 -- * how long ago that was
 -- * the time before which run records may be missing, or 0
-local function find_start(key, run_id, promotion, uptime, has_loaded, is_durable)
+local function find_start(key, promoted_by, run_id, promotion, was_replica, uptime, has_loaded, is_durable)
   -- The uptime includes the loading of data, which is assumed to have ended by this time.
   local SETTLED_UPTIME_S = 600
   local now = time[1] * 1000 + math.floor(time[2] / 1000)
@@ -37,9 +39,9 @@ local function find_start(key, run_id, promotion, uptime, has_loaded, is_durable
   local started = math.min(now, (time[1] - uptime + 1) * 1000)
   -- INFO does not count the keys from an append-only file, but such a file restores the stored value.
   local has_started_empty = has_loaded ~= '1' and stored == ''
-  if promotion ~= '' then
-    serving_since = now
-    complete_since = now
+  if promotion ~= '' or was_replica == '1' then
+    serving_since = math.min(now, promoted_by or now)
+    complete_since = serving_since
   else
     serving_since = (has_started_empty or uptime >= SETTLED_UPTIME_S) and started or now
     if is_durable ~= '1' then complete_since = started end

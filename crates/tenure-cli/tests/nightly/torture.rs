@@ -1,5 +1,6 @@
 //! `tenure torture`: sound runs pass, and violations are found.
 
+mod lost_data;
 pub(crate) mod operations;
 
 use std::path::Path;
@@ -20,8 +21,8 @@ fn golden_json_of_a_run_without_violations() {
     let end = tenure(&words).exits(0);
     let json = end.json();
     let names: Vec<&str> = json.as_object().unwrap().keys().map(String::as_str).collect();
-    let expected = "abandoned again engine failed faults hand_over jobs kind longest_wait_after_us skipped sound told \
-        told_half_before_us told_least_before_us turns v violation wait writes_accepted writes_refused";
+    let expected = "abandoned again engine failed faults hand_over jobs kind longest_wait_after_us overlaps skipped \
+        sound told told_half_before_us told_least_before_us turns v violation wait writes_accepted writes_refused";
     assert_eq!(names.join(" "), expected);
     assert_eq!((&json["v"], &json["engine"], &json["sound"]), (&1.into(), &"redis".into(), &true.into()));
     assert!(json["turns"].as_u64().unwrap() > 50, "{json}");
@@ -56,17 +57,20 @@ macro_rules! holds {
     };
 }
 
+// These runs lose no acknowledged write, so they must hold even without the restart wait, which could hide a fault.
 holds! {
     redlock: "redlock";
-    redis_sentinel: "sentinel";
-    cluster: "cluster";
+    redis_sentinel: "sentinel?restart_wait=0";
+    redis_sentinel_with_the_restart_wait: "sentinel";
+    cluster: "cluster?restart_wait=0";
+    cluster_with_the_restart_wait: "cluster";
     etcd: "etcd";
     etcd3: "etcd3";
     zookeeper: "zookeeper";
     zookeeper3: "zookeeper3";
     postgres: "postgres";
     mysql_mariadb: "mariadb";
-    redis_replica: "redis-replica";
+    redis_replica: "redis-replica?restart_wait=0";
     postgres_replica: "postgres-replica";
     mysql_mariadb_replica: "mariadb-replica";
 }
@@ -197,7 +201,7 @@ fn every_mistake_is_found_in_memory() {
 
 #[test]
 fn a_run_that_cannot_start_reports_why() {
-    let table: [(&[&str], i32, &str); 7] = [
+    let table: [(&[&str], i32, &str); 11] = [
         (&["torture", "memory:", "--save", "history"], 64, "is simulated"),
         (&["torture", "--local", "sqlite", "--broken", "no_allowance"], 64, "memory: and redis://"),
         (&["torture", "memory:", "--broken", "everything"], 64, "possible values"),
@@ -208,6 +212,10 @@ fn a_run_that_cannot_start_reports_why() {
             64,
             "redlock: the engine does not support --kind permits",
         ),
+        (&["torture", "--local", "redlock?restart_wait=0"], 64, "--local redlock takes no parameter"),
+        (&["torture", "--local", "redis?ttl=5s"], 64, "only the parameter restart_wait"),
+        (&["torture", "--local", "redis?restart_wait=5"], 64, "no unit after 5"),
+        (&["torture", "--local", "redis", "--faults", "wipe", "--kind", "once"], 64, "another --kind"),
         (&["judge", "/does/not/exist"], 69, "/does/not/exist"),
     ];
     for (words, code, why) in table {

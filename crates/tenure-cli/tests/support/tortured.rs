@@ -13,7 +13,7 @@ use tenure_testkit::stalls::keep_history;
 use crate::support::{Launch, tenure};
 
 /// Detects a hang.
-const TIMEOUT: Duration = Duration::from_secs(3600);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Returns for how long a run injects random faults.
 pub(crate) fn duration() -> String {

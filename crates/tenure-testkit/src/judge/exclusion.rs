@@ -17,18 +17,19 @@ use super::{Expectations, History, Violation};
 /// # Errors
 /// The first violation.
 pub fn check(history: &History, _: &Expectations) -> Result<(), Violation> {
+    violations(history).next().map_or(Ok(()), Err)
+}
+
+/// Returns a violation for each lease that was granted while another one excluded it.
+pub fn violations(history: &History) -> impl Iterator<Item = Violation> + use<> {
     let mut active: HashMap<Key, Vec<Lease>> = HashMap::new();
-    for lease in leases(history) {
+    leases(history).into_iter().filter(|lease| lease.end() > lease.acquired).filter_map(move |lease| {
         let holders = active.entry(lease.key.clone()).or_default();
         holders.retain(|other| other.end() > lease.acquired);
-        if lease.end() > lease.acquired {
-            if let Some(what) = describe_conflict(holders, &lease) {
-                return Err(Violation::new(lease.acquired_at, what));
-            }
-            holders.push(lease);
-        }
-    }
-    Ok(())
+        let conflict = describe_conflict(holders, &lease).map(|what| Violation::new(lease.acquired_at, what));
+        holders.push(lease);
+        conflict
+    })
 }
 
 fn describe_conflict(holders: &[Lease], lease: &Lease) -> Option<String> {

@@ -22,6 +22,8 @@ pub enum Pace {
     Restless,
     /// It often holds across a renewal. It abandons every wait that lasts too long, mostly after a queue refresh.
     Slow,
+    /// Like `Slow`, but it holds for longer than clients need to reach a new server.
+    Lasting,
 }
 
 impl Pace {
@@ -33,7 +35,7 @@ impl Pace {
     ) -> tenure::Result<Result<Lease, Outcome>> {
         let draw = rand::rng().random_range(0..16);
         let wait = match (self, draw) {
-            (Pace::Slow, _) => share_of(longest_ttl, 0.1, 0.6),
+            (Pace::Slow | Pace::Lasting, _) => share_of(longest_ttl, 0.1, 0.6),
             (Pace::Restless, 0) => return Ok(try_until_decided(lock).await?.ok_or(Outcome::Busy)),
             (Pace::Restless, 1 | 2) => share_of(SHORT_WAIT, 0.0, 1.0),
             _ => return lock.acquire().await.map(Ok),
@@ -46,8 +48,10 @@ impl Pace {
 
     /// Waits for as long as a holder keeps the lock before it does its work.
     pub(super) async fn linger(self, longest_ttl: Duration) {
-        if self == Pace::Slow {
-            tokio::time::sleep(share_of(longest_ttl, 0.0, 0.4)).await;
+        match self {
+            Pace::Steady | Pace::Restless => {}
+            Pace::Slow => tokio::time::sleep(share_of(longest_ttl, 0.0, 0.4)).await,
+            Pace::Lasting => tokio::time::sleep(share_of(longest_ttl, 0.7, 1.7)).await,
         }
     }
 }

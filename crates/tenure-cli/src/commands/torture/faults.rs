@@ -32,7 +32,8 @@ pub(crate) enum Fault {
     Swallow,
     /// Wall clocks are shifted by one hour.
     Clock,
-    /// A server restarts without its data, if the engine guarantees to survive that.
+    /// A Redis server restarts without its data, or a cluster promotes replicas that lack the last writes. This is part
+    /// of `all` only on Redlock.
     Wipe,
     /// All faults above.
     All,
@@ -110,8 +111,11 @@ pub(super) struct Injector<'a> {
     kinds: Vec<Fault>,
     random: StdRng,
     pub(super) ttl: Duration,
+    restart_wait: Duration,
     active: Vec<ActiveFault>,
     next: Instant,
+    /// When the restart wait after the last fault of a server ends. A further fault before then would meet no holder.
+    next_on_server: Instant,
     /// How many times each fault was injected.
     pub(super) injected: BTreeMap<Fault, usize>,
 }
@@ -121,11 +125,23 @@ impl<'a> Injector<'a> {
         kinds: Vec<Fault>,
         seed: u64,
         ttl: Duration,
+        restart_wait: Duration,
         servers: Vec<&'a dyn Server>,
     ) -> Injector<'a> {
         let random = StdRng::seed_from_u64(seed);
         let injected = kinds.iter().map(|kind| (*kind, 0)).collect();
-        Injector { servers, kinds, random, ttl, active: Vec::new(), next: Instant::now() + ttl / 2, injected }
+        let next = Instant::now() + ttl / 2;
+        Injector {
+            servers,
+            kinds,
+            random,
+            ttl,
+            restart_wait,
+            active: Vec::new(),
+            next,
+            next_on_server: next,
+            injected,
+        }
     }
 
     /// Heals the faults that have expired, and injects a new one if it is due.
@@ -155,7 +171,13 @@ impl<'a> Injector<'a> {
         if self.active.iter().any(conflicts) || self.active.len() > pool.members.len() / 3 {
             return Ok(());
         }
+        if is_server(victim) && now < self.next_on_server {
+            return Ok(());
+        }
         let duration = self.inject(kind, victim, pool)?;
+        if is_server(victim) {
+            self.next_on_server = now + duration + self.restart_wait;
+        }
         *self.injected.entry(kind).or_default() += 1;
         self.active.push(ActiveFault { kind, victim, until: now + duration });
         Ok(())

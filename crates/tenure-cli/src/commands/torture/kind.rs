@@ -28,6 +28,10 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
+    pub(super) fn is_job(self) -> bool {
+        matches!(self, Kind::Once | Kind::OnceRetried)
+    }
+
     /// The kinds that are assigned to the keys in rotation. Empty if the engine does not support this kind.
     pub(super) fn supported_by(self, guarantees: &Guarantees) -> Vec<Kind> {
         let mixed = [Kind::Mutex, Kind::Rw, Kind::Permits, Kind::Election];

@@ -62,16 +62,23 @@ pub(super) struct Plan {
 }
 
 impl Local {
-    /// The deployment's operations, in the order in which they are performed.
+    /// Whether clients get no lease for a while after a restart or a failover.
+    pub(super) fn has_restart_wait(self) -> bool {
+        matches!(self, Local::Redis | Local::RedisReplica | Local::Sentinel | Local::Cluster)
+    }
+
+    /// The deployment's operations, in the order in which they are performed. A wipe of Redis is performed like one,
+    /// because it must hit a primary whose locks are held.
     pub(super) fn operations(self) -> &'static [Fault] {
         use Fault::{
             Backup, DiskFull, Failover, ForeignWrite, Init, LaggingFollower, LeaderChange, MemoryFull,
-            PausedNode, Prune, Quota, RollingRestart, SlotMigration, Switchover,
+            PausedNode, Prune, Quota, RollingRestart, SlotMigration, Switchover, Wipe,
         };
         match self {
-            Local::Redis => &[MemoryFull, Prune],
-            Local::RedisReplica | Local::Sentinel => &[Failover, MemoryFull, Prune],
-            Local::Cluster => &[Failover, SlotMigration, MemoryFull, Prune],
+            Local::Redis => &[Wipe, MemoryFull, Prune],
+            Local::RedisReplica => &[Failover, MemoryFull, Prune],
+            Local::Sentinel => &[Wipe, Failover, MemoryFull, Prune],
+            Local::Cluster => &[Wipe, Failover, SlotMigration, MemoryFull, Prune],
             Local::Redlock => &[RollingRestart, PausedNode],
             Local::Etcd => &[Quota, Prune],
             Local::Etcd3 => &[LeaderChange, PausedNode, LaggingFollower, RollingRestart, Quota, Prune],

@@ -12,6 +12,7 @@ mod history_lines;
 pub(crate) mod judge;
 mod kind;
 mod local;
+mod local_arg;
 mod operator;
 mod phases;
 mod pool;
@@ -37,7 +38,8 @@ use self::deployment::Deployment;
 use self::faults::{Fault, Injector};
 use self::judge::RunInfo;
 use self::kind::Kind;
-use self::local::{Local, Plan};
+use self::local::Plan;
+use self::local_arg::LocalArg;
 use self::operator::Schedule;
 use self::pool::WorkerPool;
 use self::report::Format;
@@ -64,6 +66,7 @@ Examples:
   tenure torture --local redlock --for 10m --kind mixed
   tenure torture --local etcd3 --faults operations --kind all
   tenure torture --local sqlite --faults pause --without-fence
+  tenure torture --local 'redis?restart_wait=0' --faults wipe --kind slow
   tenure torture memory: --broken counter_restarts
 
 Exit statuses:
@@ -80,8 +83,11 @@ pub(crate) struct Torture {
     url: UrlArgs,
 
     /// Start STORE from locally installed servers, and also inject faults into those servers.
-    #[arg(long, value_name = "STORE", conflicts_with = "UrlArgs", help_heading = heading::CONNECTION)]
-    local: Option<Local>,
+    ///
+    /// To change the wait after a restart or a failover of Redis, append `?restart_wait=DURATION`.
+    #[arg(long, value_name = "STORE", value_parser = local_arg::Parser, conflicts_with = "UrlArgs",
+          help_heading = heading::CONNECTION)]
+    local: Option<LocalArg>,
 
     /// Inject faults for DURATION, and until each selected operation has been performed. A few seconds without faults
     /// follow.
@@ -146,14 +152,15 @@ pub(crate) struct Torture {
 pub(crate) async fn torture(args: Torture) -> Result<Exit, Failure> {
     let failed = |error| Failure::in_subcommand("torture", error);
     if let Some(local) = args.local {
-        local.prepare()?;
+        local.deployment.prepare()?;
     }
     let mut signals = Signals::catch_or_unavailable()?;
     let (url, store) = match args.local {
         Some(local) => {
-            let plan = Plan { ttl: DEFAULT_TTL, operations: selection::operations(&args.faults, args.local) };
-            let store = local.start(&plan).await.map_err(failed)?;
-            (store.url(), Some(store))
+            let operations = selection::operations(&args.faults, Some(local.deployment));
+            let plan = Plan { ttl: DEFAULT_TTL, operations };
+            let store = local.deployment.start(&plan).await.map_err(failed)?;
+            (local.apply_to(store.url()), Some(store))
         }
         None => (args.url.resolve()?.secret().to_owned(), None),
     };
@@ -180,21 +187,38 @@ async fn run_on(
     let seed = args.seed.unwrap_or_else(|| rand::rng().random_range(0..1_000_000));
     let ttl = DEFAULT_TTL.max(guarantees.shortest_term);
     let prefix = format!("tenure-torture/{:08x}/", rand::rng().random::<u32>());
-    let Selection { random, operations, skipped } = Selection::of(&args.faults, url, args.local);
+    let local = args.local.map(|local| local.deployment);
+    let Selection { random, operations, mut skipped } = Selection::of(&args.faults, url, local);
     let mut job = job_of(args, &guarantees, &prefix, ttl)?;
+    job.loses_locks = operations.contains(&Fault::Wipe);
+    if job.loses_locks && job.kinds.iter().any(|kind| kind.is_job()) {
+        let reason = "a tick can run again after Redis has lost its record";
+        job.kinds.retain(|kind| !kind.is_job());
+        if job.kinds.is_empty() {
+            let advice = "so --faults wipe must be used with another --kind";
+            return Ok(log::explain(Exit::Usage, &format!("{reason}, {advice}")));
+        }
+        skipped.push(format!("jobs: {reason}"));
+    }
     job.has_operations = !operations.is_empty();
     if operations.contains(&Fault::DiskFull) {
         job.disk_full_flag = store.as_ref().and_then(|store| store.disk_full_flag());
     }
+    match signals.interrupt(phases::await_first_grants(&tenure, &job.keys)).await {
+        Ok(granted) => granted?,
+        Err(signal) => return Ok(Exit::of_signal(signal.as_raw())),
+    }
+    let restart_wait = args.local.map_or(Duration::ZERO, LocalArg::restart_wait);
     let mut pool = WorkerPool::start(url, store.clone(), &job, usize::from(args.workers))?;
     // In a run with operations, servers are not also crashed at random.
     let servers = if job.has_operations { None } else { store.as_deref().map(Deployment::servers) };
-    let mut injector = Injector::new(random, seed, ttl, servers.unwrap_or_default());
+    let mut injector = Injector::new(random, seed, ttl, restart_wait, servers.unwrap_or_default());
     let operated = if job.has_operations { store.clone() } else { None };
-    let schedule = operated.map(|deployment| Schedule { deployment, operations, keys: job.keys, ttl });
+    let schedule =
+        operated.map(|deployment| Schedule { deployment, operations, keys: job.keys, ttl, restart_wait });
     let run = async {
         phases::inject(&mut pool, &mut injector, schedule, args.span).await?;
-        phases::conclude(&mut pool, &tenure, &prefix, ttl, args.span).await
+        phases::conclude(&mut pool, &tenure, &prefix, ttl, restart_wait, args.span).await
     };
     let ended = signals.interrupt(run).await;
     // Kill the workers first, so that no new rows appear during the cleanup.
@@ -238,6 +262,7 @@ fn job_of(args: &Torture, guarantees: &Guarantees, prefix: &str, ttl: Duration) 
         slack: args.slack.unwrap_or_default(),
         fenced: !args.without_fence,
         has_operations: false,
+        loses_locks: false,
         disk_full_flag: None,
     })
 }
@@ -250,12 +275,8 @@ fn format_counts(injected: &BTreeMap<impl Display, usize>) -> String {
 
 /// The command line that repeats this run. It never contains the URL, which may have a password.
 fn repeat_command(args: &Torture, seed: u64) -> String {
-    let store = args.local.map_or("URL".to_owned(), |local| format!("--local {}", name_of(&local)));
+    let store = args.local.map_or("URL".to_owned(), |local| format!("--local {local}"));
     let kind = name_of(&args.kind);
-    let written = |duration: Duration| match duration.subsec_nanos() {
-        0 => format!("{}s", duration.as_secs()),
-        _ => format!("{}us", duration.as_micros()),
-    };
     let span = written(args.span);
     let slack = args.slack.map(|slack| format!(" --slack {}", written(slack))).unwrap_or_default();
     let faults: Vec<String> = args.faults.iter().map(Fault::to_string).collect();
@@ -266,6 +287,14 @@ fn repeat_command(args: &Torture, seed: u64) -> String {
         args.keys,
         faults.join(",")
     )
+}
+
+/// A duration as it is written in a flag or a URL.
+fn written(duration: Duration) -> String {
+    match duration.subsec_nanos() {
+        0 => format!("{}s", duration.as_secs()),
+        _ => format!("{}us", duration.as_micros()),
+    }
 }
 
 /// The value's name on the command line.

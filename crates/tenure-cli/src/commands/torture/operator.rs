@@ -24,6 +24,7 @@ const ABORT_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) struct Workload {
     pub(super) keys: Vec<String>,
     ttl: Duration,
+    restart_wait: Duration,
     /// Disconnects when the run is interrupted.
     aborted: Receiver<()>,
 }
@@ -39,6 +40,11 @@ impl Workload {
         self.run_for(self.ttl.mul_f64(ttls));
     }
 
+    /// Lets the workers get locks from a new Redis primary, so that the next operation meets holders.
+    pub(super) fn run_on_new_primary(&self) {
+        self.run_for(self.restart_wait + self.ttl / 2);
+    }
+
     fn is_aborted(&self) -> bool {
         self.aborted.try_recv() == Err(TryRecvError::Disconnected)
     }
@@ -50,6 +56,7 @@ pub(super) struct Schedule {
     pub(super) operations: Vec<Fault>,
     pub(super) keys: Vec<String>,
     pub(super) ttl: Duration,
+    pub(super) restart_wait: Duration,
 }
 
 /// The handle of the thread that performs the operations.
@@ -100,7 +107,7 @@ impl Schedule {
         recorder: &Recorder,
         report: &Sender<io::Result<Fault>>,
     ) -> io::Result<()> {
-        let workload = Workload { keys: self.keys, ttl: self.ttl, aborted };
+        let workload = Workload { keys: self.keys, ttl: self.ttl, restart_wait: self.restart_wait, aborted };
         let record = |text: String| recorder.record_plain(u32::MAX, What::Fault(text));
         for (performed, operation) in self.operations.iter().cycle().enumerate() {
             workload.run_for_ttls(0.5);

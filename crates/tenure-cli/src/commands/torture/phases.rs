@@ -14,6 +14,17 @@ use crate::output::progress::Progress;
 /// How many TTLs a lock may outlast the work. A request that failed at the very end may leave an extended one behind.
 const CLEANUP_TTLS: u32 = 4;
 
+/// Waits until the store grants every key. A Redis that has just started grants none, so faults would meet no holder.
+pub(super) async fn await_first_grants(tenure: &Tenure, keys: &[String]) -> Result<()> {
+    if !matches!(tenure.guarantees().engine, "redis" | "cluster") {
+        return Ok(());
+    }
+    for key in keys {
+        tenure.mutex(key.as_str()).acquire().await?.release().await?;
+    }
+    Ok(())
+}
+
 /// Injects faults for `span`, and until the schedule's operations are done.
 pub(super) async fn inject(
     pool: &mut WorkerPool,
@@ -54,12 +65,13 @@ pub(super) async fn conclude(
     tenure: &Tenure,
     prefix: &str,
     ttl: Duration,
+    restart_wait: Duration,
     span: Duration,
 ) -> Result<History> {
     let mut progress = Progress::new();
     progress.show("fault injection has ended; the workers are recovering");
-    // The leases of killed workers expire, and disconnected workers reconnect.
-    tokio::time::sleep(ttl * 2 + Duration::from_secs(1)).await;
+    // The leases of killed workers expire, disconnected workers reconnect, and a new Redis primary begins to grant.
+    tokio::time::sleep(ttl * 2 + Duration::from_secs(1) + restart_wait).await;
     pool.record(u32::MAX, What::Calm);
     tokio::time::sleep(ttl.max(span / 10)).await;
     // The clients are still connected when the store is inspected. Closing them would hide a lock that they have

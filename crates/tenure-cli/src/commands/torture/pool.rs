@@ -76,7 +76,7 @@ impl WorkerPool {
         let number = self.started;
         self.started += 1;
         let (proxy, url) = match &self.store {
-            Some(store) => store.by_proxy()?,
+            Some(store) => store.by_proxy(&self.url)?,
             None => worker::by_proxy(&self.url)?,
         };
         let clock = self.clock_of(number);

@@ -18,7 +18,9 @@ pub(super) struct Selection {
 
 /// The requested operations that the deployment has.
 pub(super) fn operations(wanted: &[Fault], local: Option<Local>) -> Vec<Fault> {
-    let is_wanted = |operation: &Fault| wanted.contains(operation) || wanted.contains(&Fault::Operations);
+    let is_wanted = |operation: &Fault| {
+        wanted.contains(operation) || (operation.is_operation() && wanted.contains(&Fault::Operations))
+    };
     local.map(Local::operations).unwrap_or_default().iter().copied().filter(is_wanted).collect()
 }
 
@@ -28,6 +30,9 @@ impl Selection {
         let mut random = Fault::chosen(wanted);
         let mut skipped = Vec::new();
         let mut skip = |why: &str| skipped.push(why.to_owned());
+        if operations.contains(&Fault::Wipe) {
+            random.retain(|kind| *kind != Fault::Wipe);
+        }
         let crashes_servers =
             [Fault::Pause, Fault::Kill, Fault::Wipe].iter().any(|kind| random.contains(kind));
         if crashes_servers && !operations.is_empty() {
@@ -36,8 +41,8 @@ impl Selection {
         }
         if local != Some(Local::Redlock) {
             random.retain(|kind| *kind != Fault::Wipe);
-            if wanted.contains(&Fault::Wipe) {
-                skip("data: only --local redlock guarantees to survive the loss of one server's data");
+            if wanted.contains(&Fault::Wipe) && !operations.contains(&Fault::Wipe) {
+                skip("wipe: available only with --local redis, sentinel, cluster or redlock");
             }
         }
         let can_use_proxy = worker::can_use_proxy(url) || local == Some(Local::Kubernetes);
@@ -81,6 +86,16 @@ mod tests {
             assert_eq!(selection.operations, []);
             assert!(!selection.random.iter().any(|fault| fault.is_operation()));
         }
+    }
+
+    #[test]
+    fn redis_is_wiped_only_if_that_fault_is_named() {
+        let select = |wanted: &[Fault]| Selection::of(wanted, "redis://127.0.0.1", Some(Local::Redis));
+        let named = select(&[Fault::Wipe]);
+        assert_eq!(named.operations, [Fault::Wipe]);
+        assert!(named.random.is_empty() && named.skipped.is_empty());
+        let unnamed = select(&[Fault::All, Fault::Operations]);
+        assert!(!unnamed.operations.contains(&Fault::Wipe) && !unnamed.random.contains(&Fault::Wipe));
     }
 
     #[test]

@@ -13,6 +13,7 @@ use tenure_testkit::sim::{Report, Setup, Simulation, on_redis};
 
 use super::report::violation;
 use super::{Result, Torture};
+use crate::args::engine_url::with_parameter;
 use crate::exit::Exit;
 use crate::output::log;
 
@@ -68,8 +69,10 @@ async fn in_virtual_time(seed: u64, broken: Option<Broken>) -> Result<Report> {
 }
 
 async fn run_concurrently(url: &str, first: u64, broken: Option<Broken>) -> Result<Vec<Report>> {
+    // The keys had no earlier holder, and the wait on a new server would pass for a bug.
+    let url = with_parameter(url, "restart_wait", "0");
     let runs =
-        (first..first + CONCURRENT_RUNS).map(|seed| on_redis(url, seed, Setup::live(seed, broken), broken));
+        (first..first + CONCURRENT_RUNS).map(|seed| on_redis(&url, seed, Setup::live(seed, broken), broken));
     Ok(futures_util::future::try_join_all(runs).await?)
 }
 

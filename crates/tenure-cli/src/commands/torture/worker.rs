@@ -67,6 +67,8 @@ pub(super) struct Job {
     pub(super) fenced: bool,
     /// Whether the store goes through operations.
     pub(super) has_operations: bool,
+    /// Whether the store loses locks while they are held.
+    pub(super) loses_locks: bool,
     /// The file that exists while the disk is [full](full_disk).
     pub(super) disk_full_flag: Option<PathBuf>,
 }
@@ -132,6 +134,7 @@ async fn work_on(folder: &Path, number: u32) -> Result<()> {
             kind: job.kinds[index % job.kinds.len()],
             ttl,
             slack: job.slack,
+            loses_locks: job.loses_locks,
         };
         tasks.spawn(task.run(protected, folder.to_owned()));
     }
@@ -201,6 +204,7 @@ struct Task {
     kind: Kind,
     ttl: Duration,
     slack: Duration,
+    loses_locks: bool,
 }
 
 impl Task {
@@ -210,7 +214,12 @@ impl Task {
             Kind::Once => FailedRuns::Count,
             Kind::OnceRetried => FailedRuns::AreRetried,
             kind => {
-                let pace = if kind == Kind::Slow { Pace::Slow } else { Pace::Restless };
+                let pace = match kind {
+                    // A holder that finishes during the outage cannot be overtaken.
+                    Kind::Slow if self.loses_locks => Pace::Lasting,
+                    Kind::Slow => Pace::Slow,
+                    _ => Pace::Restless,
+                };
                 return self.worker.work_at(pace, || self.lock().ttl(self.ttl), &protected, is_over).await;
             }
         };

@@ -26,14 +26,15 @@ pub(crate) fn survives(store: &str, faults: &str, operations: &str) {
     assert_eq!(count(&report["jobs"]) > 0, keeps_run_records, "{report}");
 }
 
-/// Defines a test for each deployment, with these faults.
+/// Defines a test for each deployment, with these faults. No operation loses an acknowledged write, so Redis must do
+/// without the restart wait, which could hide a fault.
 macro_rules! on_each_deployment {
     ($faults:literal) => {
         on_each_deployment! {
             $faults;
-            redis_replica: "redis-replica", "failover memory-full prune";
-            redis_sentinel: "sentinel", "failover memory-full prune";
-            cluster: "cluster", "failover slot-migration memory-full prune";
+            redis_replica: "redis-replica?restart_wait=0", "failover memory-full prune";
+            redis_sentinel: "sentinel?restart_wait=0", "failover memory-full prune";
+            cluster: "cluster?restart_wait=0", "failover slot-migration memory-full prune";
             redlock: "redlock", "rolling-restart paused-node";
             etcd: "etcd3", "leader-change paused-node lagging-follower rolling-restart quota prune";
             zookeeper: "zookeeper3", "leader-change paused-node lagging-follower rolling-restart prune";
@@ -53,10 +54,15 @@ pub(crate) use on_each_deployment;
 
 on_each_deployment!("operations,all");
 
+#[test]
+fn cluster_with_the_restart_wait() {
+    survives("cluster", "operations,all", "failover slot-migration memory-full prune");
+}
+
 /// With one key, waiters send nothing, so they stay subscribed to the old primary.
 #[test]
 fn redis_waiters_on_a_demoted_primary_get_no_false_grant() {
-    let report = sound_run("redis-replica --faults failover --keys 1 --for 20s");
+    let report = sound_run("redis-replica?restart_wait=0 --faults failover --keys 1 --for 20s");
     assert!(count(&report["faults"]["failover"]) > 0, "{report}");
 }
 

@@ -54,6 +54,29 @@ impl RedisCluster {
         Ok(())
     }
 
+    /// Stops replication, calls `meanwhile`, and makes every replica take over without the writes since then. Call
+    /// [`allow_only_planned_failovers`](RedisCluster::allow_only_planned_failovers) first.
+    ///
+    /// # Errors
+    /// If a node rejects a command, or the nodes do not agree in time.
+    pub fn promote_stale_replicas(&self, meanwhile: impl FnOnce()) -> io::Result<()> {
+        let is_replica = |node: &usize| !self.nodes[*node].is_primary();
+        let replicas: Vec<usize> = (0..self.nodes.len()).filter(is_replica).collect();
+        for &replica in &replicas {
+            // The primary has no password, so it rejects the replica from now on.
+            self.nodes[replica].demand(&["CONFIG", "SET", "masterauth", "wrong"])?;
+            self.nodes[replica].demand(&["CLIENT", "KILL", "TYPE", "master"])?;
+        }
+        meanwhile();
+        for replica in replicas {
+            self.nodes[replica].demand(&["CLUSTER", "FAILOVER", "TAKEOVER"])?;
+            self.nodes[replica].demand(&["CONFIG", "SET", "masterauth", ""])?;
+            let demoted = &self.nodes[(replica + self.nodes.len() / 2) % self.nodes.len()];
+            until("the old primary is demoted", || !demoted.is_primary())?;
+        }
+        self.agree()
+    }
+
     /// Starts migrating the slots of `names` to other primaries.
     ///
     /// # Errors

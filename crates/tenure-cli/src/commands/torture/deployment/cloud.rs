@@ -27,7 +27,7 @@ impl Deployment for Kubernetes {
     }
 
     /// The server's certificate is also valid for the proxy, which is on the same machine.
-    fn by_proxy(&self) -> io::Result<(Option<Proxy>, String)> {
+    fn by_proxy(&self, _url: &str) -> io::Result<(Option<Proxy>, String)> {
         let proxy = Proxy::start(self.server.address(), Opaque)?;
         let url = self.server.url_via(proxy.address())?;
         Ok((Some(proxy), url))

@@ -26,9 +26,9 @@ pub(super) trait Deployment: Send + Sync {
     /// The URL for clients.
     fn url(&self) -> String;
 
-    /// Starts a proxy for a worker, and returns it with the URL that leads through it.
-    fn by_proxy(&self) -> io::Result<(Option<Proxy>, String)> {
-        worker::by_proxy(&self.url())
+    /// Starts a proxy for a worker, and returns it with the variant of the run's `url` that leads through it.
+    fn by_proxy(&self, url: &str) -> io::Result<(Option<Proxy>, String)> {
+        worker::by_proxy(url)
     }
 
     /// The servers that may be paused and killed.

@@ -1,11 +1,13 @@
 //! Redis in all its forms, and its operations.
+//!
+//! The URLs are built here, because those of the test kit turn the restart wait off.
 
 use std::io;
 use std::time::Duration;
 
 use tenure_testkit::harness::RedlockHarness;
 use tenure_testkit::server::{
-    Data, OperationError, RedisCluster, RedisServer, ReplicatedRedis, WatchedRedis,
+    Data, OperationError, PRIMARY, RedisCluster, RedisServer, ReplicatedRedis, WatchedRedis,
 };
 
 use super::{Deployment, Server, erased, pause, unsupported, url_of};
@@ -32,9 +34,17 @@ fn fill_memory(servers: &[RedisServer], workload: &Workload) -> io::Result<()> {
 }
 
 fn there_and_back(workload: &Workload, fail_over: impl Fn() -> io::Result<()>) -> io::Result<()> {
-    fail_over()?;
-    workload.run_for_ttls(0.5);
-    fail_over()
+    for _ in 0..2 {
+        fail_over()?;
+        workload.run_on_new_primary();
+    }
+    Ok(())
+}
+
+fn restart_empty(server: &RedisServer, workload: &Workload) -> io::Result<()> {
+    server.restart(Data::Dropped)?;
+    workload.run_on_new_primary();
+    Ok(())
 }
 
 impl Deployment for RedisServer {
@@ -48,6 +58,7 @@ impl Deployment for RedisServer {
 
     fn perform(&self, operation: Fault, workload: &Workload) -> Result<(), OperationError> {
         Ok(match operation {
+            Fault::Wipe => restart_empty(self, workload),
             Fault::MemoryFull => fill_memory(std::slice::from_ref(self), workload),
             other => Err(unsupported(other)),
         }?)
@@ -57,7 +68,7 @@ impl Deployment for RedisServer {
 /// The failover loses no write, so clients do not wait for the replica.
 impl Deployment for ReplicatedRedis {
     fn url(&self) -> String {
-        ReplicatedRedis::url(self)
+        format!("redis://{}", self.address())
     }
 
     fn servers(&self) -> Vec<&dyn Server> {
@@ -76,25 +87,32 @@ impl Deployment for ReplicatedRedis {
 /// A primary, two replicas and three Sentinels.
 pub(in crate::commands::torture) struct Sentinel {
     watched: WatchedRedis,
-    min_replicas: u8,
+    url: String,
 }
 
 impl Sentinel {
     pub(in crate::commands::torture) fn start(plan: &Plan) -> io::Result<Sentinel> {
         let watched = WatchedRedis::start()?;
+        let addresses: Vec<String> =
+            watched.sentinels().iter().map(|sentinel| sentinel.address().to_string()).collect();
+        let url = format!("redis+sentinel://{}?master={PRIMARY}", addresses.join(","));
         if plan.operations.is_empty() {
-            return Ok(Sentinel { watched, min_replicas: 1 });
+            return Ok(Sentinel { watched, url: format!("{url}&{}", acknowledged_by(1)) });
         }
         watched.allow_only_planned_failovers()?;
+        if plan.operations.contains(&Fault::Wipe) {
+            // This run is about lost writes, so its failovers may lose them too.
+            return Ok(Sentinel { watched, url });
+        }
         // During `SENTINEL FAILOVER` the old primary still runs, and the replica that is not promoted still
         // acknowledges its writes. Only a grant that both replicas have is sure to survive.
-        Ok(Sentinel { watched, min_replicas: 2 })
+        Ok(Sentinel { watched, url: format!("{url}&{}", acknowledged_by(2)) })
     }
 }
 
 impl Deployment for Sentinel {
     fn url(&self) -> String {
-        format!("{}&{}", self.watched.url(), acknowledged_by(self.min_replicas))
+        self.url.clone()
     }
 
     fn servers(&self) -> Vec<&dyn Server> {
@@ -103,6 +121,8 @@ impl Deployment for Sentinel {
 
     fn perform(&self, operation: Fault, workload: &Workload) -> Result<(), OperationError> {
         Ok(match operation {
+            // The first server is the primary between operations, and returns before the Sentinels replace it.
+            Fault::Wipe => restart_empty(&self.watched.servers()[0], workload),
             Fault::Failover => there_and_back(workload, || self.watched.fail_over()),
             Fault::MemoryFull => fill_memory(self.watched.servers(), workload),
             other => Err(unsupported(other)),
@@ -119,14 +139,21 @@ pub(in crate::commands::torture) struct Cluster {
 impl Cluster {
     pub(in crate::commands::torture) fn start(plan: &Plan) -> io::Result<Cluster> {
         let cluster = RedisCluster::start(3)?;
-        let url = if plan.operations.is_empty() {
+        let url = url_of("redis+cluster", cluster.nodes());
+        if plan.operations.is_empty() {
             // The failover after a crash may lose writes.
-            format!("{}&{}", cluster.url(), acknowledged_by(1))
-        } else {
-            cluster.allow_only_planned_failovers()?;
-            cluster.url()
-        };
+            return Ok(Cluster { cluster, url: format!("{url}?{}", acknowledged_by(1)) });
+        }
+        cluster.allow_only_planned_failovers()?;
         Ok(Cluster { cluster, url })
+    }
+
+    /// Promotes replicas whose copies of all locks have expired. A restart would not do: a node serves nobody in its
+    /// first two seconds, in which the workers' leases expire.
+    fn lose_last_writes(&self, workload: &Workload) -> io::Result<()> {
+        self.cluster.promote_stale_replicas(|| workload.run_for_ttls(1.5))?;
+        workload.run_on_new_primary();
+        Ok(())
     }
 
     /// Moves the slots of all keys, and leaves the migrations open for longer than a TTL.
@@ -148,6 +175,7 @@ impl Deployment for Cluster {
 
     fn perform(&self, operation: Fault, workload: &Workload) -> Result<(), OperationError> {
         Ok(match operation {
+            Fault::Wipe => self.lose_last_writes(workload),
             Fault::Failover => there_and_back(workload, || self.cluster.promote_all()),
             Fault::SlotMigration => self.migrate_slowly(workload),
             Fault::MemoryFull => fill_memory(self.cluster.nodes(), workload),

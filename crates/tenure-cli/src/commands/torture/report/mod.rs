@@ -99,6 +99,7 @@ impl Report<'_> {
             "violation": violation(&self.verdict),
             "faults": self.info.faults,
             "turns": statistics.acquisitions,
+            "overlaps": statistics.overlaps,
             "failed": statistics.failed,
             "told": statistics.notified,
             "told_least_before_us": statistics.notice_times.first().map(|least| micros(*least)),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tenure::engine::Mode;
 use tenure_testkit::judge::leases::leases;
-use tenure_testkit::judge::{Annotation, History, Outcome, What};
+use tenure_testkit::judge::{Annotation, History, Outcome, What, exclusion};
 
 use crate::output::latency::Latencies;
 
@@ -13,6 +13,8 @@ use crate::output::latency::Latencies;
 #[derive(Default)]
 pub(super) struct Statistics {
     pub(super) acquisitions: usize,
+    /// How many of them came while a conflicting lease was valid, and its holder had not been notified.
+    pub(super) overlaps: usize,
     pub(super) failed: usize,
     pub(super) abandoned: usize,
     /// How many run-once jobs succeeded.
@@ -31,7 +33,8 @@ pub(super) struct Statistics {
 
 impl Statistics {
     pub(super) fn in_history(history: &History) -> Statistics {
-        let mut statistics = Statistics::default();
+        let mut statistics =
+            Statistics { overlaps: exclusion::violations(history).count(), ..Statistics::default() };
         let events = history.events();
         let calm = events.iter().position(|event| event.what == What::Calm).unwrap_or(events.len());
         for event in events {
@@ -88,6 +91,7 @@ impl Statistics {
         };
         let mut guarantees = vec![
             ("mutual exclusion", format!("{} acquisitions", self.acquisitions)),
+            ("a holder is notified before the next grant", format!("{} grants came first", self.overlaps)),
             ("fencing tokens increase", format!("{} tokens", self.acquisitions)),
             (
                 "stale holders are rejected",

@@ -17,11 +17,10 @@ fn assert_the_wait_makes_the_difference(store: &str, faults: &str) {
     assert!(report["told"].as_u64().unwrap() > 0, "{report}");
 
     let without_wait = format!("{store}?restart_wait=0");
-    let run = |_| torture(&without_wait, faults).arg("--json").launch().end_within(TIMEOUT);
+    let run = |_: u32| torture(&without_wait, faults).arg("--json").launch().end_within(TIMEOUT);
     // The next holder is likely to win the race against the notification, but not certain to.
-    let end = (0..5).map(run).find(|end| end.code() != 0).expect("two holders are found");
+    let end = (0..5).map(run).find(|end| end.json()["overlaps"] != 0).expect("two holders are found");
     let report = end.exits(1).json();
-    assert!(report["overlaps"].as_u64().unwrap() > 0, "{report}");
     assert!(report["again"].as_str().unwrap().contains(&format!("--local '{without_wait}s'")), "{report}");
 }
 

@@ -298,8 +298,7 @@ fn check_persistence(node: &Node<'_>, topology: Topology) -> Finding {
                 "appendonly, appendfsync {}",
                 if fsync_policy.is_empty() { "unknown" } else { fsync_policy }
             ),
-            "If the machine fails, the last second of writes may be lost. Two clients may then hold a lock \
-             until the first one renews it.",
+            "If the machine fails, the locks and run records of the last second may be lost.",
             "Set appendfsync always if that is unacceptable. In any case, check the fencing token at the \
              resource.",
         );
@@ -307,7 +306,7 @@ fn check_persistence(node: &Node<'_>, topology: Topology) -> Finding {
     Level::Warning.finding(
         Check::Persistence,
         "appendonly is off",
-        "A restart loses all locks, so other clients can acquire them while their holders are still working.",
+        "A restart can lose all locks and run records, so holders must stop, and ticks and periods can repeat.",
         "Set appendonly yes, and check the fencing token at the resource.",
     )
 }
@@ -360,7 +359,7 @@ fn check_replicas(node: &Node<'_>, topology: Topology, url: &Url) -> Option<Find
         _ if has_replicas => Some(Level::Warning.finding(
             Check::Replicas,
             format!("{count}, and acquisitions do not wait for replication"),
-            "A promoted replica may lack the latest acquisitions, so two clients may hold the same lock.",
+            "A promoted replica may lack the latest locks, and holders that cannot reach it find out too late.",
             "Add min_replicas=1 to the URL, and check the fencing token at the resource.",
         )),
         Topology::Sentinel | Topology::Cluster => Some(Level::Warning.finding(

@@ -12,8 +12,6 @@ if [ $# = 0 ] || [[ ! $1 =~ ^[0-9a-f]{7,40}$ ]]; then
     exit 64
 fi
 data=$here/$1/data
-help=$here/$1/help
-python_tests=$here/$1/python-tests.tar.gz
 fixtures=("${@:2}")
 [ $# -gt 1 ] || fixtures=("${all_fixtures[@]}")
 
@@ -196,17 +194,6 @@ use_sale() {
     record feed "$(sale_request - GET /events | sed -n 's/.*"next":\([0-9]*\).*/\1/p')"
 }
 
-# Saves the help text of a command, and those of its subcommands.
-save_help() { # PROGRAM NAME SUBCOMMAND...
-    local program=$1 file subcommand
-    shift
-    file=$help/$(IFS=- && echo "$*").txt
-    "$program" "${@:2}" --help >"$file" || exit 1
-    for subcommand in $(sed -n '/^Commands:/,/^$/s/^  \([a-z]*\) .*/\1/p' "$file"); do
-        [ "$subcommand" = help ] || save_help "$program" "$@" "$subcommand"
-    done
-}
-
 mkdir -p "$data" || exit 1
 [ -e "$data/recorded" ] || echo "made at $(date +%s)" >"$data/recorded"
 for fixture in "${fixtures[@]}"; do
@@ -225,13 +212,3 @@ for fixture in "${fixtures[@]}"; do
         echo "made $fixture"
     ) || exit 1
 done
-[ $# = 1 ] || exit 0
-if [ ! -d "$help" ]; then
-    mkdir "$help"
-    save_help "$TENURE" tenure
-    save_help "$TENURE" tenure man # The list of commands hides this one.
-    save_help "$SECKILL" seckill
-fi
-if [ ! -e "$python_tests" ]; then
-    git -C "$here/.." archive --format=tar.gz --output="$python_tests" "$1" ':(glob)python/tests/*.py'
-fi

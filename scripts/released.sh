@@ -1,26 +1,19 @@
 #!/usr/bin/env bash
-# Takes a released version from the repository's history, and prints the folder that holds the result.
+# Builds tenure, seckill and the probes of a commit, with all engines, and prints the folder that holds them.
 #
-#     scripts/released.sh list             prints the commits of the numbered versions instead, oldest first
-#     scripts/released.sh source COMMIT    the source tree, in target/released/COMMIT/source
-#     scripts/released.sh build COMMIT     tenure, seckill and the probes, in target/released/COMMIT/bin
+#     scripts/released.sh [COMMIT]
 #
-# Both results are cached. `build` uses the features of the test build, which exist since bd52f63. It includes the
-# engines for Kubernetes and S3 if the version has them.
+# By default, COMMIT is the latest release. The result is cached in target/released/COMMIT/bin.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 say() { printf 'released.sh: %s\n' "$*" >&2; }
 
-if [ "$*" = list ]; then
-    exec awk 'NF == 2 { print $1 }' released/commits.txt
-fi
-if [ $# != 2 ] || [[ ! $1 =~ ^(source|build)$ ]] || [[ ! $2 =~ ^[0-9a-f]{7,40}$ ]]; then
-    say 'usage: scripts/released.sh list | source COMMIT | build COMMIT, where COMMIT is a hash such as bd52f63'
+commit=${1-$(awk 'END { print $1 }' released/commits.txt)}
+if [ $# -gt 1 ] || [[ ! $commit =~ ^[0-9a-f]{7,40}$ ]]; then
+    say 'usage: scripts/released.sh [COMMIT], where COMMIT is a hash such as 892f1c41'
     exit 64
 fi
-action=$1
-commit=$2
 root=$PWD
 folder=$root/target/released/$commit
 
@@ -48,39 +41,26 @@ copy_dependencies() { # DESTINATION
 }
 
 build() {
-    local work=$folder/work features=tenure/full,tenure/tls-ring,tenure-cli/lab probes=(fence_probe) probe
+    local work=$folder/work
+    local features=tenure/full,tenure/tls-ring,tenure-cli/lab,tenure-cli/kubernetes,tenure-cli/s3,tenure-testkit/s3
     extract "$work"
-    [ ! -d "$work/crates/tenure-kubernetes" ] || features+=,tenure-cli/kubernetes,tenure-cli/s3,tenure-testkit/s3
     say "building $commit; this happens once, and takes minutes"
     copy_dependencies "$work/target/debug"
-    # No command sets a high-water mark or a rate limit, so today's probes are compiled against the released library.
-    [ ! -e "$work/docs/guides/rate-limits.md" ] || probes+=(rate_probe)
-    for probe in "${probes[@]}"; do
-        install -D -m 644 {.,"$work"}/crates/tenure-testkit/examples/"$probe".rs
-    done
     # Cargo sets these variables for a test that calls this script. Build scripts that read them would run again.
     unset OUT_DIR "${!CARGO_PKG_@}" "${!CARGO_MANIFEST_@}"
     # The profile and the features are those of scripts/test.sh. Otherwise Cargo could not use the copied crates.
     cargo build --manifest-path "$work/Cargo.toml" --target-dir "$work/target" --locked --profile test --workspace \
-        --no-default-features --features "$features" --bin tenure --bin seckill "${probes[@]/#/--example=}" >&2
+        --no-default-features --features "$features" --bin={tenure,seckill} --example={fence,rate}_probe >&2
     mkdir "$work/bin"
     cp "$work"/target/debug/{tenure,seckill,examples/*_probe} "$work/bin/"
     mv "$work/bin" "$folder/bin"
     rm -rf "$work"
 }
 
-# Tests call this script concurrently. Each result gets its final name last, so an interrupted run leaves nothing in the
+# Tests call this script concurrently. The result gets its final name last, so an interrupted run leaves nothing in the
 # cache.
 mkdir -p "$folder"
-exec 9>"$folder/$action.lock"
+exec 9>"$folder/build.lock"
 flock 9
-if [ "$action" = build ]; then
-    [ -d "$folder/bin" ] || build
-    echo "$folder/bin"
-else
-    if [ ! -d "$folder/source" ]; then
-        extract "$folder/source.partial"
-        mv "$folder/source.partial" "$folder/source"
-    fi
-    echo "$folder/source"
-fi
+[ -d "$folder/bin" ] || build
+echo "$folder/bin"

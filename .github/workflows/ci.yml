@@ -58,7 +58,7 @@ jobs:
     steps: &one-stage
       - uses: actions/checkout@v4
         with:
-          # The tests build released versions from the history.
+          # The tests build the latest release from the history.
           fetch-depth: 0
       - run: rustup component add clippy rustfmt
       # The checks download servers with micromamba, and need newer languages than Debian's.

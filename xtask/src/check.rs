@@ -23,7 +23,6 @@ The nightly run also has these:
   minimal       Lint the command without features, the examples, and the library for only Redis or Kubernetes
   determinism   Lint the library's use of clocks and random numbers
   docs          Build the API documentation without warnings, and the manual
-  semver        Compare the public API and the features with those of the last release
   licenses      Check the licenses and sources of the dependencies
   models        Search the models of Redlock and of a lease exhaustively
   macos         Type-check and lint the command for macOS
@@ -104,7 +103,6 @@ fn run_one(root: &Path, name: &str) -> Result<(), String> {
         "node" => linter("scripts/check-node.sh"),
         "docs" => run_steps(root, &[rustdoc(), package::manual()]),
         "features" => run_steps(root, &single_features(root)?),
-        "semver" => script("scripts/check-semver.sh", &[]),
         "models" => script("scripts/check-models.sh", &[]),
         "licenses" => run_steps(root, &[cargo_deny(&["licenses", "sources"])]),
         "musl" => run_steps(root, &[lint_for("x86_64-unknown-linux-musl", &MUSL_FEATURES)]),

@@ -13,7 +13,7 @@ use self::journal::Journal;
 use self::programs::Program;
 use self::runner::Runner;
 use self::selection::Selection;
-use crate::process::{Step, clean_command, output, run_steps};
+use crate::process::{Step, run_steps};
 
 mod job;
 mod journal;
@@ -43,8 +43,6 @@ struct Stage {
 /// What the stages make their jobs from.
 struct Workspace {
     programs: Vec<Program>,
-    /// The commits of the released versions, oldest first.
-    releases: Vec<String>,
     /// Also selects the server version whose turn it is.
     first_seed: u64,
 }
@@ -52,12 +50,7 @@ struct Workspace {
 impl Workspace {
     fn build(root: &Path, first_seed: u64) -> Result<Workspace, String> {
         run_steps(root, &[Step::new("scripts/packages.sh", &["nightly"])])?;
-        let releases = output(clean_command(root.join("scripts/released.sh")).arg("list"))?;
-        Ok(Workspace {
-            programs: programs::build(root)?,
-            releases: releases.lines().map(str::to_owned).collect(),
-            first_seed,
-        })
+        Ok(Workspace { programs: programs::build(root)?, first_seed })
     }
 }
 

@@ -62,8 +62,7 @@ fn main() -> ExitCode {
         ["store", ref arguments @ ..] => store::run(&root, arguments),
         ["manual"] => run_steps(&root, &[package::manual()]),
         ["package"] => package::build(&root, "x86_64"),
-        // The installation page of released versions has the second form.
-        ["package", "tools"] | ["package-tools"] => package::install_tools(&root),
+        ["package", "tools"] => package::install_tools(&root),
         ["package", architecture] => package::build(&root, architecture),
         // xtask starts itself with the next two tasks.
         [steady::CPU_LOAD_TASK] => steady::generate_cpu_load(),

@@ -4,8 +4,7 @@
 //! fence_probe URL RESOURCE '"2048";engine="redis";key="account/7";mode=exclusive'
 //! ```
 //!
-//! The scripts in `released/` write high-water marks with this program, and check them with it. It is also compiled
-//! against released versions of the library, so it must use only the API that they have.
+//! The scripts in `released/` write high-water marks with this program, and check them with it.
 
 use std::error::Error;
 

@@ -5,8 +5,7 @@
 //! rate_probe URL NAME
 //! ```
 //!
-//! The scripts in `released/` write rate limits with this program, and check them with it. It is also compiled against
-//! released versions of the library, so it must use only the API that they have.
+//! The scripts in `released/` write rate limits with this program, and check them with it.
 
 use std::error::Error;
 use std::time::Duration;

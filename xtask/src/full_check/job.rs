@@ -34,8 +34,6 @@ pub(super) struct Tests<'a> {
     threads: usize,
     /// The download that replaces an installed server.
     pub(super) server: Option<&'static str>,
-    /// The commit of the released version with which a mixed fleet runs.
-    pub(super) release: Option<&'a str>,
 }
 
 impl Workspace {
@@ -50,7 +48,7 @@ impl<'a> Tests<'a> {
     pub(super) fn all_of(program: &'a Program) -> Tests<'a> {
         let names = program.tests.iter().map(String::as_str).collect();
         // With a single thread, the harness would not name that thread after the test.
-        Tests { program, names, threads: 2, server: None, release: None }
+        Tests { program, names, threads: 2, server: None }
     }
 
     /// Returns the wanted tests, if there are any.
@@ -80,7 +78,7 @@ impl<'a> Tests<'a> {
 
     fn into_job(self, part: Option<&str>) -> Job<'a> {
         let Program { package, target, .. } = self.program;
-        let words = [Some(package.as_str()), Some(target), part, self.server, self.release];
+        let words = [Some(package.as_str()), Some(target), part, self.server];
         let name = words.into_iter().flatten().collect::<Vec<_>>().join(" ");
         // An API server can use a whole core. Alongside other jobs it gets a quarter of one, which is too little to
         // renew a short TTL, or to start in time.
@@ -107,7 +105,7 @@ impl<'a> Tests<'a> {
             let others = tests.iter().filter(|test| self.names.binary_search(&test.as_str()).is_err());
             command.args(others.map(|test| format!("--skip={test}")));
         }
-        command.envs(self.release.map(|commit| ("TENURE_RELEASE", commit))).current_dir(folder);
+        command.current_dir(folder);
         command
     }
 }
@@ -158,7 +156,8 @@ impl<'a> Job<'a> {
     pub(super) fn preparations(&self) -> Vec<Step> {
         let Work::Tests(tests) = &self.work else { return Vec::new() };
         let download = tests.download().map(|name| Step::new("scripts/download.sh", &[name, "true"]));
-        let build = tests.release.map(|commit| Step::new("scripts/released.sh", &["build", commit]));
+        let needs_release = tests.names.iter().any(|name| name.contains("::mixed_fleet::"));
+        let build = needs_release.then(|| Step::new("scripts/released.sh", &[]));
         download.into_iter().chain(build).collect()
     }
 

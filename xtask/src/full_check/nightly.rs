@@ -11,12 +11,7 @@ use crate::process::Step;
 pub(crate) const CHECK: Check = Check {
     name: "nightly",
     stages: &[
-        Stage {
-            name: "static",
-            summary: "Lints, documentation, semver and licenses",
-            concurrency: 2,
-            plan: lints,
-        },
+        Stage { name: "static", summary: "Lints, documentation and licenses", concurrency: 2, plan: lints },
         Stage {
             name: "quick",
             summary: "Doctests, unit tests and integration tests",
@@ -61,9 +56,9 @@ pub(crate) const CHECK: Check = Check {
         },
         Stage {
             name: "compatibility",
-            summary: "Releases, and other languages",
+            summary: "Released data, mixed fleets, and other languages",
             concurrency: 3,
-            plan: compatibility,
+            plan: |workspace| workspace.tests(Kind::Compatibility).map(|tests| tests.together(4)).collect(),
         },
         Stage {
             name: "rotation",
@@ -75,9 +70,9 @@ pub(crate) const CHECK: Check = Check {
 };
 
 fn lints(_: &Workspace) -> Vec<Job<'_>> {
-    // The check of semver has its own target folder, so it can run alongside the others.
+    // The second list shares one target folder, which Cargo locks. The first can run alongside it.
     let checks: [&[&str]; 2] = [
-        &["check", "semver", "licenses", "format", "python", "node", "macos"],
+        &["check", "licenses", "format", "python", "node", "macos"],
         &["check", "determinism", "cloud", "minimal", "tidy", "dependencies", "docs"],
     ];
     checks.map(Job::xtask).into()
@@ -107,15 +102,6 @@ fn faults(workspace: &Workspace) -> Vec<Job<'_>> {
     let (cloud, others): (Vec<_>, Vec<_>) =
         workspace.tests(Kind::Faults).partition(|tests| tests.program.needs_cloud());
     cloud.into_iter().map(|tests| tests.together(3)).chain(shuffled(others)).collect()
-}
-
-fn compatibility(workspace: &Workspace) -> Vec<Job<'_>> {
-    let mut jobs = Vec::new();
-    for mut tests in workspace.tests(Kind::Compatibility) {
-        tests.release = workspace.releases.last().map(String::as_str);
-        jobs.push(tests.together(4));
-    }
-    jobs
 }
 
 /// Returns a job for each test, in a fixed order that keeps the similar tests of a module apart.

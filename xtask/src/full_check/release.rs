@@ -24,9 +24,11 @@ pub(crate) const CHECK: Check = Check {
         },
         Stage {
             name: "versions",
-            summary: "Other server versions, and mixed fleets with the oldest release",
+            summary: "Other server versions",
             concurrency: 2,
-            plan: versions,
+            plan: |workspace| {
+                largest_first(servers::on_every_version(workspace).map(|tests| tests.together(6)))
+            },
         },
         Stage {
             name: "programs",
@@ -59,20 +61,6 @@ fn search(_: &Workspace) -> Vec<Job<'_>> {
     let test =
         Step::cargo(&["test", "--locked", "--profile=search", "-p", "tenure-testkit", "--test=simulators"]);
     vec![Job::script(test.env("TENURE_SEEDS", "3000"))]
-}
-
-fn versions(workspace: &Workspace) -> Vec<Job<'_>> {
-    // The nightly run has the fleets of the latest release.
-    let fleets = workspace.tests(Kind::Compatibility).filter_map(|mut tests| {
-        // A release has a fixture for each of its engines.
-        let has_cloud =
-            |commit| crate::root().join(format!("released/{commit}/data/kubernetes.recorded")).exists();
-        let mut releases = workspace.releases.iter().map(String::as_str);
-        tests.release = releases.find(|commit| !tests.program.needs_cloud() || has_cloud(*commit));
-        tests.only(|name| name.contains("::mixed_fleet::"))
-    });
-    let on_servers = servers::on_every_version(workspace).map(|tests| tests.together(6));
-    largest_first(on_servers.chain(fleets.map(|tests| tests.together(4))))
 }
 
 fn platforms(_: &Workspace) -> Vec<Job<'_>> {

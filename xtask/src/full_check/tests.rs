@@ -48,7 +48,7 @@ fn workspace() -> Workspace {
         ),
         program("suite_release", &["mysql-tls::large"]),
     ];
-    Workspace { programs, releases: vec!["aaaaaaa".to_owned(), "bbbbbbb".to_owned()], first_seed: ETCD_SEED }
+    Workspace { programs, first_seed: ETCD_SEED }
 }
 
 /// Returns the stage, the job and the name of each selected test.
@@ -73,6 +73,7 @@ fn a_test_runs_once_in_the_stage_that_its_target_or_module_names() {
     for (test, expected) in [
         ("release::forces", "quick"),
         ("compatibility::alone::programs", "compatibility"),
+        ("compatibility::mixed_fleet::sqlite", "compatibility"),
         ("load::many", "load"),
         ("load::alone::real", "load"),
         ("network::faults::silence", "network"),
@@ -95,8 +96,17 @@ fn the_release_check_has_the_versions_that_the_nightly_run_omits() {
         job_names(&release::CHECK, &["etcd::claims::small"]),
         ["crate suite etcd-3.6.17", "crate suite etcd-3.7.4"]
     );
-    assert_eq!(job_names(&nightly::CHECK, &["mixed_fleet"]), ["crate nightly bbbbbbb"]);
-    assert_eq!(job_names(&release::CHECK, &["mixed_fleet"]), ["crate nightly aaaaaaa"]);
+}
+
+#[test]
+fn the_latest_release_is_built_only_for_a_mixed_fleet() {
+    let workspace = workspace();
+    for (word, builds) in [("mixed_fleet", 1), ("compatibility::alone", 0)] {
+        let selection = Selection::parse(&nightly::CHECK, &[word]).unwrap();
+        let stages = selection.plan(&nightly::CHECK, &workspace).unwrap();
+        let steps = stages.iter().flat_map(|(_, jobs)| jobs).flat_map(Job::preparations);
+        assert_eq!(steps.filter(|step| step.to_string().contains("released.sh")).count(), builds, "{word}");
+    }
 }
 
 #[test]

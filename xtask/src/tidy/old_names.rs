@@ -13,13 +13,12 @@ const NAMES: [&str; 7] =
 /// A released variant, which cannot get another name.
 const PUBLIC_VARIANT: &str = "Guise::Office";
 
-/// The files that define, export and test those names, and the one that defines [`PUBLIC_VARIANT`].
-const ALLOWED_FILES: [&str; 5] = [
+/// The files that define and export those names, and the one that defines [`PUBLIC_VARIANT`].
+const ALLOWED_FILES: [&str; 4] = [
     "crates/tenure-testkit/src/guise.rs",
     COMPAT_MODULE,
     "crates/tenure/src/engine.rs",
     "crates/tenure/src/lib.rs",
-    "crates/tenure-testkit/tests/it/hidden_items.rs",
 ];
 
 /// Returns the uses of the [`NAMES`] in one Rust file.

@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::symlink;
 
-use crate::support::{Launch, Setup, shell, tenure};
+use crate::support::{Launch, Setup, tenure};
 
 #[test]
 fn a_store_that_was_named_in_the_wrong_way_never_silently_becomes_a_local_lock() {
@@ -38,9 +38,22 @@ fn a_metrics_file_keeps_the_link_or_the_content_that_it_replaces() {
 }
 
 #[test]
-fn scripts_of_an_earlier_release_get_their_metrics() {
+fn a_script_can_append_its_own_metrics_after_each_run() {
     let setup = Setup::new();
-    shell(include_str!("../support/earlier_metrics.sh")).current_dir(setup.file("")).exits(0);
+    setup.write("target.prom", "");
+    symlink("target.prom", setup.file("link.prom")).unwrap();
+    setup.write("placeholder.prom", "# A placeholder.\n");
+    for file in ["link.prom", "placeholder.prom", "new.prom"] {
+        for status in [0, 3] {
+            setup.sh(&["--metrics-file", file, "backup"], &format!("exit {status}")).exits(status);
+            let metrics = setup.read(file);
+            let sample = |name| metrics.lines().find(|line| line.starts_with(name)).expect(name);
+            assert!(sample("tenure_run_exit_code").ends_with(&format!(" {status}.000")), "{metrics}");
+            sample("tenure_run_last_success");
+            assert!(!metrics.contains("backup_size_bytes"), "{metrics}");
+            setup.write(file, format!("{metrics}backup_size_bytes 7\n"));
+        }
+    }
 }
 
 #[test]

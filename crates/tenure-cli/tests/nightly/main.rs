@@ -37,7 +37,6 @@ mod load {
 }
 
 mod release {
-    mod earlier_scripts;
     mod maintenance;
     mod torture;
 

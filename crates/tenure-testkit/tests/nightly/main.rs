@@ -13,8 +13,6 @@ mod package;
 mod pairs;
 mod postgres_faults;
 mod redlock;
-#[path = "../support/releases.rs"]
-mod releases;
 mod sentinel;
 mod slow_replies;
 mod sqlite;
@@ -24,12 +22,6 @@ mod torn;
 mod verdicts;
 mod wrong_clock;
 mod zookeeper;
-
-mod compatibility {
-    pub(crate) mod alone {
-        pub(crate) mod programs;
-    }
-}
 
 mod load {
     mod rate_limits;

@@ -1,4 +1,4 @@
-//! The versions that `released/` records, and their programs. The tests of several crates include this file.
+//! The versions that `released/` records, and the programs of the latest. The tests of several crates include this file.
 
 #![allow(dead_code, reason = "each test program uses only some functions")]
 
@@ -6,17 +6,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
-
-/// Returns the commits that the compatibility guarantees cover, oldest first.
-pub(crate) fn all() -> Vec<&'static str> {
-    let lines = include_str!("../../../../released/commits.txt").lines();
-    lines.filter_map(|line| line.split_whitespace().next()).collect()
-}
-
-/// Returns the commit with which a mixed fleet runs: `TENURE_RELEASE`, or else the latest.
-pub(crate) fn selected() -> String {
-    std::env::var("TENURE_RELEASE").unwrap_or_else(|_| all().pop().unwrap().to_owned())
-}
 
 /// Returns the commits that have recorded a fixture, including those that only introduced a format.
 pub(crate) fn with_fixture(fixture: &str) -> Vec<String> {
@@ -31,19 +20,10 @@ pub(crate) fn with_fixture(fixture: &str) -> Vec<String> {
     commits
 }
 
-/// Returns a commit's source tree. Panics without the git history.
-pub(crate) fn source(commit: &str) -> PathBuf {
-    provide("source", commit)
-}
-
-/// Returns a program of a commit, and builds it unless it is cached.
-pub(crate) fn program(commit: &str, name: &str) -> PathBuf {
-    provide("build", commit).join(name)
-}
-
-fn provide(action: &str, commit: &str) -> PathBuf {
+/// Returns a program of the latest release, and builds it unless it is cached. Panics without the git history.
+pub(crate) fn program(name: &str) -> PathBuf {
     let mut script = Command::new(Path::new(ROOT).join("scripts/released.sh"));
-    let output = script.args([action, commit]).stderr(Stdio::inherit()).output().unwrap();
+    let output = script.stderr(Stdio::inherit()).output().unwrap();
     assert!(output.status.success(), "{script:?} failed");
-    String::from_utf8(output.stdout).unwrap().trim_end().into()
+    Path::new(String::from_utf8(output.stdout).unwrap().trim_end()).join(name)
 }

@@ -199,7 +199,7 @@ async fn a_future_sends_nothing_until_it_is_polled_and_its_lock_sees_it_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_forms_that_released_programs_use_still_compile() {
+async fn generic_borrowing_and_qualified_calls_compile() {
     async fn generic<T>(lock: &Lock, work: impl AsyncFnOnce(&Lease) -> T) -> Result<T> {
         lock.run(work).await
     }

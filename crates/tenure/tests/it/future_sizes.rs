@@ -2,7 +2,7 @@
 
 use std::hint::black_box;
 
-use tenure::Error;
+use tenure::{Error, Tenure};
 
 use crate::support::{client, ms};
 
@@ -45,4 +45,19 @@ async fn no_form_of_run_stores_its_work_inline() {
     let large = Box::pin(sizes::<4096>()).await;
     assert_eq!(large, Box::pin(sizes::<1>()).await);
     assert!(large.iter().all(|size| *size < 8192), "{large:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[allow(clippy::large_stack_arrays, clippy::large_futures, reason = "the size is the subject")]
+async fn large_work_does_not_overflow_the_stack() {
+    async fn work() {
+        let mut buffer = [0_u8; 65_536];
+        tokio::task::yield_now().await;
+        black_box(&mut buffer);
+    }
+    async fn locked(tenure: &Tenure) -> Result<(), Error> {
+        tenure.mutex("k").run(async |_| work().await).await
+    }
+    let tenure = tenure::connect("memory:").await.unwrap();
+    tokio::spawn(async move { locked(&tenure).await }).await.unwrap().unwrap();
 }

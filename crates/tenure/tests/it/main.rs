@@ -3,8 +3,6 @@
 mod blocking;
 mod calls;
 mod closing;
-#[cfg(feature = "sqlite")]
-mod earlier_programs;
 mod election;
 mod events;
 mod from_env;
@@ -27,6 +25,8 @@ mod retry;
 mod scripted;
 mod settings;
 mod should_stop;
+#[cfg(feature = "sqlite")]
+mod shutdown;
 mod single_attempts;
 mod slots;
 mod spawn_blocking;

@@ -1,5 +1,5 @@
-//! A rolling upgrade: clients of a release and of this tree use the same keys. The other engines' scenarios run here
-//! too.
+//! A rolling upgrade: clients of the latest release and of this tree use the same keys. The other engines' scenarios
+//! run here too.
 
 #[path = "../../nightly/compatibility/mixed_fleet/client.rs"]
 mod client;

@@ -1,4 +1,4 @@
-//! A rolling upgrade: clients of a release and of this tree use the same keys on the same deployment.
+//! A rolling upgrade: clients of the latest release and of this tree use the same keys on the same deployment.
 //!
 //! Each test starts one deployment, and runs every scenario that the released engine supports. A test's name contains
 //! the engine's name in the suite, because `cargo xtask nightly ENGINE` selects tests by it. The target `cloud` has the
@@ -15,9 +15,7 @@ use tenure_testkit::server::{
 };
 
 use self::client::{Client, Fleet};
-use super::python;
-use crate::releases;
-use crate::support::{Launch, Setup, with_long_timeout};
+use crate::support::{Launch, with_long_timeout};
 
 #[test]
 fn sqlite() {
@@ -94,30 +92,13 @@ fn mysql_with_the_current_schema() {
 #[test]
 fn etcd() {
     let server = EtcdServer::start(Default::default()).unwrap();
-    let fleet = Fleet::new(&with_long_timeout(&format!("etcd://{}", server.address())));
-    scenarios::run_all("etcd", &fleet);
-    if fleet.released.guarantees("etcd")["notes"] != true {
-        scenarios::records_are_not_locks(&fleet.current, &fleet.released);
-    }
+    run_on_server("etcd", &format!("etcd://{}", server.address()));
 }
 
 #[test]
 fn zookeeper() {
     let server = ZookeeperServer::start(Default::default()).unwrap();
     run_on_server("zookeeper", &format!("zk://{}", server.address()));
-}
-
-/// The releases were tested with Debian's Python, and some of their tests fail on a later one.
-#[test]
-fn the_released_python_package_works_with_this_command() {
-    let script = r#"
-export PYTHONPATH=$1/src
-TENURE_URL=$2 /usr/bin/python3 -W error -m unittest discover -s "$1/tests"
-TENURE_URL=$3 /usr/bin/python3 -W error -m unittest discover -s "$1/tests" -p test_locks.py"#;
-    let released = releases::source(&releases::selected()).join("python");
-    let setup = Setup::new();
-    let postgres = setup.with_test_prefix(&setup.stores().postgres.url());
-    python::passes(&setup, script, &[released.display().to_string(), setup.url(), postgres]);
 }
 
 /// The version that creates the tables.

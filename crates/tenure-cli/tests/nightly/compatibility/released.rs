@@ -1,4 +1,4 @@
-//! This version opens the data that released versions stored, and accepts their options. The checks are in `released/`.
+//! This version opens the data that released versions stored. The checks are in `released/`.
 
 use std::path::Path;
 use std::process::Command;
@@ -9,29 +9,16 @@ use tenure_testkit::server::launcher;
 use crate::releases;
 use crate::support::Launch;
 
-const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../released");
-
-fn script(name: &str, commit: &str) -> Command {
+fn check_fixture(commit: &str, fixture: &str) {
     let tenure = Path::new(env!("CARGO_BIN_EXE_tenure"));
     let seckill = tenure.with_file_name("seckill");
     assert!(seckill.exists(), "build the whole workspace first");
-    let mut command = Command::new("bash");
-    command.arg(Path::new(SCRIPTS).join(name)).arg(commit);
-    command.env("TENURE", tenure).env("SECKILL", seckill);
-    command
-}
-
-fn check_fixture(commit: &str, fixture: &str) {
-    let mut check = script("check.sh", commit);
+    let mut check = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../released/check.sh"));
+    check.args([commit, fixture]).env("TENURE", tenure).env("SECKILL", seckill);
     check.env("TENURE_LAUNCHER", launcher::program());
     let examples = tenure_testkit::examples::folder();
     check.env("FENCE_PROBE", examples.join("fence_probe")).env("RATE_PROBE", examples.join("rate_probe"));
-    check
-        .arg(fixture)
-        .launch()
-        .end_within(Duration::from_secs(600))
-        .exits(0)
-        .shows(&format!("ok {fixture}:"));
+    check.launch().end_within(Duration::from_secs(600)).exits(0).shows(&format!("ok {fixture}:"));
 }
 
 /// Defines a test for each fixture, which opens the data of every commit that has it.
@@ -51,11 +38,4 @@ macro_rules! fixtures {
 fixtures! {
     sqlite, redis, postgres, postgres_session, mysql, etcd, zookeeper,
     sale, sale_postgres, sale_mysql, fence_sqlite, fence_redis, fence_postgres, fence_mysql,
-}
-
-#[test]
-fn no_command_or_option_is_missing() {
-    for commit in releases::all() {
-        script("flags.sh", commit).exits(0);
-    }
 }

@@ -26,7 +26,7 @@ pub(crate) fn current() -> &'static Path {
 
 /// Returns the release and this version, in both orders.
 fn mixed_pairs() -> [[PathBuf; 2]; 2] {
-    let released = releases::program(&releases::selected(), "seckill");
+    let released = releases::program("seckill");
     [[released.clone(), current().into()], [current().into(), released]]
 }
 

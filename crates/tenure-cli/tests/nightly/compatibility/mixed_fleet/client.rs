@@ -24,7 +24,7 @@ pub(super) struct Fleet {
 
 impl Fleet {
     pub(super) fn new(url: &str) -> Fleet {
-        let release = releases::program(&releases::selected(), "tenure");
+        let release = releases::program("tenure");
         let client = |release| Client { release, url: url.to_owned(), environment: None };
         Fleet { released: client(Some(release)), current: client(None) }
     }
@@ -66,10 +66,6 @@ impl Client {
     pub(super) fn guarantees(&self, engine: &str) -> Value {
         let engines = self.program().args(["engines", "--json"]).exits(0).rows();
         engines.into_iter().find(|row| row["name"] == engine).expect("the version has this engine")
-    }
-
-    pub(super) fn has_run_option(&self, option: &str) -> bool {
-        self.program().args(["run", "--help"]).exits(0).out.contains(option)
     }
 
     /// Returns a key for a scenario that this client begins. Each direction of a scenario has a separate key.

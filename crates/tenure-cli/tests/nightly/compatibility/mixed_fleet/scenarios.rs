@@ -32,9 +32,7 @@ pub(super) fn run_all(engine: &str, fleet: &Fleet) {
             once_per_period(first, second);
             once_per_tick(first, second);
             once_per_day(first, second);
-            if released.has_run_option("--keep-for") {
-                expiring_records(first, second);
-            }
+            expiring_records(first, second);
         }
     }
 
@@ -240,10 +238,8 @@ fn registered_schedules(released: &Client, current: &Client) {
     let daily_at = &format!("--daily-at={hour:02}:00");
     current.run(&[daily_at, "--catch-up=1h", key], "echo ran").exits(0).prints("");
     released.run(&[daily_at, key], "echo ran").exits(0).prints("ran\n");
-    // A time that an edit adds is due. However, a release without `--catch-up` does not record the time that it has
-    // served, so its run covers every time up to its start.
-    let at_added_time = if released.has_run_option("--catch-up") { "ran\n" } else { "" };
-    for (edited, output) in [(daily_at, ""), (&format!("--schedule=30 {hour} * * *"), at_added_time)] {
+    // A time that an edit adds is due.
+    for (edited, output) in [(daily_at, ""), (&format!("--schedule=30 {hour} * * *"), "ran\n")] {
         current.run(&[edited, "--catch-up=1d", key], "echo ran").exits(0).prints(output);
         released.run(&[daily_at, key], "echo ran").exits(0).prints("");
     }
@@ -259,19 +255,6 @@ fn expiring_records(first: &Client, second: &Client) {
     let expired = &first.key("expired");
     first.run(&["--tick=1", "--keep-for=1s", expired], "echo ran").exits(0).prints("ran\n");
     until("the record expires", || second.run(&["--tick=1", expired], "echo ran").exits(0).out == "ran\n");
-}
-
-/// `other` has no run records on this engine, and must not take those of `writer` for locks.
-pub(super) fn records_are_not_locks(writer: &Client, other: &Client) {
-    let parent = &writer.key("records");
-    let child = &format!("{parent}/5.0.x..1@host");
-    writer.run(&["--tick=1", parent], "echo ran").exits(0).prints("ran\n");
-    writer.run(&["--tick=1", "--keep-for=1d", child], "echo ran").exits(0).prints("ran\n");
-    assert!(other.command("who").arg("--json").exits(0).rows().is_empty());
-    for key in [parent, child] {
-        other.run(&["--no-wait", key], "echo ran").exits(0).prints("ran\n");
-        writer.run(&["--tick=1", key], "echo ran").exits(0).prints("");
-    }
 }
 
 /// `installer` runs `init` over the other version's schema. Held locks and open connections must survive that.

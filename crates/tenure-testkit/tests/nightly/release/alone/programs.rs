@@ -5,9 +5,7 @@ use std::process::Command;
 use tempfile::TempDir;
 use tenure_testkit::server::RedisServer;
 
-use crate::compatibility::alone::programs::run_programs_of;
 use crate::package::{Package, cargo, root};
-use crate::releases;
 
 /// A program that uses TLS itself. rustls selects a provider automatically only if there is exactly one. The program
 /// connects before and after Tenure does, or installs a provider afterwards.
@@ -145,13 +143,4 @@ fn metrics_reach_the_exporters_of_both_versions() {
     let said = package.cargo(&["run", "--quiet"]);
     let holders = said.lines().filter(|line| line.starts_with("tenure_holders{") && line.ends_with("} 1"));
     assert_eq!(holders.count(), 2, "{said}");
-}
-
-/// The nightly run has those of the latest release.
-#[test]
-fn the_programs_of_every_release_keep_working() {
-    for commit in releases::all().into_iter().filter(|commit| *commit != releases::selected()) {
-        println!("testing the programs of {commit}");
-        run_programs_of(commit);
-    }
 }

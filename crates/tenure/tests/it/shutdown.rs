@@ -1,8 +1,8 @@
-//! Correct programs of 0.1.1 that 0.1.2 broke. The nightly run also compiles this file against 0.1.1.
+//! What remains after a client or its runtime has shut down.
 
 use std::time::Duration;
 
-use tenure::{Error, JobOutcome, Released, Result, Tenure};
+use tenure::{Error, JobOutcome, Released, Tenure};
 use tokio::runtime::{Builder, Runtime};
 
 fn new_runtime() -> Runtime {
@@ -47,7 +47,7 @@ async fn a_job_that_stops_early_at_close_runs_again() {
         while lease.is_held() {
             std::thread::sleep(Duration::from_millis(1));
         }
-        // Version 0.1.1 releases the lock meanwhile.
+        // `close` continues meanwhile, and must not take this early return for a success.
         std::thread::sleep(Duration::from_millis(500));
         Ok::<_, Error>(())
     });
@@ -55,19 +55,4 @@ async fn a_job_that_stops_early_at_close_runs_again() {
     closing.unwrap().await.unwrap().unwrap();
     let next = job(&tenure::connect(sqlite(&folder)).await.unwrap());
     assert!(matches!(next.run(async |_| Ok::<_, Error>(())).await, Ok(JobOutcome::Succeeded(()))));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-#[allow(clippy::large_stack_arrays, clippy::large_futures, reason = "the size is the subject")]
-async fn large_work_does_not_overflow_the_stack() {
-    async fn work() {
-        let mut buffer = [0_u8; 65_536];
-        tokio::task::yield_now().await;
-        std::hint::black_box(&mut buffer);
-    }
-    async fn locked(tenure: &Tenure) -> Result<()> {
-        tenure.mutex("k").run(async |_| work().await).await
-    }
-    let tenure = tenure::connect("memory:").await.unwrap();
-    tokio::spawn(async move { locked(&tenure).await }).await.unwrap().unwrap();
 }

@@ -24,9 +24,7 @@
 //!
 //! # Stability
 //!
-//! Every item that was public in version 0.1.1 stays available. Items that were added after 0.1.1 to the
-//! servers ([`server`]), the [`proxy`], the simulators ([`sim`], `cas::sim` and `wire`) and the workloads
-//! ([`work`]) are internal. They exist for Tenure's own tests and tools, and may change in any release.
+//! Any item may change in any release, so keep this crate at the same version as `tenure`.
 
 // Only the tests use this crate, but a development dependency cannot be optional.
 #[cfg(feature = "mysql-async")]

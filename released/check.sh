@@ -61,16 +61,18 @@ check_next_token() { # KEY
 }
 
 check_run_records() {
-    local daily=("$TENURE" run --daily-at 02:00 --tz Europe/Berlin reports/daily --)
+    local daily=("$TENURE" run --daily-at 02:00 --tz Europe/Berlin reports/daily)
     expect_status 0 "$TENURE" run --once-per 3650d reports/nightly -- echo again
     [ -z "$out" ] || fail 'the job ran again within its period of 3650d'
     expect_status 0 "$TENURE" run --tick 2026-12-01 'reports/größe 100%' -- echo again
     [ -z "$out" ] || fail 'the job ran again for the same tick'
     expect_status 0 "$TENURE" run --tick 2026-12-02 'reports/größe 100%' -- echo next
     [ "$out" = next ] || fail 'the job did not run for the next tick'
+    expect_status 0 "$TENURE" who --json reports/daily
+    [[ $out == *'"state":"done"'* ]] || fail "tenure who misreads the record of the daily job: $out"
     # The recorded day may be over, so only the second run must be skipped.
-    expect_status 0 "${daily[@]}" true
-    expect_status 0 "${daily[@]}" echo again
+    expect_status 0 "${daily[@]}" $(catch_up_options) -- true
+    expect_status 0 "${daily[@]}" -- echo again
     [ -z "$out" ] || fail 'the daily job ran twice'
 }
 
@@ -102,12 +104,23 @@ check_rate_limit() {
     ((out > delay - 60 && out < delay + 60)) || fail "the rate limit regains its burst in $out s instead of $delay s"
 }
 
+# The released tables must open before any `init`. Their routines must grant locks, unless they are outdated.
+check_before_init() {
+    expect_status 0 "$TENURE" who jobs/rebuild
+    if ! has_outdated_routines "$data"; then
+        expect_status 0 "$TENURE" run orders/41 -- true
+    elif out=$(timeout 60 "$TENURE" run orders/41 -- true </dev/null 2>&1); then
+        fail 'a lock was granted on outdated routines'
+    else
+        [[ $out == *'tenure init'* ]] || fail "the rejection of outdated routines does not name tenure init: $out"
+    fi
+}
+
 check_locks() {
     local token summary='tokens increase'
     export TENURE_URL=$url
     case $fixture in postgres* | mysql)
-        # The released tables and routines must work before any `init`.
-        expect_status 0 "$TENURE" run orders/41 -- true
+        check_before_init
         expect_status 0 "$TENURE" init
         expect_status 0 "$TENURE" fence show -
         ;;

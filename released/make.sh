@@ -40,7 +40,7 @@ start_holder() { # KEY OPTION...
 run_jobs() {
     run "$TENURE" run --engine "$url" --once-per 3650d reports/nightly -- true
     run "$TENURE" run --engine "$url" --tick 2026-12-01 'reports/größe 100%' -- true
-    run "$TENURE" run --engine "$url" --daily-at 02:00 --tz Europe/Berlin reports/daily -- true
+    run "$TENURE" run --engine "$url" --daily-at 02:00 --tz Europe/Berlin $(catch_up_options) reports/daily -- true
     run "$TENURE" run --engine "$url" --tick 1 --keep-for 3650d mail/kept -- true
     run "$TENURE" run --engine "$url" --tick 1 --keep-for 1s mail/expired -- true
     record expiring records

@@ -12,7 +12,7 @@ TENURE=${TENURE:-tenure}
 SECKILL=${SECKILL:-seckill}
 FENCE_PROBE=${FENCE_PROBE:-fence_probe}
 RATE_PROBE=${RATE_PROBE:-rate_probe}
-unset TENURE_URL TENURE_URL_FILE SECKILL_DB SECKILL_CACHE SECKILL_LOCK
+unset TENURE_URL TENURE_URL_FILE "${!SECKILL_@}"
 # Debian installs PostgreSQL's programs outside the default path.
 PATH=$(printf '%s\n' /usr/lib/postgresql/*/bin | sort -V | tail -n 1):$PATH
 
@@ -31,6 +31,10 @@ fail() {
 has_modes() { [[ ! $fixture =~ ^(postgres-session|kubernetes|s3)$ ]]; }
 
 has_rate_limits() { [[ $fixture =~ ^(sqlite|redis|postgres|postgres-session|mysql)$ ]]; }
+
+# Prints the options with which the daily job runs for a time that has passed. This Redis has started since then, and
+# has no append-only file, so it may have lost the record of that run. Only a job that allows retries catches up there.
+catch_up_options() { [ "$fixture" != redis ] || echo --retry-failed; }
 
 begin() {
     scratch=$(mktemp -d)
@@ -111,6 +115,7 @@ save_sqlite() { pack "$1" '*.sqlite*'; }
 open_redis() {
     [ -z "${1-}" ] || gzip -dc "$1/$fixture.rdb.gz" >"$seed/dump.rdb"
     launch redis
+    url=redis://127.0.0.1:$port # With the default settings, the first lease waits for the new server.
 }
 
 save_redis() {
@@ -146,6 +151,15 @@ open_mysql() {
 
 save_mysql() {
     mariadb-dump "${login[@]}" --single-transaction --routines --skip-dump-date shop | gzip -9n >"$1/$fixture.sql.gz"
+}
+
+# Whether a dump has SQL routines below the revisions of 0.1.7, on which no lock is granted until `tenure init` has run.
+has_outdated_routines() { # DATA
+    local revision required=14
+    [[ $fixture != *mysql ]] || required=13
+    # The first routines have no revision.
+    revision=$(gzip -dc "$1/$fixture.sql.gz" | sed -n 's/.*tenure revision \([0-9]\+\).*/\1/p' | sort -n | head -n 1)
+    [ "${revision:-0}" -lt $required ]
 }
 
 restore_etcd() { # [DATA]
@@ -221,9 +235,12 @@ open_sale() {
 
 save_sale() { stop_servers && pack "$1" 'sale.sqlite*'; }
 
-# The sale and its locks share the database at `url`. A restored database must work without another `init`.
+# The sale and its locks share the database at `url`. Restored routines must work without `init`, unless they are
+# outdated.
 start_sale_on_server() { # [DATA]
-    [ -n "${1-}" ] || "$TENURE" init "$url" >/dev/null || fail 'tenure init failed'
+    if [ -z "${1-}" ] || has_outdated_routines "$1"; then
+        "$TENURE" init "$url" >/dev/null || fail 'tenure init failed'
+    fi
     start_sale "$url" "$url"
 }
 

@@ -27,3 +27,12 @@ pub(crate) fn program(name: &str) -> PathBuf {
     assert!(output.status.success(), "{script:?} failed");
     Path::new(String::from_utf8(output.stdout).unwrap().trim_end()).join(name)
 }
+
+/// Returns `url` without the parameters that the latest release does not know, and would reject.
+pub(crate) fn url(url: &str) -> String {
+    const UNKNOWN: [&str; 2] = ["accept=", "restart_wait="];
+    let Some((base, query)) = url.split_once('?') else { return url.to_owned() };
+    let is_known = |parameter: &&str| !UNKNOWN.iter().any(|name| parameter.starts_with(name));
+    let known: Vec<&str> = query.split('&').filter(is_known).collect();
+    if known.is_empty() { base.to_owned() } else { format!("{base}?{}", known.join("&")) }
+}

@@ -1,4 +1,4 @@
-//! A node of a released version next to a node of this version.
+//! A node of the latest release next to a node of this version.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -6,7 +6,6 @@ use std::process::Command;
 use tenure_testkit::server::RedisServer;
 
 use crate::releases;
-use crate::support::retries::PROPAGATION;
 use crate::support::served::{Served, report, seckill, serve_with, wait_until};
 use crate::support::{Database, redis, redis_url};
 
@@ -15,6 +14,7 @@ const MAX_SALES: u32 = 20;
 
 pub(crate) fn node(program: &Path, database: &Database, redis: &RedisServer) -> Command {
     let url = redis_url(redis);
+    let url = if program == current() { url } else { releases::url(&url) };
     let mut node = serve_with(program, &database.url(), &url);
     node.args(["--dev", "--lock", &url]);
     node
@@ -67,8 +67,6 @@ fn a_flag_of_either_version_spares_the_winner_of_the_other() {
         first.open(1);
         for winner in ["ann", "bob"] {
             wait_until("the unit is sold", || first.buy(winner).unwrap().0 == 201);
-            // Nodes before 0.1.2 ignore leases, so an earlier flag may still be in use.
-            std::thread::sleep(PROPAGATION);
             let by_flag = || second.metric("seckill_stopped_total{layer=\"flag\"}");
             let before = by_flag();
             wait_until("a flag rejects late buyers", || second.buy("late").is_some() && by_flag() > before);

@@ -24,9 +24,11 @@ pub(super) struct Fleet {
 
 impl Fleet {
     pub(super) fn new(url: &str) -> Fleet {
-        let release = releases::program("tenure");
-        let client = |release| Client { release, url: url.to_owned(), environment: None };
-        Fleet { released: client(Some(release)), current: client(None) }
+        let client = |release, url| Client { release, url, environment: None };
+        Fleet {
+            released: client(Some(releases::program("tenure")), releases::url(url)),
+            current: client(None, url.to_owned()),
+        }
     }
 
     /// Gives each process only the variables that were set on `model`.

@@ -49,6 +49,9 @@ pub(super) fn run_all(engine: &str, fleet: &Fleet) {
     if supports("permits") {
         contention::permits(&clients);
     }
+    if guarantees["notes"] == true {
+        failed_ticks(released, current);
+    }
 }
 
 fn exclusive_locks(first: &Client, second: &Client) {
@@ -218,6 +221,21 @@ fn once_per_tick(first: &Client, second: &Client) {
     second.run(&["--tick=10", key], "echo ran").exits(0).prints("ran\n");
     first.run(&["--tick=10", key], "echo ran").exits(0).prints("");
     first.run(&["--tick=9", key], "echo ran").exits(0).prints("");
+}
+
+/// Neither version repeats the other's failed tick unasked. Only the current one reports the failure to later callers.
+fn failed_ticks(released: &Client, current: &Client) {
+    for (first, second) in [(released, current), (current, released)] {
+        let key = &first.key("failed");
+        first.run(&["--tick=1", key], "exit 3").exits(3);
+        released.run(&["--tick=1", key], "echo ran").exits(0).prints("");
+        let end = current.run(&["--tick=1", key], "echo ran");
+        end.prints("").says("--force");
+        assert!(!end.status.success(), "a failed tick must not count as a success");
+
+        second.run(&["--tick=1", "--retry-failed", key], "echo ran").exits(0).prints("ran\n");
+        first.run(&["--tick=1", key], "echo ran").exits(0).prints("");
+    }
 }
 
 fn once_per_day(first: &Client, second: &Client) {

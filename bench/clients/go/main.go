@@ -30,6 +30,7 @@ func main() {
 		log.Fatal("usage: clients URL, with lines of LIBRARY WORKLOAD COUNT MILLISECONDS as input")
 	}
 	_, hosts, _ := strings.Cut(os.Args[1], "://")
+	hosts, _, _ = strings.Cut(hosts, "?")
 	// The clients stay connected between requests, so that one request can warm them up for the next.
 	clients := map[string][]client{}
 	input := bufio.NewScanner(os.Stdin)

@@ -13,6 +13,8 @@ pub(super) const GO_CLIENTS: &str = "bench/clients/go";
 const PYTHON_CLIENTS: &str = "bench/clients/python";
 const JAVA_SOURCES: [&str; 4] = ["Clients.java", "Libraries.java", "Round.java", "ShedLockClient.java"];
 const COPY_DEPENDENCIES: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies";
+/// How the URL of a temporary etcd cluster ends.
+const ACCEPT_OLD_ETCD: &str = "?accept=lease-revocation";
 
 /// A program that speaks the protocol in `bench/clients/README.md`.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -78,9 +80,21 @@ impl Programs {
             Program::EarlierCommit if url.starts_with("postgres:") => {
                 command.arg(format!("{url}{}schema=baseline", if url.contains('?') { '&' } else { '?' }))
             }
+            Program::EarlierCommit if url.ends_with(ACCEPT_OLD_ETCD) && !self.baseline_checks_etcd() => {
+                command.arg(url.trim_end_matches(ACCEPT_OLD_ETCD))
+            }
             Program::Rust | Program::EarlierCommit | Program::Go => command.arg(url),
         };
         command
+    }
+
+    /// A commit that does not check etcd's version rejects the parameter that skips the check.
+    fn baseline_checks_etcd(&self) -> bool {
+        let mut git = Command::new("git");
+        git.args(["grep", "--quiet", "lease-revocation"])
+            .args(&self.baseline)
+            .args(["--", "crates/tenure/src"]);
+        output(git.current_dir(&self.root)).is_ok()
     }
 
     fn path(&self, program: Program) -> PathBuf {

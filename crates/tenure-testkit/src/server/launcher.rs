@@ -161,7 +161,9 @@ fn etcd_options() -> EtcdOptions {
 
 fn etcd(command: &mut Command, size: usize) -> io::Result<Running> {
     let members = EtcdServer::start_cluster(size, &etcd_options())?;
-    describe(command, &format!("etcd://{}", addresses(&members)), &members[0]);
+    // A temporary cluster may run any installed version.
+    let query = if size > 1 { "?accept=lease-revocation" } else { "" };
+    describe(command, &format!("etcd://{}{query}", addresses(&members)), &members[0]);
     Ok(Box::new(members))
 }
 

@@ -10,6 +10,7 @@ mod relay;
 mod run_once;
 mod uncontended;
 mod unfinished_claims;
+mod versions;
 
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};

@@ -17,7 +17,7 @@ pub(crate) fn cluster() -> Option<Vec<EtcdServer>> {
 }
 
 async fn client(members: &[EtcdServer]) -> Tenure {
-    connect(format!("etcd://{}", hosts(members))).await
+    connect(format!("etcd://{}?accept=lease-revocation", hosts(members))).await
 }
 
 /// Returns the index of the leader.

@@ -245,7 +245,7 @@ async fn an_etcd_cluster_is_sound_under_faults() {
         stop: EtcdServer::stop,
         left,
         proxy: |member| Proxy::start(member.address(), Opaque).unwrap(),
-        url: |hosts| format!("etcd://{hosts}"),
+        url: |hosts| format!("etcd://{hosts}?accept=lease-revocation"),
         woken_in_vain: 0,
     };
     ensemble.assert_sound_under_faults().await;

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use serde_json::{Value, json};
 use tenure::engine::Url;
+use tenure::engine::etcd::revokes_renewed_leases;
 use tenure::{ErrorKind, Key, Tenure};
 use tenure_raw::http::{Reply, Request};
 
@@ -242,17 +243,16 @@ fn check_member(status: &Value) -> Vec<Finding> {
 }
 
 fn check_version(version: &str) -> Finding {
-    let numbers: Vec<u32> = version.split('.').filter_map(|number| number.parse().ok()).collect();
-    match numbers[..] {
-        [3, ..4, _] | [3, 4, ..38] | [3, 5, ..23] | [3, 6, ..5] => Level::Warning.finding(
-            Check::Version,
-            version,
-            "A stalled leader may revoke leases that were renewed. Two clients then hold a lock until the \
-             first one is notified.",
-            "Upgrade to 3.4.38, 3.5.23, 3.6.5 or later.",
-        ),
-        _ => Finding::version(version, &TESTED),
+    if !revokes_renewed_leases(version) {
+        return Finding::version(version, &TESTED);
     }
+    Level::Warning.finding(
+        Check::Version,
+        version,
+        "In a cluster of several members, a stalled leader may revoke renewed leases, so that two clients hold a \
+         lock. Clients acquire no lock there, unless their URL has accept=lease-revocation.",
+        "Upgrade to 3.4.38, 3.5.23, 3.6.5 or later.",
+    )
 }
 
 fn check_quota(metrics: &Settings, status: &Value) -> Finding {

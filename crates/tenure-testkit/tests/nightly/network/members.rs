@@ -32,7 +32,7 @@ fn etcd_clients_leave_a_frozen_member() {
     isolated(async |hosts| {
         let members = EtcdServer::start_cluster(3, &EtcdOptions::default()).unwrap();
         serve_under_one_name(&hosts, [0, 1, 2].map(|index| members[index].address())).await;
-        let url = format!("etcd://{NAME}:{PORT}");
+        let url = format!("etcd://{NAME}:{PORT}?accept=lease-revocation");
         let workload = Workload::start(&hosts, &url).await;
         members[0].pause().unwrap();
         workload.all_are_served(RECOVERY).await;

@@ -11,6 +11,7 @@
 //
 // - `store` implements locking. Its documentation lists the threads, locks and invariants of the whole engine.
 // - `entries` and `leases` track what this client has in etcd, and `watches` multiplexes its watches.
+// - `version_check` rejects a cluster that would lose locks.
 // - `clock` reads the members' wall clock, which dates run records.
 // - `names`, `queue` and `record` define and parse the stored format. They perform no I/O.
 // - `client` speaks gRPC, and explains why the engine does not use a general-purpose etcd client.
@@ -25,6 +26,7 @@ mod options;
 mod queue;
 mod record;
 mod store;
+mod version_check;
 mod watches;
 
 use std::fmt;
@@ -36,6 +38,8 @@ use async_trait::async_trait;
 use self::options::MAX_TTL;
 pub use self::options::{DEFAULT_REQUEST_LIMIT, Options};
 use self::store::Store;
+#[doc(hidden)]
+pub use self::version_check::revokes_renewed_leases;
 use crate::base::background::Background;
 use crate::base::error::{Error, Result};
 use crate::base::guarantees::{Ends, Guarantees, Wakes};
@@ -79,7 +83,8 @@ pub(crate) fn guarantees() -> Guarantees {
         token: "the cluster keeps its data, or starts at a higher revision after it is restored from a backup or \
                 recreated",
         exclusion: "lock entries that are deleted or modified manually; a backup that is restored; a stalled leader \
-                    that revokes renewed leases, in etcd before 3.4.38, 3.5.23 and 3.6.5",
+                    that revokes renewed leases, in etcd before 3.4.38, 3.5.23 and 3.6.5, if the URL accepts that \
+                    or the client has not seen that version",
         shortest_term: DEFAULT_MIN_TTL,
         longest_term: MAX_TTL,
         longest_queue: MAX_WAITERS,

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Etcd, with_connect_context};
+use super::{Etcd, version_check, with_connect_context};
 use crate::base::background::Background;
 use crate::base::error::Result;
 pub(super) use crate::base::time::MAX_TTL;
@@ -59,6 +59,7 @@ pub struct Options {
     /// The timeout of a request, and of connecting.
     pub(super) timeout: Duration,
     pub(super) max_ttl: Duration,
+    pub(super) accepts_lease_revocation: bool,
     redactor: Redactor,
 }
 
@@ -98,7 +99,7 @@ impl Options {
 
     /// Parses a URL, and applies the choices of a builder.
     pub(crate) fn with_settings(text: &str, settings: &Settings) -> Result<Options> {
-        let url = Url::of(text, &["etcd", "etcds"], &[])?;
+        let url = Url::of(text, &["etcd", "etcds"], &["accept"])?;
         if url.path.len() > 1 {
             let what = "the URL must not have a path after its members";
             return Err(invalid(what).advice("write ?prefix=PATH"));
@@ -122,6 +123,7 @@ impl Options {
             prefix: parse::checked_prefix(url.prefix())?,
             timeout: url.limit()?,
             max_ttl: url.max_ttl(Duration::from_secs(1), MAX_TTL)?,
+            accepts_lease_revocation: url.accepts(version_check::RISK)?,
             redactor: url.redactor.clone(),
         };
         Ok(Options { tls: settings.tls_config(&url)?, ..options })
@@ -212,6 +214,7 @@ mod tests {
             ("etcd://u:secret@h?ca=/x", "etcds"),
             ("etcds://u:secret@h?ca=/does/not/exist", "/does/not/exist"),
             ("etcd://u:secret@h?max_ttl=5", "duration"),
+            ("etcd://u:secret@h?accept=eviction", "lease-revocation"),
         ] {
             let error = Options::from_url(url).unwrap_err();
             let message = format!("{error} {error:?}");

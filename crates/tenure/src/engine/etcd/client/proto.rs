@@ -31,6 +31,8 @@ rpcs! {
     TimeToLiveRequest -> LeaseResponse by "/etcdserverpb.Lease/LeaseTimeToLive"
     AuthenticateRequest -> AuthenticateResponse by "/etcdserverpb.Auth/Authenticate"
     WatchRequest -> WatchResponse by "/etcdserverpb.Watch/Watch"
+    StatusRequest -> StatusResponse by "/etcdserverpb.Maintenance/Status"
+    MemberListRequest -> MemberListResponse by "/etcdserverpb.Cluster/MemberList"
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -424,6 +426,31 @@ pub(crate) struct AuthenticateRequest {
 pub(crate) struct AuthenticateResponse {
     #[prost(string, tag = "2")]
     pub(super) token: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct StatusRequest {}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct StatusResponse {
+    /// The version of the member that has responded.
+    #[prost(string, tag = "2")]
+    pub(crate) version: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct MemberListRequest {}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct MemberListResponse {
+    #[prost(message, repeated, tag = "2")]
+    pub(crate) members: Vec<ListedMember>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct ListedMember {
+    #[prost(bool, tag = "5")]
+    pub(crate) is_learner: bool,
 }
 
 /// A `oneof`, so exactly one field is set.

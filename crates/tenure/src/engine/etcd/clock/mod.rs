@@ -17,6 +17,7 @@ mod version;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::select_ok;
 use tokio::sync::Mutex;
 
 use self::estimate::Estimate;
@@ -87,6 +88,21 @@ impl Clock {
     /// earlier reading, and returns `None` if there has never been one.
     pub(super) async fn approximate(self: &Arc<Self>) -> Option<Reading> {
         self.read(Accuracy::Approximate).await.1
+    }
+
+    /// Returns the version of the first member that reports it. The request for the time reveals it without a login.
+    pub(super) async fn server_version(self: &Arc<Self>) -> Option<String> {
+        let clock = self.clone();
+        let task = self.background.requests().spawn(async move {
+            let Clock { options, background, .. } = &*clock;
+            let ask = |position| {
+                let cursor = HostCursor::new(position, options.members.len());
+                let client = VersionClient::new(options, cursor, options.timeout, background);
+                Box::pin(async { client.server_version().await.ok_or(()) })
+            };
+            select_ok((0..options.members.len()).map(ask)).await.ok().map(|(version, _)| version)
+        });
+        task.await.ok()?
     }
 
     async fn read(self: &Arc<Self>, accuracy: Accuracy) -> (Result<()>, Option<Reading>) {

@@ -1,4 +1,4 @@
-//! Sends `GET /version` to one member, and reads the `Date` header of the reply.
+//! Sends `GET /version` to one member, and reads the `Date` header of the reply, or the version in its body.
 //!
 //! The request needs a connection of its own. Without TLS, etcd treats every HTTP/2 connection as gRPC, and serves
 //! other requests only over HTTP/1. The request needs no login.
@@ -58,6 +58,7 @@ pub(super) struct VersionClient<'a> {
     timeout: Duration,
     background: &'a Background,
     socket: Option<Box<dyn Socket>>,
+    last_reply: Vec<u8>,
 }
 
 impl<'a> VersionClient<'a> {
@@ -74,7 +75,16 @@ impl<'a> VersionClient<'a> {
             timeout,
             background,
             socket: None,
+            last_reply: Vec::new(),
         }
+    }
+
+    /// Returns the member's version, if it reports one.
+    pub(super) async fn server_version(mut self) -> Option<String> {
+        self.request_in_time().await.ok()?;
+        let reply = String::from_utf8_lossy(&self.last_reply);
+        let (_, rest) = reply.split_once("\"etcdserver\"")?;
+        rest.split('"').nth(1).map(str::to_owned)
     }
 
     /// Returns `Unsupported` if the member has no clock to offer, and `Unavailable` if that is unknown.
@@ -131,6 +141,7 @@ impl<'a> VersionClient<'a> {
             }
             self.socket = Some(socket);
         }
+        self.last_reply = reply;
         Ok(Sample { date: head.date, sent, received })
     }
 

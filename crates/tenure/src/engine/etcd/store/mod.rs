@@ -72,7 +72,7 @@ use super::entries::OwnEntries;
 use super::leases::{Lease, Leases};
 use super::queue::Queue;
 use super::watches::Watches;
-use super::{Options, names};
+use super::{Options, names, version_check};
 use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::Guarantees;
@@ -81,6 +81,7 @@ use crate::contract::events::EventSender;
 use crate::contract::{AcquireRequest, Cursor, LockEntry, LossHints, Page, PrunePage, Record, RecordPage};
 use crate::engine_common::batch::{Capacity, Database, RenewReply, Reply, Request, Snapshot};
 use crate::engine_common::mailboxes::Mailboxes;
+use crate::engine_common::renewal_check::RenewalCheck;
 use crate::engine_common::renewal_connections::RenewalConnections;
 
 const LOG_TARGET: &str = "tenure::engine::etcd";
@@ -103,6 +104,8 @@ pub(super) struct Store {
     /// Renewals have dedicated connections, so that slow acquire requests cannot delay them.
     renewals: RenewalConnections<Arc<Connection>>,
     clock: Arc<Clock>,
+    /// Whether the cluster's version is safe. It is `None` if the URL accepts every version.
+    version_check: Option<RenewalCheck>,
     leases: Leases,
     entries: OwnEntries,
     watches: Watches,
@@ -130,9 +133,18 @@ impl Store {
         let requests = Connection::for_requests(&options, background);
         requests.connect().await?;
         requests.check_login().await?;
-        // Connect before the first renewal, because connecting to a distant server can take longer than a short TTL.
-        renewals.main.connect().await?;
-        let min_ttl = probe_min_ttl(&requests).await?;
+        let prepare = async {
+            // Connect before the first renewal, because connecting to a distant server can outlast a short TTL.
+            renewals.main.connect().await?;
+            probe_min_ttl(&requests).await
+        };
+        let version_check = (!options.accepts_lease_revocation).then(RenewalCheck::default);
+        let check = async {
+            // A failure is reported by the first acquire, because inspection works on every version.
+            let _ = require_safe_version(version_check.as_ref(), &requests, &clock).await;
+            Ok(())
+        };
+        let (min_ttl, ()) = tokio::try_join!(biased; prepare, check)?;
         if max_ttl < min_ttl {
             let what = format!("max_ttl in the URL must be at least {min_ttl:?}, the server's minimum TTL");
             return Err(Error::new(ErrorKind::Invalid, what));
@@ -146,6 +158,7 @@ impl Store {
             requests,
             renewals,
             clock,
+            version_check,
             leases: Leases::default(),
             entries: OwnEntries::default(),
             wait_reads: Arc::new(Semaphore::new(wait::MAX_CONCURRENT_READS)),
@@ -199,6 +212,15 @@ async fn probe_min_ttl(connection: &Arc<Connection>) -> Result<Duration, Failure
     }
 }
 
+async fn require_safe_version(
+    check: Option<&RenewalCheck>,
+    connection: &Arc<Connection>,
+    clock: &Arc<Clock>,
+) -> Result<()> {
+    let Some(check) = check else { return Ok(()) };
+    check.require(|| version_check::check(connection, clock)).await
+}
+
 #[async_trait]
 impl Database for Store {
     fn guarantees(&self) -> Guarantees {
@@ -220,6 +242,9 @@ impl Database for Store {
     }
 
     async fn execute(&self, requests: &[Request], alone: bool) -> Result<Vec<Reply>> {
+        if requests.iter().any(|request| matches!(request, Request::Acquire(_))) {
+            require_safe_version(self.version_check.as_ref(), &self.requests, &self.clock).await?;
+        }
         match requests {
             [Request::Acquire(request)] if alone => Ok(vec![self.acquire_alone(request).await?]),
             [Request::Release(lock_entry)] if alone => Ok(vec![self.release_alone(lock_entry).await?]),

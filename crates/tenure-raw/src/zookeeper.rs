@@ -146,12 +146,45 @@ impl<S: Read + Write> Zk<S> {
     /// # Errors
     /// If the server does not reply, or rejects the request.
     pub fn set_permissions(&mut self, path: &str, letters: &str) -> io::Result<()> {
+        self.set_acl(path, &[("world", "anyone", letters)])
+    }
+
+    /// Replaces the ACL of a node. Each entry has a scheme, an ID and letters of `rwcda`.
+    ///
+    /// # Errors
+    /// If the server does not reply, or rejects the request.
+    pub fn set_acl(&mut self, path: &str, entries: &[(&str, &str, &str)]) -> io::Result<()> {
         const ANY_VERSION: i32 = -1;
-        let granted = "rwcda".chars().enumerate().filter(|(_, letter)| letters.contains(*letter));
-        let permissions: i32 = granted.map(|(bit, _)| 1 << bit).sum();
-        let one_rule = [1_i32.to_be_bytes(), permissions.to_be_bytes()].concat();
-        let rest = [one_rule, text("world"), text("anyone"), ANY_VERSION.to_be_bytes().to_vec()];
-        self.request(7, path, &rest.concat())?.map(drop).ok_or_else(|| rejected(path, NO_NODE))
+        let mut rest = i32::try_from(entries.len()).map_err(io::Error::other)?.to_be_bytes().to_vec();
+        for (scheme, id, letters) in entries {
+            let granted = "rwcda".chars().enumerate().filter(|(_, letter)| letters.contains(*letter));
+            let permissions: i32 = granted.map(|(bit, _)| 1 << bit).sum();
+            rest.extend([permissions.to_be_bytes().to_vec(), text(scheme), text(id)].concat());
+        }
+        rest.extend(ANY_VERSION.to_be_bytes());
+        self.request(7, path, &rest)?.map(drop).ok_or_else(|| rejected(path, NO_NODE))
+    }
+
+    /// Returns the ACL of a node, as the server encodes it.
+    ///
+    /// # Errors
+    /// If the server does not reply, or rejects the request.
+    pub fn acl(&mut self, path: &str) -> io::Result<Vec<u8>> {
+        const STAT_BYTES: usize = 68;
+        let mut reply = self.request(6, path, &[])?.ok_or_else(|| rejected(path, NO_NODE))?;
+        reply.truncate(reply.len().saturating_sub(STAT_BYTES));
+        Ok(reply)
+    }
+
+    /// Adds the `digest` identity `user:password` to the connection.
+    ///
+    /// # Errors
+    /// If the server does not reply.
+    pub fn log_in(&mut self, login: &str) -> io::Result<()> {
+        const AUTH_XID: i32 = -4;
+        const AUTH: i32 = 100;
+        let head = [AUTH_XID, AUTH, 0].map(i32::to_be_bytes).concat();
+        self.exchange(&[head, text("digest"), text(login)].concat()).map(drop)
     }
 
     /// Deletes a node. Returns false if it did not exist.

@@ -1,5 +1,6 @@
 //! The behavior that is specific to ZooKeeper: tokens, logins and the bounds of a TTL.
 
+mod acls;
 mod current_reads;
 mod denied_deletions;
 mod deployments;

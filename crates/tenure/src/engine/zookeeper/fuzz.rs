@@ -115,9 +115,9 @@ fn read_message(message: &[u8]) {
     }
     let results = Decoder(body).read_results().unwrap_or_default();
     assert!(results.len() * MIN_RESULT_BYTES <= body.len());
-    let watched = [Read::Data(String::new()), Read::Children(String::new())]
-        .map(|read| Decoder(body).watch_result(&read));
-    for found in results.into_iter().chain(watched.into_iter().flatten()) {
+    let lone =
+        [Read::Data, Read::Children, Read::Acl].map(|read| Decoder(body).lone_result(&read(String::new())));
+    for found in results.into_iter().chain(lone.into_iter().flatten()) {
         read_node(found, body.len());
     }
 }
@@ -128,6 +128,7 @@ fn read_node(found: ReadResult, reply_bytes: usize) {
             assert!(data.len() <= reply_bytes);
             assert!(Content::parse(&data).is_none_or(|content| data.ends_with(&content.value)));
         }
+        ReadResult::Acl(acl) => assert!(acl.len() * MIN_NAME_BYTES <= reply_bytes),
         ReadResult::Children(children) => {
             assert_bounded(children.capacity() * MIN_NAME_BYTES, reply_bytes);
             let names = Names::below("/").expect("the root is a valid path");
@@ -195,6 +196,7 @@ mod tests {
                             .collect(),
                     )
                 }
+                ReadResult::Acl(_) => unreachable!("a multiRead reads no ACL"),
                 ReadResult::Failed(code) => (-1, code.to_be_bytes().to_vec()),
             };
             message.extend([&operation.to_be_bytes()[..], &[0; 5], &body].concat());

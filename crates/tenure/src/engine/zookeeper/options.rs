@@ -22,7 +22,8 @@ use crate::engine_common::tls::TlsConfig;
 pub const DEFAULT_REQUEST_LIMIT: Duration = Duration::from_secs(2);
 const DEFAULT_PORT: u16 = 2181;
 
-/// The access control list of the nodes that the engine creates. The URL parameter is `acl`.
+/// The access control list of the nodes that the engine creates. The URL parameter is `acl`. By default, new nodes copy
+/// the list of the URL's path instead.
 ///
 /// # Examples
 /// ```
@@ -35,7 +36,7 @@ const DEFAULT_PORT: u16 = 2181;
 #[non_exhaustive]
 #[doc(alias = "permissions")]
 pub enum Acl {
-    /// Every client has all permissions, as with the recipes of Curator and kazoo. This is the default.
+    /// Every client has all permissions, as with the recipes of Curator and kazoo.
     #[doc(alias = "OPEN_ACL_UNSAFE")]
     Open,
     /// Only clients that log in as the creating user have access.
@@ -100,7 +101,8 @@ pub struct Options {
     pub(super) tls: Option<TlsConfig>,
     pub(super) credentials: Source,
     pub(super) names: Names,
-    pub(super) acl: Acl,
+    /// Without a choice, new nodes copy the ACL of the URL's path.
+    pub(super) acl: Option<Acl>,
     pub(super) layout: Layout,
     /// The request timeout.
     pub(super) timeout: Duration,
@@ -135,9 +137,10 @@ impl Options {
         let url = Url::of(text, &["zk", "zks"], &["acl", "layout"])?;
         let login =
             url.password.clone().map(|password| Credentials { user: Some(url.user.clone()), password });
-        let acl = url.one_of("acl", &[("open", Acl::Open), ("creator", Acl::Creator)])?;
+        let choices = [("open", Acl::Open), ("creator", Acl::Creator)];
+        let acl = url.parameter("acl").map(|_| url.one_of("acl", &choices)).transpose()?;
         let provider = settings.credentials(&url);
-        if provider.is_none() && login.is_none() && (acl == Acl::Creator || !url.user.is_empty()) {
+        if provider.is_none() && login.is_none() && (acl == Some(Acl::Creator) || !url.user.is_empty()) {
             let what = if url.user.is_empty() {
                 "acl=creator needs a user"
             } else {
@@ -186,9 +189,9 @@ impl Options {
         Ok(self)
     }
 
-    /// Sets the access control list of the nodes that the engine creates.
+    /// Sets the access control list of the nodes that the engine creates. By default, they copy that of the URL's path.
     pub fn acl(mut self, acl: Acl) -> Options {
-        self.acl = acl;
+        self.acl = Some(acl);
         self
     }
 
@@ -249,7 +252,7 @@ mod tests {
         let host = |name: &str, port| (name.to_owned(), port);
         assert_eq!(options.hosts, [host("a", 2181), host("b", 2182), host("::1", 7)]);
         assert_eq!(options.names.directory(&Key::new("k").unwrap()), "/app/locks/x/k");
-        assert_eq!((options.layout, options.acl), (Layout::Latch, Acl::Creator));
+        assert_eq!((options.layout, options.acl), (Layout::Latch, Some(Acl::Creator)));
         assert_eq!(options.max_ttl, Duration::from_secs(3600));
         let credentials = options.credentials.get_now().unwrap();
         assert_eq!((credentials.user.as_deref(), credentials.password.as_str()), (Some("u@x"), "p:w"));

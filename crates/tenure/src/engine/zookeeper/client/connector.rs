@@ -1,12 +1,13 @@
 //! Connects to a server, and opens or resumes a session on the new connection.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio_rustls::TlsConnector;
 
+use super::acl::NodeAcl;
 use super::failure::{TRY_AGAIN, malformed_reply};
 use super::framing;
 use super::proto::{AUTH_XID, Decoder, Encoder, SessionParams, code};
@@ -25,10 +26,11 @@ use crate::engine_common::tls;
 const MIN_REPLY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Everything that is needed to connect to the ensemble. All sessions of a client share it.
-#[derive(Debug)]
 pub(crate) struct Connector {
     pub(crate) options: Options,
     pub(crate) background: Background,
+    pub(crate) acl: NodeAcl,
+    connection_count: AtomicU64,
     /// The position of the server that has accepted a connection most recently. New sessions try it first.
     preferred_position: AtomicUsize,
 }
@@ -52,7 +54,18 @@ impl Connector {
     pub(crate) fn new(options: Options, background: Background) -> Connector {
         // Starting at a random host spreads the clients over the ensemble.
         let random = usize::try_from(background.owner().id() & 0xffff).unwrap_or_default();
-        Connector { options, background, preferred_position: AtomicUsize::new(random) }
+        Connector {
+            acl: NodeAcl::new(options.acl),
+            options,
+            background,
+            connection_count: AtomicU64::new(0),
+            preferred_position: AtomicUsize::new(random),
+        }
+    }
+
+    /// How many connections have been established so far.
+    pub(crate) fn connection_count(&self) -> u64 {
+        self.connection_count.load(Ordering::Relaxed)
     }
 
     /// Opens a session, or resumes one that owns no nodes yet.
@@ -142,6 +155,7 @@ impl Connector {
         let failure = match while_answered(timeout, connecting, no_reply).await {
             Ok(handshake) => {
                 self.preferred_position.store(cursor.position(), Ordering::Relaxed);
+                self.connection_count.fetch_add(1, Ordering::Relaxed);
                 return Ok(handshake);
             }
             // No request has been sent yet, so a malformed reply only makes this host unusable.

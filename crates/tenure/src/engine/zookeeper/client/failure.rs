@@ -3,7 +3,7 @@
 use super::proto::code;
 use crate::base::error::{Error, ErrorKind};
 
-pub(super) const TRY_AGAIN: &str = "try again shortly";
+pub(crate) const TRY_AGAIN: &str = "try again shortly";
 
 /// Why a request was not executed, or may not have been.
 #[derive(Clone, Debug)]

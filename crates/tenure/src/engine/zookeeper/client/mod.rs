@@ -9,11 +9,13 @@
 //!   be undone.
 //! - An unresponsive connection must be replaced within a fraction of a short TTL.
 //!
-//! This module has no tasks and no locks. [`sessions`](super::sessions) drives its connections.
+//! This module has no tasks. [`sessions`](super::sessions) drives its connections.
 
+mod acl;
 mod connector;
 pub(super) mod failure;
 pub(super) mod framing;
 pub(super) mod proto;
 
+pub(super) use self::acl::AclEntry;
 pub(super) use self::connector::{Connection, Connector, Handshake};

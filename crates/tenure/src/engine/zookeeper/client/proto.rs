@@ -1,21 +1,20 @@
 //! The ZooKeeper wire protocol: the requests and replies that the engine uses.
 //!
 //! Writes are always sent as a transaction (`multi`), and reads as a `multiRead`, even if there is only one operation.
-//! Batches and single requests therefore share one code path. The exception is a read that sets a watch.
+//! Batches and single requests therefore share one code path. The exceptions are a read that sets a watch, and that of
+//! an ACL.
 
 use std::time::Duration;
 
+use super::AclEntry;
 use super::failure::{malformed_reply, rejection};
 use crate::base::error::Result;
-use crate::engine::zookeeper::Acl;
 
 // Every request has an id, its xid, which the reply repeats. These xids are reserved.
 pub(crate) const WATCH_EVENT_XID: i32 = -1;
 pub(crate) const PING_XID: i32 = -2;
 pub(super) const AUTH_XID: i32 = -4;
 
-/// The permissions `cdrwa`.
-const ALL_PERMISSIONS: i32 = 31;
 /// Makes a write apply to every version of a node.
 const ANY_VERSION: i32 = -1;
 
@@ -48,6 +47,7 @@ mod op {
     pub(super) const DELETE: i32 = 2;
     pub(super) const GET_DATA: i32 = 4;
     pub(super) const SET_DATA: i32 = 5;
+    pub(super) const GET_ACL: i32 = 6;
     pub(super) const GET_CHILDREN: i32 = 8;
     pub(super) const SYNC: i32 = 9;
     pub(super) const PING: i32 = 11;
@@ -79,6 +79,8 @@ pub(crate) enum CreateMode {
 #[derive(Clone, Debug)]
 pub(crate) enum Write {
     Create(String, Vec<u8>, CreateMode),
+    /// Creates an empty persistent node with another ACL than the client's.
+    CreateWithAcl(String, Vec<AclEntry>),
     Delete(String),
     SetData(String, Vec<u8>),
     /// Deletes the node if its data has this version.
@@ -96,6 +98,7 @@ impl Write {
             Write::Create(path, data, _)
             | Write::SetData(path, data)
             | Write::SetDataVersion(path, data, _) => path.len() + data.len() + 64,
+            Write::CreateWithAcl(path, _) => path.len() + 64,
             Write::Delete(path) | Write::Check(path) => path.len() + 16,
             Write::DeleteVersion(path, _) => path.len() + 20,
         }
@@ -107,11 +110,18 @@ impl Write {
 pub(crate) enum Read {
     Data(String),
     Children(String),
+    /// A `multiRead` cannot contain this read, so it must be the only one of its step.
+    Acl(String),
 }
 
 impl Read {
+    pub(crate) fn path(&self) -> &String {
+        self.op_and_path().1
+    }
+
     fn op_and_path(&self) -> (i32, &String) {
         match self {
+            Read::Acl(path) => (op::GET_ACL, path),
             Read::Data(path) => (op::GET_DATA, path),
             Read::Children(path) => (op::GET_CHILDREN, path),
         }
@@ -132,6 +142,7 @@ pub(crate) enum WriteResult {
 pub(crate) enum ReadResult {
     Data(Vec<u8>, Stat),
     Children(Vec<String>),
+    Acl(Vec<AclEntry>),
     Failed(i32),
 }
 
@@ -279,17 +290,19 @@ impl Encoder {
         self.request(xid, op::SYNC, |to| to.bytes(b"/"));
     }
 
-    /// Reads a node, and sets a watch for its next change.
-    pub(crate) fn watch(&mut self, xid: i32, read: &Read) {
+    /// Encodes a read outside a `multiRead`. Unless it reads an ACL, it sets a watch for the node's next change.
+    pub(crate) fn lone_read(&mut self, xid: i32, read: &Read) {
         let (op, path) = read.op_and_path();
         self.request(xid, op, |to| {
             to.bytes(path.as_bytes());
-            to.flag(true);
+            if op != op::GET_ACL {
+                to.flag(true);
+            }
         });
     }
 
     /// Encodes a transaction. Any nodes that it creates get `acl`.
-    pub(crate) fn writes<'a>(&mut self, xid: i32, acl: Acl, writes: impl Iterator<Item = &'a Write>) {
+    pub(crate) fn writes<'a>(&mut self, xid: i32, acl: &[AclEntry], writes: impl Iterator<Item = &'a Write>) {
         self.request(xid, op::MULTI, |to| {
             writes.for_each(|write| to.write(write, acl));
             to.end_of_operations();
@@ -322,10 +335,22 @@ impl Encoder {
         self.int(-1);
     }
 
-    fn write(&mut self, write: &Write, acl: Acl) {
+    /// Encodes what follows the path in the creation of a node.
+    fn creation(&mut self, data: &[u8], acl: &[AclEntry], mode: CreateMode) {
+        self.bytes(data);
+        self.int(i32::try_from(acl.len()).unwrap_or(i32::MAX));
+        for entry in acl {
+            self.int(entry.permissions);
+            self.bytes(entry.scheme.as_bytes());
+            self.bytes(entry.id.as_bytes());
+        }
+        self.int(mode as i32);
+    }
+
+    fn write(&mut self, write: &Write, acl: &[AclEntry]) {
         let (op, path) = match write {
             Write::Create(path, _, CreateMode::Container) => (op::CREATE_CONTAINER, path),
-            Write::Create(path, ..) => (op::CREATE, path),
+            Write::Create(path, ..) | Write::CreateWithAcl(path, _) => (op::CREATE, path),
             Write::Delete(path) | Write::DeleteVersion(path, _) => (op::DELETE, path),
             Write::SetData(path, _) | Write::SetDataVersion(path, ..) => (op::SET_DATA, path),
             Write::Check(path) => (op::CHECK, path),
@@ -333,19 +358,8 @@ impl Encoder {
         self.operation_header(op);
         self.bytes(path.as_bytes());
         match write {
-            Write::Create(_, data, mode) => {
-                self.bytes(data);
-                let (scheme, id) = match acl {
-                    Acl::Open => ("world", "anyone"),
-                    Acl::Creator => ("auth", ""),
-                };
-                // The ACL is a list with one element.
-                self.int(1);
-                self.int(ALL_PERMISSIONS);
-                self.bytes(scheme.as_bytes());
-                self.bytes(id.as_bytes());
-                self.int(*mode as i32);
-            }
+            Write::Create(_, data, mode) => self.creation(data, acl, *mode),
+            Write::CreateWithAcl(_, acl) => self.creation(&[], acl, CreateMode::Persistent),
             Write::SetData(_, data) => {
                 self.bytes(data);
                 self.int(ANY_VERSION);
@@ -401,6 +415,13 @@ impl<'a> Decoder<'a> {
         (0..self.int()?).map(|_| self.text()).collect()
     }
 
+    fn acl(&mut self) -> Option<Vec<AclEntry>> {
+        let count = self.int()?;
+        let mut entry =
+            || Some(AclEntry { permissions: self.int()?, scheme: self.text()?, id: self.text()? });
+        (0..count).map(|_| entry()).collect()
+    }
+
     fn stat(&mut self) -> Option<Stat> {
         let czxid = self.long()?;
         let _mzxid = self.long()?;
@@ -430,9 +451,12 @@ impl<'a> Decoder<'a> {
         self.text()
     }
 
-    /// Parses the reply to a read that set a watch.
-    pub(crate) fn watch_result(mut self, read: &Read) -> Option<ReadResult> {
-        self.read_result(read.op_and_path().0)
+    /// Parses the reply to a read outside a `multiRead`.
+    pub(crate) fn lone_result(mut self, read: &Read) -> Option<ReadResult> {
+        match read {
+            Read::Acl(_) => self.acl().map(ReadResult::Acl),
+            _ => self.read_result(read.op_and_path().0),
+        }
     }
 
     fn read_result(&mut self, op: i32) -> Option<ReadResult> {
@@ -495,7 +519,7 @@ mod tests {
     fn golden_transaction() {
         let mut encoder = Encoder::default();
         let writes = [Write::Check("/".to_owned())];
-        encoder.writes(7, Acl::Open, writes.iter());
+        encoder.writes(7, &[], writes.iter());
         let golden = b"\0\0\0\x1f\0\0\0\x07\0\0\0\x0e\0\0\0\x0d\0\xff\xff\xff\xff\0\0\0\x01/\xff\xff\xff\xff\xff\xff\xff\xff\x01\xff\xff\xff\xff";
         let length = u8::try_from(golden.len() - 4).unwrap();
         assert_eq!(encoder.0[3], length);

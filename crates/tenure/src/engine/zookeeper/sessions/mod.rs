@@ -11,6 +11,7 @@
 //! | [`task`] | the task behind each session, with the session's states |
 //! | [`probe`] | whether a silent connection is worth replacing |
 //! | [`clock`] | the token offset and the server's clock |
+//! | [`acl`] | the ACL of new nodes |
 //! | [`attempts`] | how concurrent requests share one attempt, such as opening a session |
 //!
 //! # Invariants
@@ -24,9 +25,10 @@
 //! # Threads and lock order
 //!
 //! The request thread and the renewer both use the pool. `opening` is held while a session is opened, and is taken
-//! before `open`. `reading_offset` is held while the token offset is read. `open` and `clock` are never held across an
-//! `await`, and no other lock is taken under them.
+//! before `open`. `reading_offset` is held while the token offset is read, and is taken before `copying_acl`. `open`,
+//! `acl_reading` and `clock` are never held across an `await`, and no other lock is taken under them.
 
+mod acl;
 mod attempts;
 mod clock;
 mod probe;
@@ -36,6 +38,7 @@ mod task;
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
+use self::acl::AclReading;
 pub(super) use self::attempts::SharedAttempts;
 use self::clock::ClockReading;
 pub(super) use self::session::{Changed, Dispatch, Outcome, Reservation, Session, Step, StepResult};
@@ -59,6 +62,8 @@ pub(super) struct Sessions {
     open: Mutex<Vec<Arc<Session>>>,
     opening: SharedAttempts,
     reading_offset: SharedAttempts,
+    copying_acl: SharedAttempts,
+    acl_reading: Mutex<Option<AclReading>>,
     on_end: OnEnd,
     /// The shortest session timeout that the server grants. By default it is two of the server's ticks.
     min_timeout: Duration,
@@ -99,6 +104,8 @@ impl Sessions {
             open: Mutex::default(),
             opening: SharedAttempts::default(),
             reading_offset: SharedAttempts::default(),
+            copying_acl: SharedAttempts::default(),
+            acl_reading: Mutex::default(),
             on_end,
             min_timeout,
             max_timeout,
@@ -106,7 +113,10 @@ impl Sessions {
         };
         let ttl = sessions.connector.options.default_ttl.min(sessions.max_ttl()).max(sessions.min_ttl());
         let session = sessions.add_session(longest, ttl).await?;
-        sessions.token_offset_unless_full(&session).await?;
+        // An ACL that cannot be copied is reported by the first acquire, because inspection creates no nodes.
+        let (_, offset) =
+            tokio::join!(biased; sessions.require_acl(&session), sessions.token_offset_if_any(&session));
+        offset?;
         Ok(sessions)
     }
 

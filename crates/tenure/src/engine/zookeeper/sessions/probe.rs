@@ -63,9 +63,8 @@ pub(super) async fn find_responsive_host(
 
 /// Sends a transaction that changes nothing, and closes the session. Returns `None` unless a quorum has decided it.
 async fn commit(connector: &Connector, connection: &mut Connection) -> Option<()> {
-    let options = &connector.options;
     let mut requests = Encoder::default();
-    requests.writes(1, options.acl, [Write::Check(options.names.home())].iter());
+    requests.writes(1, &[], [Write::Check(connector.options.names.home())].iter());
     connection.writer.write_all(&requests.0).await.ok()?;
     connection.writer.flush().await.ok()?;
     let reply = framing::read_one(&mut connection.reader).await.ok()??;

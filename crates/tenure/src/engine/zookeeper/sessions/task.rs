@@ -127,7 +127,7 @@ enum Expected {
     Nothing,
     Writes(BatchLimit),
     Reads,
-    Watch,
+    LoneRead,
 }
 
 /// Whether a transaction counts toward [`MAX_BATCHES_IN_FLIGHT`].
@@ -445,16 +445,18 @@ impl SessionTask {
     fn send(&mut self, mut requests: Vec<Request>, limit: BatchLimit) {
         // Skip steps whose callers have gone away.
         requests.retain(|request| !request.reply_to.is_closed());
-        if let [Request { step, watcher: Some(_), .. }] = &requests[..] {
+        if let [Request { step, watcher, .. }] = &requests[..]
+            && (watcher.is_some() || matches!(step.reads[..], [Read::Acl(_)]))
+        {
             let xid = self.next_xid();
-            self.output.watch(xid, &step.reads[0]);
-            return self.expect_reply(xid, Expected::Watch, requests);
+            self.output.lone_read(xid, &step.reads[0]);
+            return self.expect_reply(xid, Expected::LoneRead, requests);
         }
         let steps = || requests.iter().map(|request| &request.step);
         let writes_xid = steps().any(|step| !step.writes.is_empty()).then(|| self.next_xid());
         let reads_xid = steps().any(|step| !step.reads.is_empty()).then(|| self.next_xid());
         if let Some(xid) = writes_xid {
-            self.output.writes(xid, self.connector.options.acl, steps().flat_map(|step| &step.writes));
+            self.output.writes(xid, &self.connector.acl.get(), steps().flat_map(|step| &step.writes));
         }
         if let Some(xid) = reads_xid {
             self.output.reads(xid, steps().flat_map(|step| &step.reads));
@@ -497,9 +499,9 @@ impl SessionTask {
                 write_results = body.write_results().filter(is_complete).ok_or_else(malformed_reply)?;
             }
             (code::OK, Expected::Reads) => read_results = body.read_results().ok_or_else(malformed_reply)?,
-            (code::OK, Expected::Watch) => {
+            (code::OK, Expected::LoneRead) => {
                 let read = &oldest.requests[0].step.reads[0];
-                read_results.push(body.watch_result(read).ok_or_else(malformed_reply)?);
+                read_results.push(body.lone_result(read).ok_or_else(malformed_reply)?);
             }
             _ => {}
         }
@@ -515,7 +517,7 @@ impl SessionTask {
             }
             _ if code != code::OK => fail(requests, &Failure::Rejected { index: 0, code }),
             Expected::Writes(_) => self.complete_writes(requests, zxid, write_results),
-            Expected::Nothing | Expected::Reads | Expected::Watch => {
+            Expected::Nothing | Expected::Reads | Expected::LoneRead => {
                 self.complete_reads(requests, read_results)
             }
         }
@@ -555,8 +557,7 @@ impl SessionTask {
         for mut request in requests {
             request.result.reads = results.by_ref().take(request.step.reads.len()).collect();
             if let Some(watcher) = request.watcher.take() {
-                let (Read::Data(path) | Read::Children(path)) = &request.step.reads[0];
-                let watchers = self.watches.entry(path.clone()).or_default();
+                let watchers = self.watches.entry(request.step.reads[0].path().clone()).or_default();
                 watchers.retain(|watcher| !watcher.is_closed());
                 watchers.push(watcher);
             }

@@ -88,6 +88,7 @@ impl Store {
         // No entry exists before `create_entry`, so all earlier errors are definite.
         let reserving = self.sessions.reserve(request.term, directory.len() + entry::MAX_NAME_BYTES);
         let session = self.nodes.events.step(request.owner, reserving).await.map_err(Error::surely)?;
+        self.nodes.events.step(request.owner, self.sessions.require_acl(&session)).await?;
         // A non-blocking attempt creates no entry if the lock is busy.
         if !request.join && !self.would_admit(&session, &directory, request).await.map_err(Error::surely)? {
             return Ok(busy_without_entry(request));

@@ -32,7 +32,7 @@ impl Store {
         let mut results = self.sessions.read_linearizable(&session, reads).await?;
         let record = results.pop();
         let queue = self.parse_queue(results.into_iter().next())?;
-        let token_offset = self.sessions.token_offset_unless_full(&session).await?;
+        let token_offset = self.sessions.token_offset_if_any(&session).await?;
         let mut holders = Vec::with_capacity(queue.holders().len());
         for chunk in queue.holders().chunks(MAX_READ_BATCH) {
             let reads = chunk.iter().map(|entry| Read::Data(format!("{directory}/{}", entry.name))).collect();

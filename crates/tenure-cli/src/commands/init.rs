@@ -31,7 +31,8 @@ Exit statuses:
   0      success, or no initialization is needed
   64     invalid usage or input, the schema is from a newer version, or a
          table lacks a unique key
-  69     the database is unavailable or rejected the request";
+  69     the database is unavailable or rejected the request, or this user may
+         not replace its outdated procedures";
 
 /// `tenure init`.
 #[derive(Args)]

@@ -10,7 +10,7 @@ use crate::args::{duration, heading};
 use crate::client::session;
 use crate::cloud;
 use crate::exit::{Exit, Failure};
-use crate::output::{json, log, streams};
+use crate::output::{json, streams};
 
 /// The end of `--help`.
 pub(crate) const HELP: &str = "\
@@ -72,8 +72,6 @@ pub(crate) async fn prune(args: Prune) -> Result<Exit, Failure> {
 
 /// Returns the text to print.
 async fn execute(args: &Prune, url: &EngineUrl) -> tenure::Result<String> {
-    // The library warns if an outdated schema keeps it from pruning run records.
-    log::enable_library_warnings();
     let tenure = tenure::connect(&url.for_one_lock()).await?;
     let has_records = tenure.guarantees().notes;
     let pruned = tenure.prune(args.idle).await;

@@ -45,7 +45,7 @@ fn unsafe_database_settings_are_reported() {
         PostgresServer::start(PostgresOptions { durable: true, extra, ..Default::default() }).unwrap();
     init(&postgres.url());
     let (json, _) = examined(&[&postgres.url()]);
-    assert_levels(&json, &[("commits", "warning"), ("limits", "warning"), ("pooler", "ok"), ("clock", "ok")]);
+    assert_levels(&json, &[("commits", "ok"), ("limits", "warning"), ("pooler", "ok"), ("clock", "ok")]);
 
     let plain = PostgresServer::start(Default::default()).unwrap();
     init(&plain.url());

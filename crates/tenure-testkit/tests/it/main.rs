@@ -34,6 +34,7 @@ mod requests;
 mod servers;
 mod sql_contention;
 mod sql_pruning;
+mod sql_revisions;
 mod sql_sessions;
 mod stale_handoff;
 #[path = "../support/mod.rs"]

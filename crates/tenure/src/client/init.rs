@@ -21,7 +21,7 @@ pub enum Ready {
 ///
 /// This function is idempotent, and it is safe to call while locks are held. [`connect`](crate::connect()) never
 /// creates the schema. The URL's user needs the privilege to create it. Clients need far fewer privileges, which each
-/// engine's documentation lists.
+/// engine's documentation lists. It also replaces outdated routines, on which clients acquire no lock.
 ///
 /// # Examples
 /// ```no_run

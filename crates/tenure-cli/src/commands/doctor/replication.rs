@@ -11,8 +11,8 @@ use super::settings::Settings;
 const MIN_SEMI_SYNC_TIMEOUT_MS: f64 = 86_400_000.0;
 
 /// Returns nothing if the server neither has nor expects a standby.
-pub(super) fn of_postgres(settings: &Settings, are_functions_current: bool, ends: Ends) -> Vec<Finding> {
-    let Some(commits) = postgres_commits(settings, are_functions_current) else { return Vec::new() };
+pub(super) fn of_postgres(settings: &Settings, ends: Ends) -> Vec<Finding> {
+    let Some(commits) = postgres_commits(settings) else { return Vec::new() };
     if ends != Ends::Connection {
         return vec![commits];
     }
@@ -25,7 +25,7 @@ pub(super) fn of_postgres(settings: &Settings, are_functions_current: bool, ends
     [session_locks].into_iter().chain((commits.level != Level::Ok).then_some(commits)).collect()
 }
 
-fn postgres_commits(settings: &Settings, are_functions_current: bool) -> Option<Finding> {
+fn postgres_commits(settings: &Settings) -> Option<Finding> {
     let names = settings.text("synchronous_standby_names");
     if names.is_empty() {
         return (settings.number("replicas") > 0.0).then(asynchronous);
@@ -33,11 +33,10 @@ fn postgres_commits(settings: &Settings, are_functions_current: bool) -> Option<
     let required = required_standbys(names);
     let confirmed = settings.number("synchronous_replicas");
     let possible = confirmed + settings.number("hidden_replicas");
-    let commit = settings.text("synchronous_commit");
     // The functions raise `off`. They keep `local`, whose users must not start to hang on an absent standby.
-    Some(if commit == "local" || (commit == "off" && !are_functions_current) {
+    Some(if settings.text("synchronous_commit") == "local" {
         unsafe_failover(
-            format!("synchronous_commit is {commit}, so commits do not wait for the synchronous standby"),
+            "synchronous_commit is local, so commits do not wait for the synchronous standby",
             "Check that the standby is connected, because commits will wait for it. Then set synchronous_commit \
              on for Tenure's user (ALTER ROLE … SET synchronous_commit = on).",
         )
@@ -142,7 +141,7 @@ mod tests {
     use super::*;
 
     fn levels(settings: &str, ends: Ends) -> Vec<Level> {
-        of_postgres(&Settings::parse(settings, '='), true, ends).iter().map(|finding| finding.level).collect()
+        of_postgres(&Settings::parse(settings, '='), ends).iter().map(|finding| finding.level).collect()
     }
 
     #[test]

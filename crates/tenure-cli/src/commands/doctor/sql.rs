@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use sqlx::{AssertSqlSafe, MySqlConnection, PgConnection, Row};
 use tenure::engine::KeyScope;
 use tenure::engine::mysql::Installation;
-use tenure::engine::postgres::is_current_query;
+use tenure::engine::postgres::{is_current_query, outdated_revision_query};
 use tenure::{Guarantees, Wakes};
 
 use super::check::Check;
@@ -76,8 +76,7 @@ pub(super) async fn unique_keys(url: &str) -> Option<Finding> {
     let finding = Level::Error.finding(
         Check::UniqueKeys,
         missing.describe(),
-        "Writes that depend on a missing key fail. With outdated procedures, or without InnoDB on MySQL, several \
-         clients can hold one lock.",
+        "Writes that depend on a missing key fail. Without InnoDB on MySQL, several clients can hold one lock.",
         "If a restore is running, wait until it has ended. Otherwise stop all clients, wait for the longest TTL, run \
          this SQL as the owner of the tables, and then run `tenure init`:",
     );
@@ -119,11 +118,13 @@ async fn postgres(connection: &mut PgConnection, url: &str, guarantees: &Guarant
     // session.
     let rows = sqlx::raw_sql(POSTGRES).fetch_all(&mut *connection).await?;
     let is_current: bool =
-        sqlx::raw_sql(AssertSqlSafe(is_current_query(url)?)).fetch_one(connection).await?.get(0);
+        sqlx::raw_sql(AssertSqlSafe(is_current_query(url)?)).fetch_one(&mut *connection).await?.get(0);
+    let outdated: Option<i64> =
+        sqlx::raw_sql(AssertSqlSafe(outdated_revision_query(url)?)).fetch_one(connection).await?.get(0);
     let settings = Settings(rows.iter().map(|row| (row.get(0), row.get(1))).collect());
     let mut findings = vec![
         Finding::version(settings.text("server_version"), &["15", "18"]),
-        if is_current { current_procedures() } else { outdated_procedures() },
+        if outdated.is_some() { outdated_procedures() } else { complete_schema(is_current) },
         postgres_commits(&settings),
         postgres_limits(&settings),
         isolation(settings.text("default_transaction_isolation")),
@@ -132,7 +133,7 @@ async fn postgres(connection: &mut PgConnection, url: &str, guarantees: &Guarant
     if settings.text("in_recovery") == "true" {
         findings.push(Finding::replica("Connect to the primary."));
     }
-    findings.extend(replication::of_postgres(&settings, is_current, guarantees.ends));
+    findings.extend(replication::of_postgres(&settings, guarantees.ends));
     findings.push(match guarantees.wakes {
         Wakes::Poll => Level::Note.finding(
             Check::Pooler,
@@ -155,13 +156,9 @@ fn postgres_commits(settings: &Settings) -> Finding {
         );
     }
     match settings.text("synchronous_commit") {
-        "off" => Level::Warning.finding(
-            Check::Durability,
-            "synchronous_commit is off",
-            "Current functions override it. With outdated ones, the crash of any server process can lose the latest \
-             acquisitions, so that two clients hold a lock.",
-            "Set synchronous_commit on.",
-        ),
+        "off" => {
+            Finding::ok(Check::Durability, "synchronous_commit is off, which Tenure's functions override")
+        }
         other => Finding::ok(Check::Durability, format!("synchronous_commit {other}")),
     }
 }
@@ -199,7 +196,11 @@ async fn mysql(connection: &mut MySqlConnection) -> Result<Vec<Finding>> {
     let installation = Installation::read(connection).await?;
     let mut findings = vec![
         Finding::version(settings.text("version"), &["10.11", "8.0", "9.6"]),
-        if installation.is_current { current_procedures() } else { outdated_procedures() },
+        if installation.has_earlier_revision {
+            outdated_procedures()
+        } else {
+            complete_schema(installation.is_current)
+        },
         switchover(connection, installation).await?,
         mysql_commits(&settings),
         isolation(settings.text("transaction_isolation").max(settings.text("tx_isolation"))),
@@ -263,16 +264,25 @@ async fn switchover(connection: &mut MySqlConnection, installation: Installation
     })
 }
 
-fn current_procedures() -> Finding {
-    Finding::ok(Check::Procedures, "the procedures are current")
+/// Reports a schema in which no procedure has an earlier revision.
+fn complete_schema(is_complete: bool) -> Finding {
+    if is_complete {
+        return Finding::ok(Check::Procedures, "the procedures are current");
+    }
+    Level::Warning.finding(
+        Check::Procedures,
+        "a procedure or a table is missing, or this user cannot use it",
+        "The requests that need it fail, or take a slower way.",
+        "Run `tenure init` as the user who created the schema, and repeat the grants.",
+    )
 }
 
 fn outdated_procedures() -> Finding {
-    Level::Warning.finding(
+    Level::Error.finding(
         Check::Procedures,
         "the procedures are outdated",
-        "The procedures work, but lack safety fixes, such as those for switchovers.",
-        "Run `tenure init` with this version, as a user who may create procedures.",
+        "They lack safety fixes, so clients acquire no lock.",
+        "Run `tenure init` with this version, as the user who created the schema.",
     )
 }
 

@@ -1,6 +1,7 @@
-//! Outdated procedures keep working, are reported, and are replaced by `init`.
+//! Outdated procedures block the acquires of new clients, until `init` has replaced them.
 
 use std::io::Write as _;
+use std::process::Command;
 
 use serde_json::{Value, json};
 use tenure_testkit::proxy::{Opaque, Proxy, Verdict};
@@ -13,24 +14,26 @@ use crate::support::{Launch, tenure, until, with_long_timeout};
 
 const MARIADB_REVISION_1: &str = include_str!("../../../../tenure-testkit/tests/it/mariadb/revision_1.sql");
 
-/// How often a client logs that the procedures are outdated.
-fn warnings(url: &str) -> usize {
-    let end = tenure(&["run", "--verbose", "--engine", url, "k", "--", "true"]).exits(0);
-    end.err.matches("are outdated").count()
+fn run(url: &str) -> Command {
+    tenure(&["run", "--engine", url, "k", "--", "echo", "ran"])
 }
 
 /// `client_urls` name a user who may take locks, and `admin_url` one who may run `init`.
 fn outdated_until_init(client_urls: &[String], admin_url: &str) {
     for url in client_urls {
-        assert_eq!(warnings(url), 1, "{url}");
+        run(url).exits(64).says("are outdated").says("tenure init URL").prints("");
+        tenure(&["who", "--engine", url]).exits(0);
+        let (report, status) = examined(&[url]);
+        assert_levels(&report, &[("procedures", "error"), ("grants", "error")]);
+        assert_eq!(status, 1);
+        tenure(&["init", url]).exits(69).says("are outdated").says("tenure init URL").prints("");
     }
-    assert_levels(&examined(&[&client_urls[0]]).0, &[("procedures", "warning")]);
-    tenure(&["init", &client_urls[0]]).exits(0).says("are outdated");
-    tenure(&["init", admin_url]).exits(0).omits("are outdated");
+    tenure(&["init", admin_url]).exits(0);
     for url in client_urls {
-        assert_eq!(warnings(url), 0, "{url}");
+        run(url).exits(0).shows("ran");
+        tenure(&["init", url]).exits(0);
+        assert_levels(&examined(&[url]).0, &[("procedures", "ok")]);
     }
-    assert_levels(&examined(&[&client_urls[0]]).0, &[("procedures", "ok")]);
 }
 
 #[test]
@@ -45,6 +48,23 @@ fn an_older_init_is_noticed_on_mysql() {
     }
     let client_url = with_long_timeout(&server.url().replace("app@", "client@"));
     outdated_until_init(&[client_url], &admin_url);
+}
+
+#[test]
+fn invisible_procedures_are_not_outdated() {
+    let server = MariadbServer::start(Default::default()).unwrap();
+    server.spoil();
+    tenure(&["init", &superuser_url(&server)]).exits(0);
+    server.sql("create user client");
+    for name in ["version", "fly", "fly_rows", "renew", "renew_rows", "check_writable"] {
+        server.sql(&format!("grant execute on procedure tenure_{name} to client"));
+    }
+    let client_url = with_long_timeout(&server.url().replace("app@", "client@"));
+    run(&client_url).exits(0).shows("ran");
+    tenure(&["init", &client_url]).exits(0);
+    server.sql("alter procedure tenure_fly comment 'tenure revision 12'");
+    run(&client_url).exits(64).says("revision 12");
+    tenure(&["init", &client_url]).exits(69).says("are outdated");
 }
 
 #[test]

@@ -31,13 +31,15 @@ async fn a_client_neither_writes_to_a_demoted_primary_nor_reads_from_it() {
     let held = exclusive("held", 1);
     let wanted = exclusive("orders/1", 2);
     for procedures in Procedures::ALL {
-        procedures.install(&server);
         for url in [server.url() + "?timeout=60s", superuser_url(&server)] {
+            Procedures::Current.install(&server);
             // A client drops its connection after the first rejection, so each request has a client.
             let mut clients = Vec::new();
             for _ in 0..6 {
                 clients.push(connect(&url).await);
             }
+            // An older `init` can replace the procedures after the clients have checked them.
+            procedures.install(&server);
             let engine = |index: usize| clients[index].engine();
             grant_of(engine(0).claim(&held).await);
             server.sql("set global read_only = 1");
@@ -66,8 +68,9 @@ async fn a_client_neither_writes_to_a_demoted_primary_nor_reads_from_it() {
 async fn a_lease_on_a_demoted_primary_expires() {
     for procedures in Procedures::ALL {
         let server = with_binary_log();
-        procedures.install(&server);
+        Procedures::Current.install(&server);
         let tenure = tenure(&server).await;
+        procedures.install(&server);
         let held = tenure.mutex("held").ttl(Duration::from_secs(3)).acquire().await.unwrap();
         server.sql("set global read_only = 1");
         let error = tenure.mutex("other").try_acquire().await.expect_err("it is no primary");

@@ -20,18 +20,14 @@ fn options(settings: &[&str]) -> MariadbOptions {
 async fn mariadb_may_take_empty_strings_for_null() {
     let server = MariadbServer::start(options(&["sql-mode=EMPTY_STRING_IS_NULL"])).unwrap();
     server.sql("set session sql_mode = 'STRICT_ALL_TABLES'");
-    for procedures in [Procedures::FirstRevision, Procedures::Current] {
-        procedures.install(&server);
-        let tenure = tenure(&server).await;
-        let lease = tenure.mutex("held").acquire().await.unwrap();
-        assert_eq!(tenure.engine().list("", None).await.unwrap().keys, [lease.key().clone()]);
-        // Released clients keep the server's mode.
-        if let Procedures::Current = procedures {
-            let list = sqlx::query("call tenure_list(?, ?, 10)").bind("").bind("");
-            assert_eq!(list.fetch_all(&mut client(&server).await.unwrap()).await.unwrap().len(), 1);
-        }
-        let _ = lease.release().await.unwrap();
-    }
+    Procedures::Current.install(&server);
+    let tenure = tenure(&server).await;
+    let lease = tenure.mutex("held").acquire().await.unwrap();
+    assert_eq!(tenure.engine().list("", None).await.unwrap().keys, [lease.key().clone()]);
+    // Released clients keep the server's mode.
+    let list = sqlx::query("call tenure_list(?, ?, 10)").bind("").bind("");
+    assert_eq!(list.fetch_all(&mut client(&server).await.unwrap()).await.unwrap().len(), 1);
+    let _ = lease.release().await.unwrap();
 
     let mut connection = client(&server).await.unwrap();
     let fence = Fence::mysql();

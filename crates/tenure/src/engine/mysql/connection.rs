@@ -2,7 +2,6 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -13,7 +12,6 @@ use tokio::sync::Notify;
 use super::failure::{failure, is_conflict, keeps_connection};
 use super::options::Options;
 use super::retry::MissingProcedureRetry;
-use super::revision::are_procedures_current;
 use super::schema::{Replacement, VERSION};
 use super::tables::{
     BATCH, INSPECT_HOLDERS, POLL, RATE_BATCH, RENEW, RENEW_ALONE, UPDATE_LOCK, WRITE_RECORD,
@@ -22,7 +20,7 @@ use super::writable::{self, is_off, was_demoted};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::unpoisoned::Mutex;
 use crate::engine_common::sql::codec;
-use crate::engine_common::sql::errors::{single_line, unavailable, warn_of_outdated_routines};
+use crate::engine_common::sql::errors::{single_line, unavailable};
 use crate::engine_common::sql::identity::CurrentServer;
 use crate::engine_common::sql::pool::{CallError, Rows, SqlDriver};
 use crate::engine_common::sql::timeouts::lock_timeout;
@@ -75,6 +73,9 @@ impl Call {
         connection: &mut MySqlConnection,
         prepared: &Notify,
     ) -> sqlx::Result<Vec<MySqlRow>> {
+        if self.values.is_empty() {
+            return connection.fetch_all(self.sql).await;
+        }
         // This takes a round trip only for the first such call on a connection.
         connection.prepare(sqlx::SqlStr::from_static(self.sql)).await?;
         prepared.notify_one();
@@ -91,9 +92,7 @@ pub(super) struct MysqlDriver {
     pub(super) options: Options,
     /// The most frequent call, which is prepared on each new connection.
     pub(super) statement: &'static str,
-    /// All drivers of a client share this flag, so that outdated procedures are reported only once.
-    pub(super) is_revision_checked: Arc<AtomicBool>,
-    /// All drivers of a client share this too.
+    /// All drivers of a client share this.
     pub(super) server: Arc<CurrentServer>,
     /// The sessions to which a call was sent that has not been answered.
     pub(super) unanswered: Mutex<HashSet<SessionId>>,
@@ -127,12 +126,6 @@ impl MysqlDriver {
             }
         };
         check_version(&version)?;
-        // Outdated procedures still work, so a failure of this check is ignored.
-        if !self.is_revision_checked.swap(true, Ordering::Relaxed)
-            && matches!(are_procedures_current(connection).await, Ok(false))
-        {
-            warn_of_outdated_routines();
-        }
         // MySQL looks up the procedure when it prepares a call, so this step can also find it missing.
         while let Err(error) = connection.prepare(sqlx::SqlStr::from_static(self.statement)).await {
             retry.wait(connection, &error).await?;
@@ -169,9 +162,7 @@ impl MysqlDriver {
             }
         };
         // A write that committed on a demoted primary may be missing on the new one, so its result cannot be trusted.
-        if [BATCH, UPDATE_LOCK, RENEW, RENEW_ALONE, WRITE_RECORD].contains(&call.sql)
-            && was_demoted(&rows, &mut connection).await.unwrap_or(true)
-        {
+        if [BATCH, UPDATE_LOCK, RENEW, RENEW_ALONE, WRITE_RECORD].contains(&call.sql) && was_demoted(&rows) {
             let error =
                 unavailable("the server became read-only during the request, so its reply cannot be trusted");
             return (None, Err(CallError::Failed(error.advice("connect to the primary").maybe())));

@@ -6,7 +6,7 @@ use sqlx::mysql::MySqlConnection;
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _, Row as _};
 
 use super::connection::{check_server, check_version, open_session};
-use super::failure::{NO_SUCH_ROUTINE, failure, is_conflict, number};
+use super::failure::{failure, is_conflict};
 use super::options::{DEFAULT_REQUEST_LIMIT, Options};
 use super::retry::MissingProcedureRetry;
 use super::revision::{Installation, procedures_to_keep};
@@ -19,6 +19,7 @@ use crate::engine_common::batch::optional;
 use crate::engine_common::login::while_answered;
 use crate::engine_common::sql::errors::{request_timed_out, unavailable};
 use crate::engine_common::sql::prune::{BATCH_ROWS, idle_micros, page};
+use crate::engine_common::sql::revision::not_replaced;
 use crate::engine_common::sql::unique_keys::{KeyScope, MissingKeys};
 
 /// The minimum timeout of each statement of `init`. Creating tables takes longer than the default timeout.
@@ -39,6 +40,21 @@ pub(super) async fn init(options: Options) -> Result<MissingKeys> {
         Ok(missing)
     };
     while_answered(timeout, installing, || request_timed_out(timeout)).await
+}
+
+/// Fails if a procedure has an earlier revision, after `cause` has kept [`init`] from updating the schema. One that
+/// seems to be missing may only be invisible to this user.
+pub(super) async fn require_current(options: Options, cause: Error) -> Result<()> {
+    let reading = async {
+        let mut connection = open_session(&options).await?;
+        let installation = optional(Installation::read(&mut connection).await);
+        let _ = connection.close().await;
+        installation
+    };
+    match while_answered(options.timeout, reading, || request_timed_out(options.timeout)).await? {
+        Some(installation) if installation.has_earlier_revision => Err(not_replaced(&cause)),
+        _ => Ok(()),
+    }
 }
 
 async fn install(connection: &mut MySqlConnection, timeout: Duration) -> Result<MissingKeys> {
@@ -116,26 +132,13 @@ async fn reject_foreign_objects(connection: &mut MySqlConnection) -> Result<()> 
 pub(super) async fn prune_batch(options: Options, idle: Duration) -> Result<PrunePage> {
     let mut connection = open_session(&options).await?;
     let keys = prune(&mut connection, idle_micros(idle), BATCH_ROWS).await?;
-    let records = prune_records(&mut connection).await?;
+    let records = sqlx::query_scalar("call tenure_prune_notes(?)").bind(BATCH_ROWS);
+    let records = records.fetch_one(&mut connection).await.map_err(|error| failure(&error))?;
     // Without the procedure, or the permission for it, there are no rate limits to prune.
     let rates = sqlx::query_scalar::<_, i64>("call tenure_prune_rates(?)").bind(BATCH_ROWS);
     let rates = optional(rates.fetch_one(&mut connection).await.map_err(|error| failure(&error)))?;
     let _ = connection.close().await;
     Ok(page(keys + rates.unwrap_or(0), records))
-}
-
-async fn prune_records(connection: &mut MySqlConnection) -> Result<i64> {
-    match sqlx::query_scalar("call tenure_prune_notes(?)").bind(BATCH_ROWS).fetch_one(connection).await {
-        Ok(removed) => Ok(removed),
-        // Pruning keys must keep working with the procedures of a released version.
-        Err(error) if number(&error) == Some(NO_SUCH_ROUTINE) => {
-            tracing::warn!(
-                "expired run records were not pruned, because a procedure is missing; run: tenure init URL"
-            );
-            Ok(0)
-        }
-        Err(error) => Err(failure(&error)),
-    }
 }
 
 /// Removes at most `max_keys` keys that have been unused for `idle_micros`, and returns how many it removed.

@@ -20,7 +20,6 @@ mod unique_keys;
 mod writable;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use self::connection::MysqlDriver;
 #[doc(hidden)]
@@ -69,7 +68,7 @@ pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>>
 /// current.
 ///
 /// # Errors
-/// As for [`Options::connect`], and `Denied` if the user may not create tables and routines.
+/// As for [`Options::connect`], and `Denied` if the user may not create the schema or replace outdated procedures.
 #[doc(hidden)]
 pub async fn init(url: &str) -> Result<()> {
     init_with(url, &Settings::default(), &Background::threads()?).await
@@ -79,16 +78,17 @@ pub async fn init(url: &str) -> Result<()> {
 pub(crate) async fn init_with(url: &str, settings: &Settings, background: &Background) -> Result<()> {
     let options = Options::with_settings(url, settings).map_err(with_context("init"))?;
     let run = maintenance::init(options.clone());
-    match pool::run_on(background.requests(), run).await.map_err(with_context("init")) {
-        // A user who may neither create nor inspect the tables still succeeds if the existing ones are usable.
+    let done = match pool::run_on(background.requests(), run).await {
+        // A user who may neither create nor inspect the tables still succeeds if the schema is usable and current.
         Err(error)
             if matches!(error.kind(), ErrorKind::Denied | ErrorKind::Unsupported)
-                && options.connect(background).await.is_ok() =>
+                && options.clone().connect(background).await.is_ok() =>
         {
-            Ok(())
+            pool::run_on(background.requests(), maintenance::require_current(options, error)).await
         }
-        done => done?.require_none().map_err(with_context("init")),
-    }
+        done => done.and_then(|missing| missing.require_none()),
+    };
+    done.map_err(with_context("init"))
 }
 
 /// Returns the equivalent of [`init`] as a script for the `mysql` command-line client.
@@ -126,7 +126,6 @@ impl Options {
     /// - `Unsupported` if the server is too old, or if the tables are missing (`tenure init URL` creates them).
     /// - `Unavailable` if the server is unreachable or does not accept writes.
     pub async fn connect(self, background: &Background) -> Result<Batched> {
-        let is_revision_checked = Arc::new(AtomicBool::new(false));
         let server = Arc::default();
         let driver = |role| {
             let statement = match role {
@@ -137,7 +136,6 @@ impl Options {
             MysqlDriver {
                 options: self.clone(),
                 statement,
-                is_revision_checked: is_revision_checked.clone(),
                 server: Arc::clone(&server),
                 unanswered: Mutex::default(),
             }

@@ -6,8 +6,8 @@ use crate::engine_common::sql::constants::expand_constants;
 /// The version of the tables. Released clients reject any other.
 pub(super) const VERSION: i64 = 1;
 
-/// The revision of the procedures. Raise it when the behavior of one of them changes, so that existing installations
-/// are reported as outdated.
+/// The revision of the procedures. Raise it when the behavior of one of them changes. Clients then acquire no lock
+/// until `init` has run.
 ///
 /// Each procedure stores the revision in its comment. An older `tenure init` replaces the comment together with the
 /// procedure, whereas it would keep a table row. Procedures of revision 1 have no comment.

@@ -7,8 +7,8 @@ use sqlx::Row as _;
 use sqlx::mysql::MySqlRow;
 
 use super::connection::{Call, MysqlDriver, Value};
-use super::maintenance;
 use super::writable::guarded_call;
+use super::{maintenance, revision};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::Guarantees;
 use crate::base::key::Key;
@@ -81,14 +81,18 @@ impl Tables {
                 opened => opened,
             }
         };
-        // A failure of the check is reported by the first acquire, because inspection needs no renewals.
-        let (opened, _) = tokio::join!(open_renewals, self.check_renewals());
+        // A failure of the check is reported by the first acquire, because inspection works regardless.
+        let (opened, _) = tokio::join!(open_renewals, self.check_routines());
         opened
     }
 
-    /// Fails unless the account may renew locks.
-    async fn check_renewals(&self) -> Result<()> {
-        self.renewal_check.require(|| self.call(RENEW, self.renewal(&[]).values)).await
+    /// Fails if the procedures are outdated, or if the account may not renew locks.
+    async fn check_routines(&self) -> Result<()> {
+        let probe = || async {
+            revision::check_revision(self.call(revision::PROCEDURES, Vec::new()).await)?;
+            self.call(RENEW, self.renewal(&[]).values).await
+        };
+        self.renewal_check.require(probe).await
     }
 
     async fn call(&self, sql: &'static str, values: Vec<Value>) -> Result<Vec<MySqlRow>> {
@@ -189,7 +193,7 @@ impl Database for Tables {
 
     async fn execute(&self, requests: &[Request], alone: bool) -> Result<Vec<Reply>> {
         if requests.iter().any(|request| matches!(request, Request::Acquire(_))) {
-            self.check_renewals().await?;
+            self.check_routines().await?;
         }
         let on_conflict = if alone { OnConflict::Retry } else { OnConflict::Fail };
         match self.pools.requests.call(self.batch(requests, alone), on_conflict).await {

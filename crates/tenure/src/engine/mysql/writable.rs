@@ -2,8 +2,8 @@
 //!
 //! `read_only` stops neither a privileged user nor a procedure that such a user has defined. A write on a demoted
 //! primary is missing on the new primary, and it breaks replication when the old primary becomes a replica. Current
-//! procedures check the setting themselves. The checks in this module also cover older procedures, which an older
-//! `tenure init` can reinstall at any time.
+//! procedures check the setting themselves. The check before a call also covers older procedures, which an older
+//! `tenure init` can reinstall while a client holds locks.
 
 use sqlx::mysql::{MySqlConnection, MySqlRow};
 use sqlx::{Executor as _, Row as _};
@@ -44,14 +44,11 @@ pub async fn check_writable(connection: &mut MySqlConnection) -> Result<()> {
     Ok(())
 }
 
-/// Returns whether the server was read-only after a call committed. If so, another server is the primary and may lack
-/// the write.
-pub(super) async fn was_demoted(rows: &[MySqlRow], connection: &mut MySqlConnection) -> sqlx::Result<bool> {
-    match rows.first().and_then(|row| row.try_get_unchecked::<String, _>("read_only").ok()) {
-        Some(setting) => Ok(!is_off(&setting)),
-        // Older procedures do not report the setting.
-        None => is_read_only(connection).await,
-    }
+/// Returns whether a reply says that the server was read-only after the commit. If so, another server is the primary
+/// and may lack the write.
+pub(super) fn was_demoted(rows: &[MySqlRow]) -> bool {
+    let setting = rows.first().and_then(|row| row.try_get_unchecked::<String, _>("read_only").ok());
+    setting.is_some_and(|setting| !is_off(&setting))
 }
 
 async fn is_read_only(connection: &mut MySqlConnection) -> sqlx::Result<bool> {

@@ -68,7 +68,7 @@ pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>>
 /// Creates the schema that the engine needs, or updates its outdated functions. Sends no DDL if the schema is current.
 ///
 /// # Errors
-/// As for [`Options::connect`], and `Denied` if the user may not create a schema.
+/// As for [`Options::connect`], and `Denied` if the user may not create the schema or replace outdated functions.
 #[doc(hidden)]
 pub async fn init(url: &str) -> Result<()> {
     init_with(url, &Settings::default(), &Background::threads()?).await
@@ -78,13 +78,16 @@ pub async fn init(url: &str) -> Result<()> {
 pub(crate) async fn init_with(url: &str, settings: &Settings, background: &Background) -> Result<()> {
     let options = Options::with_settings(url, settings).map_err(with_context("init"))?;
     let run = revision::init(options.clone());
-    match pool::run_on(background.requests(), run).await.map_err(with_context("init")) {
-        // A user who may not create the schema still succeeds if the existing schema is usable.
-        Err(error) if error.kind() == ErrorKind::Denied && options.connect(background).await.is_ok() => {
-            Ok(())
+    let done = match pool::run_on(background.requests(), run).await {
+        // A user who may not create the schema still succeeds if the existing one is usable and current.
+        Err(error)
+            if error.kind() == ErrorKind::Denied && options.clone().connect(background).await.is_ok() =>
+        {
+            pool::run_on(background.requests(), revision::require_current(options, error)).await
         }
         done => done,
-    }
+    };
+    done.map_err(with_context("init"))
 }
 
 /// Returns the SQL script that [`init`] runs, for use in your own migrations.
@@ -103,6 +106,15 @@ pub fn script(url: &str) -> Result<String> {
 #[doc(hidden)]
 pub fn is_current_query(url: &str) -> Result<String> {
     Ok(schema::is_current_query(&Postgres::options(url)?.schema))
+}
+
+/// Returns a query whose single value is null, unless the schema of `url` has functions that acquires reject.
+///
+/// # Errors
+/// `Invalid` if the URL is malformed.
+#[doc(hidden)]
+pub fn outdated_revision_query(url: &str) -> Result<String> {
+    Ok(schema::outdated_revision_query(&Postgres::options(url)?.schema))
 }
 
 /// Returns a query for the name and the repair of each unique key that the tables in `schema` lack.
@@ -165,7 +177,6 @@ impl Options {
             options: self.clone(),
             channel: if is_notified { channel.clone() } else { String::new() },
             host: crate::base::process::label(),
-            is_outdated: false.into(),
         };
         let mut first = Some(connection);
         let server = Arc::default();
@@ -202,8 +213,8 @@ impl Options {
             tables.pools.requests.open().await?;
         }
         tables.check_schema().await?;
-        // A failure is reported by the first acquire, because inspection needs no renewals.
-        let _ = tables.check_renewals().await;
+        // A failure is reported by the first acquire, because inspection works regardless.
+        let _ = tables.check_routines().await;
         let rows = Batched::new(tables, &self.prefix, background);
         if let Some(subscription) = subscription {
             subscription.set_mailboxes(rows.mailboxes());
@@ -243,9 +254,8 @@ impl FirstConnection {
 /// Returns the engine's guarantees for a direct connection, before `max_ttl` is applied.
 pub(crate) fn guarantees() -> Guarantees {
     let exclusion = "a database clock that steps forward; the promotion of a replica or the restore of a \
-                     backup that lacks the latest commits; a machine failure while fsync is off; a server \
-                     crash while synchronous_commit is off and the functions are outdated; manual changes to \
-                     the tables; another client locking the same key with hold=session";
+                     backup that lacks the latest commits; a machine failure while fsync is off; manual changes \
+                     to the tables; another client locking the same key with hold=session";
     common::guarantees(ENGINE, Wakes::Push, exclusion)
 }
 

@@ -7,11 +7,12 @@ use tokio_postgres::Client;
 use super::connection::{dial, drive_while};
 use super::failure::{EMPTY_META_ADVICE, failure};
 use super::options::Options;
-use super::schema::{self, VERSION};
+use super::schema::{self, REVISION, VERSION};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine_common::batch::optional;
 use crate::engine_common::sql::codec::{self, Columns};
-use crate::engine_common::sql::errors::{unavailable, warn_of_outdated_routines};
+use crate::engine_common::sql::errors::{request_timed_out, unavailable};
+use crate::engine_common::sql::revision::{not_replaced, reject_outdated};
 use crate::engine_common::sql::unique_keys::{KeyScope, MissingKeys};
 
 /// The timeout of `init`. Creating tables takes longer than the request timeout allows.
@@ -49,6 +50,18 @@ async fn install(client: &Client, options: &Options) -> Result<()> {
     client.batch_execute(&rest).await.map_err(failure)
 }
 
+/// Fails if the catalog shows that the schema is not current, after `cause` has kept [`init`] from updating it.
+pub(super) async fn require_current(options: Options, cause: Error) -> Result<()> {
+    let mut connection = dial(&options).await?;
+    let text = schema::is_current_query(&options.schema);
+    let query = async { connection.client.query_typed(&text, &[]).await.map_err(failure) };
+    let reply = tokio::time::timeout(options.timeout, drive_while(&mut connection.messages, query)).await;
+    match optional(reply.map_err(|_| request_timed_out(options.timeout))?)? {
+        Some(rows) if codec::single_number(&rows)? == 0 => Err(not_replaced(&cause)),
+        _ => Ok(()),
+    }
+}
+
 /// Rejects a schema whose table `meta` has a different version.
 pub(super) fn check_version(rows: &[impl Columns]) -> Result<()> {
     let found = codec::version(rows)
@@ -62,12 +75,7 @@ pub(super) fn check_version(rows: &[impl Columns]) -> Result<()> {
         .advice("use the release that created the schema, or a newer one"))
 }
 
-/// Logs a warning and returns true if the reply to [`schema::is_current_query`] is false. Outdated functions still
-/// work, so a failure of that query is ignored.
-pub(super) fn warn_if_outdated(reply: Result<Vec<impl Columns>>) -> bool {
-    let is_outdated = matches!(reply.and_then(|rows| codec::single_number(&rows)), Ok(0));
-    if is_outdated {
-        warn_of_outdated_routines();
-    }
-    is_outdated
+/// Fails if the reply to [`schema::outdated_revision_query`] has a revision.
+pub(super) fn check_revision(reply: Result<Vec<impl Columns>>) -> Result<()> {
+    reject_outdated(reply.and_then(|rows| rows.first().map_or(Ok(None), |row| row.number(0))), REVISION)
 }

@@ -1,7 +1,5 @@
 //! Builds the calls to the schema's functions, with their typed parameters.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-
 use tokio_postgres::types::{ToSql, Type};
 
 use super::options::Options;
@@ -18,8 +16,6 @@ pub(super) struct Statements {
     /// The channel on which this client listens, or an empty string behind a pooler.
     pub(super) channel: String,
     pub(super) host: String,
-    /// Whether the functions were outdated when the client connected. They then defer no notification.
-    pub(super) is_outdated: AtomicBool,
 }
 
 impl Statements {
@@ -55,9 +51,7 @@ impl Statements {
     /// Returns whether a request's batch notifies after its commit. Only releases are worth the second statement,
     /// because other requests rarely hand a lock off. Behind a pooler, the next statement may run in another session.
     fn defers_notifications(&self, request: &Request) -> bool {
-        matches!(request, Request::Release(_))
-            && !self.channel.is_empty()
-            && !self.is_outdated.load(Ordering::Relaxed)
+        matches!(request, Request::Release(_)) && !self.channel.is_empty()
     }
 
     /// Builds the call for an acquire request that only the holder may make.

@@ -1,6 +1,5 @@
 //! Row-based locks: implements the batch engine's [`Database`] with calls to the schema's functions.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -40,24 +39,23 @@ pub(super) struct Tables {
 }
 
 impl Tables {
-    /// Fails unless the account may renew locks.
-    pub(super) async fn check_renewals(&self) -> Result<()> {
-        self.renewal_check.require(|| self.call(self.statements.renewal_probe())).await
+    /// Fails if the functions are outdated, or if the account may not renew locks.
+    pub(super) async fn check_routines(&self) -> Result<()> {
+        let probe = || async {
+            let query = schema::outdated_revision_query(&self.statements.options.schema);
+            revision::check_revision(self.call(Call::new(query, Vec::new())).await)?;
+            self.call(self.statements.renewal_probe()).await
+        };
+        self.renewal_check.require(probe).await
     }
 
     async fn call(&self, call: Call) -> Result<Vec<Row>> {
         Ok(self.pools.requests.call(call, OnConflict::Retry).await?)
     }
 
-    /// Rejects a schema with a different version, and logs a warning if its functions are outdated.
+    /// Rejects a schema with a different version.
     pub(super) async fn check_schema(&self) -> Result<()> {
-        revision::check_version(
-            &self.call(self.statements.call("select version from @.meta", vec![])).await?,
-        )?;
-        let sql = schema::is_current_query(&self.statements.options.schema);
-        let is_outdated = revision::warn_if_outdated(self.call(Call::new(sql, Vec::new())).await);
-        self.statements.is_outdated.store(is_outdated, Ordering::Relaxed);
-        Ok(())
+        revision::check_version(&self.call(self.statements.call("select version from @.meta", vec![])).await?)
     }
 
     /// Runs a query for the state of a key.
@@ -101,7 +99,7 @@ impl Database for Tables {
 
     async fn execute(&self, requests: &[Request], alone: bool) -> Result<Vec<Reply>> {
         if requests.iter().any(|request| matches!(request, Request::Acquire(_))) {
-            self.check_renewals().await?;
+            self.check_routines().await?;
         }
         let on_conflict = if alone { OnConflict::Retry } else { OnConflict::Fail };
         match self.pools.requests.call(self.statements.batch(requests, alone), on_conflict).await {

@@ -1,4 +1,4 @@
-//! The errors and warnings that PostgreSQL and MySQL have in common.
+//! The errors that PostgreSQL and MySQL have in common.
 
 use std::io;
 use std::time::Duration;
@@ -85,15 +85,6 @@ pub(crate) fn version_row_missing() -> Error {
     Error::new(ErrorKind::Unsupported, "the table with the schema's version is empty")
         .advice("wait until a running restore has ended, and then run: tenure init URL")
         .schema_missing()
-}
-
-pub(crate) fn warn_of_outdated_routines() {
-    tracing::warn!(
-        // Log filters select this target, so it does not follow the module path.
-        target: "tenure::engine::sql::codec",
-        "the procedures in the database are outdated and may lack safety fixes; as a user who may create them, \
-         run: tenure init URL"
-    );
 }
 
 /// Returns the error for a server without TLS when the URL requires it.

@@ -8,5 +8,6 @@ pub(crate) mod options;
 pub(crate) mod pool;
 pub(crate) mod prune;
 pub(crate) mod rate_limits;
+pub(crate) mod revision;
 pub(crate) mod timeouts;
 pub(crate) mod unique_keys;

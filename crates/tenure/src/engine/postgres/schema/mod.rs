@@ -10,12 +10,12 @@ use crate::engine_common::sql::constants::expand_constants;
 /// The version of the tables. Released clients reject any other.
 pub(super) const VERSION: i64 = 1;
 
-/// The revision of the functions. Raise it when the behavior of one of them changes, so that existing installations are
-/// reported as outdated.
+/// The revision of the functions. Raise it when the behavior of one of them changes. Clients then acquire no lock until
+/// `init` has run.
 ///
 /// Each function stores the revision in its body. An older `tenure init` replaces the bodies, so it erases the revision
 /// too, whereas it would keep a `COMMENT` or a table row. Functions of revision 1 have no such marker.
-const REVISION: u32 = 14;
+pub(super) const REVISION: u32 = 14;
 const REVISION_PREFIX: &str = "tenure revision ";
 
 /// Takes the advisory lock that serializes concurrent runs of the script.
@@ -93,7 +93,7 @@ fn with_revisions(script: &str) -> String {
 pub(super) fn is_current_query(name: &str) -> String {
     let functions = functions();
     let relations = relations();
-    let schema = format!("(select oid from pg_namespace where nspname = {})", literal(name));
+    let schema = oid_of(name);
     format!(
         "select (select count(distinct proname) from pg_proc where pronamespace = {schema} and proname in ({})
                 and substring(prosrc from '{REVISION_PREFIX}([0-9]+)')::numeric >= {REVISION}) = {}
@@ -103,6 +103,23 @@ pub(super) fn is_current_query(name: &str) -> String {
         literals(&relations),
         relations.len(),
     )
+}
+
+/// Returns a query for the lowest revision of an outdated function in the schema `name`, or null. A function that is
+/// missing has no revision, and another application's overload of a name does not count.
+pub(super) fn outdated_revision_query(name: &str) -> String {
+    format!(
+        "select min(revision)::int8 from (
+            select coalesce(max(substring(prosrc from '{REVISION_PREFIX}([0-9]+)')::numeric), 1) as revision
+            from pg_proc where pronamespace = {} and proname in ({}) group by proname
+        ) installed where revision < {REVISION}",
+        oid_of(name),
+        literals(&functions()),
+    )
+}
+
+fn oid_of(schema: &str) -> String {
+    format!("(select oid from pg_namespace where nspname = {})", literal(schema))
 }
 
 fn functions() -> BTreeSet<&'static str> {

@@ -157,10 +157,8 @@ pub(super) async fn open(options: super::Options, background: &Background) -> Re
         inspect_routine: OptionalRoutine::new(background),
         rate_limits: RateLimits::new(true, background),
     };
-    let query = schema::is_current_query(&sessions.shared.options.schema);
-    revision::warn_if_outdated(sessions.shared.query_verbatim(&query, &[]).await);
-    // A failure is reported by the first acquire, because inspection needs no renewals.
-    let _ = sessions.check_renewals().await;
+    // A failure is reported by the first acquire, because inspection works regardless.
+    let _ = sessions.check_routines().await;
     Ok(Arc::new(sessions))
 }
 
@@ -207,9 +205,13 @@ impl Sessions {
         Ok(codec::snapshot(&rows, names::physical(options, key))?.view(Wake::never()))
     }
 
-    /// Fails unless the account may renew locks.
-    async fn check_renewals(&self) -> Result<()> {
-        let probe = || self.shared.query("select @.session_renew('{}', '{}', '{}', '{}')", &[]);
+    /// Fails if the functions are outdated, or if the account may not renew locks.
+    async fn check_routines(&self) -> Result<()> {
+        let probe = || async {
+            let query = schema::outdated_revision_query(&self.shared.options.schema);
+            revision::check_revision(self.shared.query_verbatim(&query, &[]).await)?;
+            self.shared.query("select @.session_renew('{}', '{}', '{}', '{}')", &[]).await
+        };
         self.renewal_check.require(probe).await
     }
 
@@ -339,7 +341,7 @@ impl driver::Driver for Sessions {
 
     async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
         check_mode(request.mode)?;
-        self.check_renewals().await?;
+        self.check_routines().await?;
         self.until_not_stalled(&request.key).await?;
         self.request(&request.key, request.owner, |done| Request::Acquire(request.clone(), done)).await
     }

@@ -106,8 +106,8 @@ check_locks() {
     local token summary='tokens increase'
     export TENURE_URL=$url
     case $fixture in postgres* | mysql)
-        # The released tables and routines must work before any `init`.
-        expect_status 0 "$TENURE" run orders/41 -- true
+        # Outdated routines block acquires until `init` has run, but not inspection.
+        expect_status 0 "$TENURE" who
         expect_status 0 "$TENURE" init
         expect_status 0 "$TENURE" fence show -
         ;;

@@ -49,6 +49,15 @@ pub(super) async fn measure(
             {
                 break;
             }
+            Err(error) if error.kind() == ErrorKind::Unsupported && !error.is_schema_missing() => {
+                findings.push(Level::Error.finding(
+                    Check::Locking,
+                    error,
+                    "Clients acquire no lock on this store.",
+                    "Follow the advice in the message.",
+                ));
+                break;
+            }
             Err(error) if rejects_only_writes(tenure, key, &error).await => {
                 findings.push(Level::Error.finding(
                     Check::Locking,

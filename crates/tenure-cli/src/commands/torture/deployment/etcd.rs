@@ -26,7 +26,8 @@ pub(in crate::commands::torture) fn start(size: usize, plan: &Plan) -> io::Resul
 
 impl Deployment for EtcdCluster {
     fn url(&self) -> String {
-        url_of("etcd", self.members())
+        // The cluster is a temporary one, and a run must be able to show the faults of any installed version.
+        format!("{}?accept=lease-revocation", url_of("etcd", self.members()))
     }
 
     fn servers(&self) -> Vec<&dyn Server> {

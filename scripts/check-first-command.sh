@@ -17,8 +17,8 @@ command=$(sed -n '/^```sh$/{n;p;q}' README.md)
 cores=$(python3 -c 'import os; print(*sorted(os.sched_getaffinity(0))[:2], sep=",")')
 
 # The build must find no earlier result, and the lock must not go into the user's own store.
-unset CARGO_TARGET_DIR RUSTC_WRAPPER TENURE_URL_FILE
-export TENURE_URL=sqlite:$folder/locks.sqlite
+unset CARGO_TARGET_DIR RUSTC_WRAPPER
+export XDG_STATE_HOME=$folder
 say "running $command"
 time taskset --cpu-list "$cores" sh -c "$command" >"$folder/output"
 if ! grep -xE 'held with token [0-9]+' "$folder/output"; then

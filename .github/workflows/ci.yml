@@ -105,7 +105,8 @@ jobs:
       - uses: actions/checkout@v4
       - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
       - run: cargo test --locked -p tenure --no-default-features --features daily,sqlite --test it
-      - run: cargo tenure run hello -- sh -c 'echo "held with token $TENURE_TOKEN"'
+      - run: |
+          cargo tenure run --engine local: hello -- sh -c 'echo "held with token $TENURE_TOKEN"'
       - run: scripts/check-supervision.sh target/trial/tenure
       - uses: actions/setup-python@v6
         with:

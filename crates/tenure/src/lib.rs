@@ -53,7 +53,7 @@
 //! | URL | Engine | Feature |
 //! | --- | --- | --- |
 //! | `memory:` | [`engine::memory`]: this client only, for tests and examples | Always enabled |
-//! | `sqlite:PATH` | `engine::sqlite`: a file that the processes of one machine share | `sqlite` |
+//! | `sqlite:PATH`, `local:` | `engine::sqlite`: a file that the processes of one machine share | `sqlite` |
 //! | `redis://` `rediss://` `redis+unix:` | `engine::redis`: one Redis or Valkey server | `redis` |
 //! | `redis+sentinel://` `rediss+sentinel://` | `engine::redis`: the primary that the Sentinels report | `redis` |
 //! | `redis+cluster://` `rediss+cluster://` | `engine::redis::cluster`: a Redis Cluster | `redis` |

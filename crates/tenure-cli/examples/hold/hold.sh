@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Works under a lock: hold.sh KEY SECONDS
+# Works under a lock: TENURE_URL=redis://localhost hold.sh KEY SECONDS
 #
 # `tenure hold` writes a line of JSON per event and releases when its standard input is closed. That also
 # happens when this script dies, whatever killed it.

@@ -1,10 +1,9 @@
-//! Resolves the engine's URL from the arguments, the environment or the default, and displays it without secrets.
+//! Resolves the engine's URL from the arguments or the environment, and displays it without secrets.
 
 use std::env::{self, VarError};
 use std::ffi::OsString;
 use std::fmt;
 use std::os::unix::ffi::OsStringExt;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -21,17 +20,17 @@ use crate::output::log;
 /// The `--engine` option.
 #[derive(Args, Clone)]
 pub(crate) struct EngineArgs {
-    /// Connect to URL, such as redis://127.0.0.1:6379 [default: TENURE_URL, TENURE_URL_FILE, or a local SQLite file]
+    /// Connect to URL, such as redis://127.0.0.1:6379 or local: [default: TENURE_URL or TENURE_URL_FILE]
     ///
-    /// Without this option, tenure uses TENURE_URL, then the URL in the file that TENURE_URL_FILE names. Put a
-    /// URL with a password in that file, because other users of the machine can read arguments. If neither variable is
-    /// set, tenure uses `$XDG_STATE_HOME/tenure/locks.sqlite` or `~/.local/state/tenure/locks.sqlite`.
+    /// Without this option, tenure uses TENURE_URL, then the URL in the file that TENURE_URL_FILE names, and then the
+    /// store of an enclosing tenure. Put a URL with a password in that file, because other users of the machine can
+    /// read arguments.
     ///
-    /// The scheme selects the engine: `sqlite:PATH` for a local file; `redis:`, `rediss:` or `redis+unix:` for one
-    /// Redis server; `redis+sentinel:`, `redis+cluster:` or `redlock:` for several; `etcd:` or `etcds:`; `zk:` or
-    /// `zks:` for ZooKeeper; `postgres:` or `mysql:`, which need `tenure init` first; `kubernetes:` or `s3:`, which
-    /// need the Cargo feature of that name (see `tenure engines`). `memory:` excludes no other process, and is for
-    /// experiments.
+    /// The scheme selects the engine: `local:` for a SQLite file of this user on this machine, or `sqlite:PATH` for
+    /// another file; `redis:`, `rediss:` or `redis+unix:` for one Redis server; `redis+sentinel:`, `redis+cluster:` or
+    /// `redlock:` for several; `etcd:` or `etcds:`; `zk:` or `zks:` for ZooKeeper; `postgres:` or `mysql:`, which need
+    /// `tenure init` first; `kubernetes:` or `s3:`, which need the Cargo feature of that name (see `tenure engines`).
+    /// `memory:` excludes no other process, and is for experiments.
     #[arg(long, value_name = "URL", help_heading = heading::CONNECTION)]
     pub(crate) engine: Option<String>,
 }
@@ -54,14 +53,18 @@ impl UrlArgs {
     }
 }
 
-/// Likely guesses at the name of `TENURE_URL`.
-const MISTAKEN_VARIABLES: [&str; 6] =
-    ["TENURE_BACKEND", "TENURE_DSN", "TENURE_ENGINE_URL", "TENURE_STORE", "TENURE_STORE_URL", "TENURE_URI"];
+/// Python shows this advice too, so it names no option of the command.
+const SET_A_URL: &str = "set TENURE_URL or TENURE_URL_FILE to name the store, such as TENURE_URL=redis://HOST, or \
+                         TENURE_URL=local: to lock only among this user's processes on this machine";
 
 const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The source of a URL that was passed as an argument.
 pub(crate) const OPTION: &str = "--engine";
+pub(super) const URL: &str = "TENURE_URL";
+pub(super) const URL_FILE: &str = "TENURE_URL_FILE";
+/// The variable in which an enclosing `tenure` [passes on](super::inheritance) its `--engine`.
+pub(super) const PARENT_URL: &str = "TENURE_PARENT_URL";
 
 /// The engine's URL. It may contain a password, so `Display` redacts it.
 pub(crate) struct EngineUrl {
@@ -69,7 +72,7 @@ pub(crate) struct EngineUrl {
     /// Where the URL came from, for messages.
     pub(crate) source: &'static str,
     /// The file that contains the URL, if it came from one.
-    file: Option<String>,
+    pub(super) file: Option<String>,
 }
 
 impl EngineArgs {
@@ -85,72 +88,41 @@ impl EngineArgs {
         self.first_configured().map_err(|reason| Exit::Usage.because(reason))
     }
 
-    /// Tries `--engine`, `TENURE_URL`, `TENURE_URL_FILE` and the default SQLite file, in that order.
+    /// Tries `--engine`, `TENURE_URL`, `TENURE_URL_FILE` and the store of an enclosing `tenure`, in that order. There
+    /// is no default, because each machine would have its own.
     fn first_configured(&self) -> Result<EngineUrl, String> {
         if let Some(url) = &self.engine {
             return validated(url.clone(), OPTION);
         }
-        if let Some(url) = variable("TENURE_URL")? {
-            return validated(url, "TENURE_URL");
+        if let Some(url) = variable(URL)? {
+            return validated(url, URL);
         }
-        if let Some(path) = variable("TENURE_URL_FILE")? {
+        if let Some(path) = variable(URL_FILE)? {
             let url = tenure::url_in_file(&path).map_err(|error| error.to_string())?;
-            let url = validated(url, "TENURE_URL_FILE")
-                .map_err(|reason| format!("{reason} (in {})", path.trim()))?;
+            let url = validated(url, URL_FILE).map_err(|reason| format!("{reason} (in {})", path.trim()))?;
             return Ok(EngineUrl { file: Some(path.trim().to_owned()), ..url });
         }
-        // An empty variable usually means a missing secret. Falling back to SQLite would give each machine a separate
-        // lock.
-        if let Some(name) = EngineArgs::in_environment() {
-            return Err(format!(
-                "{name} is set but empty; set it to select an engine, or unset it to lock only among the \
-                 processes of this machine"
-            ));
+        // An empty variable usually means a missing secret, and the parent may have another store.
+        if let Some(name) = [URL, URL_FILE].into_iter().find(|name| env::var_os(name).is_some()) {
+            return Err(format!("{name} is set but empty; {SET_A_URL}"));
         }
-        let url = sqlite::url_of(&state_directory()?.join("locks.sqlite"));
-        check_no_store_was_meant(&url)?;
-        Ok(EngineUrl { url, source: "the state directory", file: None })
+        let inherited = variable(PARENT_URL)?.ok_or_else(|| format!("no store is named; {SET_A_URL}"))?;
+        validated(inherited, PARENT_URL)
     }
+}
 
-    /// The name of the first engine variable that is set, even if it is empty.
-    pub(crate) fn in_environment() -> Option<&'static str> {
-        ["TENURE_URL", "TENURE_URL_FILE"].into_iter().find(|name| env::var_os(name).is_some())
+/// The value of a parameter in the URL of an engine with a server.
+pub(crate) fn parameter(url: &str, name: &str) -> Option<String> {
+    match cloud::name_of(url) {
+        Some(_) => cloud::parameter(url, name),
+        None => Url::read(url).ok()?.parameter(name).map(str::to_owned),
     }
 }
 
 /// The `timeout` of a URL, or the library's default. The engine rejects an invalid value.
 pub(crate) fn request_timeout(url: &str) -> Duration {
-    let text = match cloud::name_of(url) {
-        Some(_) => cloud::parameter(url, "timeout"),
-        None => Url::read(url).ok().and_then(|url| url.parameter("timeout").map(str::to_owned)),
-    };
+    let text = parameter(url, "timeout");
     text.and_then(|text| duration::positive(&text).ok()).unwrap_or(DEFAULT_REQUEST_TIMEOUT)
-}
-
-/// Rejects or reports the local default if a variable that selects nothing names another store.
-fn check_no_store_was_meant(default: &str) -> Result<(), String> {
-    const REMEDY: &str = "pass --engine, or set TENURE_URL";
-    let is_harmless = |url: &str| url.is_empty() || url == redact::url(default) || url.starts_with("memory:");
-    for (name, value) in env::vars_os() {
-        let name = name.to_string_lossy();
-        let value = value.to_string_lossy();
-        if name == "TENURE_ENGINE" && !is_harmless(value.trim()) {
-            if env::var_os("TENURE_OWNER").is_none() {
-                return Err(format!(
-                    "TENURE_ENGINE is only an output of `tenure run`, and selects no store; {REMEDY}"
-                ));
-            }
-            // A script may well mean to take a local lock under a shared one.
-            log::message(&format!(
-                "using a lock that is local to this machine, although an enclosing tenure uses another store; {REMEDY}"
-            ));
-        } else if MISTAKEN_VARIABLES.contains(&&*name) && !is_harmless(value.trim()) {
-            log::message(&format!(
-                "using a lock that is local to this machine, because {name} is ignored; {REMEDY}"
-            ));
-        }
-    }
-    Ok(())
 }
 
 /// Whether a URL names a PostgreSQL or MySQL server.
@@ -198,25 +170,6 @@ fn appended(url: &str, name: &str, value: &str) -> String {
     format!("{url}{separator}{name}={}{fragment}", utf8_percent_encode(value, NON_ALPHANUMERIC))
 }
 
-/// The directory of the default SQLite file. If it is missing, it is created with access for its owner only.
-fn state_directory() -> Result<PathBuf, String> {
-    const ADVICE: &str = "pass --engine URL, or set TENURE_URL or TENURE_URL_FILE";
-    let state = match (variable("XDG_STATE_HOME")?, variable("HOME")?) {
-        // The XDG Base Directory Specification requires relative paths to be ignored.
-        (Some(state), _) if state.starts_with('/') => PathBuf::from(state),
-        (_, Some(home)) => PathBuf::from(home).join(".local/state"),
-        _ => return Err(format!("no engine is configured and HOME is not set; {ADVICE}")),
-    };
-    let directory = state.join("tenure");
-    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory).map_err(|error| {
-        format!(
-            "no engine is configured, and the directory {} cannot be created: {error}; {ADVICE}",
-            directory.display()
-        )
-    })?;
-    Ok(directory)
-}
-
 impl EngineUrl {
     /// The URL including its secrets. Use it only to connect.
     pub(crate) fn secret(&self) -> &str {
@@ -254,6 +207,8 @@ fn validated(url: String, source: &'static str) -> Result<EngineUrl, String> {
     if url.is_empty() {
         return Err(format!("{source} contains no URL"));
     }
+    // Subcommands that open the file themselves then need to know only `sqlite:`.
+    let url = sqlite::expand_local(&url).map_err(|error| format!("{source}: {error}"))?;
     cloud::check_built(&url).map_err(|reason| format!("{source}: {reason}"))?;
     tenure::check_login(&url).map_err(|error| format!("{source}: {error}"))?;
     if let Some(warning) = redact::fragment_warning(&url) {

@@ -13,6 +13,7 @@ pub(crate) mod duration;
 pub(crate) mod engine_url;
 pub(crate) mod grace;
 pub(crate) mod heading;
+pub(crate) mod inheritance;
 pub(crate) mod lock;
 pub(crate) mod wait;
 

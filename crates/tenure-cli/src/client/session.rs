@@ -132,7 +132,7 @@ fn validate_and_resolve(
 }
 
 pub(crate) fn validate_key(key: &str) -> Result<(), Failure> {
-    // The URL, including its password, would otherwise become the name of a local lock.
+    // The URL, including its password, would otherwise become the name of a lock.
     if is_engine_url(Key::new(key)?.as_str()) {
         let reason = "the key must not be an engine URL; pass the URL with --engine, followed by a key";
         return Err(Exit::Usage.because(reason));

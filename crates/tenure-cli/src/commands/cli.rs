@@ -15,7 +15,7 @@ use crate::{args, exit};
 /// The examples of `tenure --help`.
 const EXAMPLES: &str = "\
 Examples:
-  export TENURE_URL=redis://localhost  # by default, locks are in a local file
+  export TENURE_URL=redis://localhost  # or local: for this machine only
   tenure run deploy -- ./deploy.sh     # one at a time, across all machines
   tenure cron /app/crontab             # in every replica; each job runs once
   tenure who                           # the locks that are held

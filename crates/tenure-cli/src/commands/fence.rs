@@ -113,9 +113,6 @@ pub(crate) async fn fence(args: Fence) -> Result<Exit, Failure> {
     let mut signals = Signals::catch()?;
     let (Action::Show(Show { url, .. }) | Action::Reset(Reset { url, .. })) = &args.action;
     let engine = (url != "-").then(|| url.clone());
-    if engine.is_none() && EngineArgs::in_environment().is_none() {
-        return Err(Exit::Usage.because("the URL is -, but neither TENURE_URL nor TENURE_URL_FILE is set"));
-    }
     let url = EngineArgs { engine }.resolve()?;
     let database = Database::from_url(url.secret()).map_err(|error| url.failure(error.operation("fence")))?;
     match &args.action {

@@ -31,7 +31,7 @@ use super::monitor::{Monitor, Outcome, StopReason};
 use super::protocol::{OnLost, Setup, Start};
 use super::standby::{IdleSupervisor, Output, Standby};
 use crate::args::grace::grace_period;
-use crate::args::{duration, heading};
+use crate::args::{duration, heading, inheritance};
 use crate::client::held::{Held, RunResult};
 use crate::client::session::Session;
 use crate::errors;
@@ -258,7 +258,10 @@ impl<'a> Job<'a> {
         variables.extend(held.slot().map(|(number, _)| ("TENURE_SLOT", number.to_string())));
         variables.extend(lease.scheduled_at().map(|time| ("TENURE_SCHEDULED_AT", time.to_string())));
         let variables = variables.into_iter().map(|(name, value)| (name.to_owned(), value));
-        let start = Start { setup, variables: self.variables.iter().cloned().chain(variables).collect() };
+        // A later value replaces an earlier one, so a crontab can give its jobs another store.
+        let store = inheritance::variables(&session.url).into_iter();
+        let variables = store.chain(self.variables.iter().cloned()).chain(variables).collect();
+        let start = Start { setup, variables };
         SupervisorHandle::start(supervisor, &start, input, liveness_file(&session.tenure))
     }
 

@@ -135,7 +135,7 @@ fn errors_are_reported_without_secrets() {
         (&["init", &wrong, "--only", "fence"], 69, "password"),
         (&["fence", "show", &missing], 69, "unable to open"),
         (&["fence", "show", "memory:"], 64, "the URL must begin with"),
-        (&["fence", "show", "-"], 64, "neither TENURE_URL nor TENURE_URL_FILE"),
+        (&["fence", "show", "-"], 64, "set TENURE_URL or TENURE_URL_FILE"),
         (&["fence", "show", "mysql://u:secret@h/d?tls=maybe"], 64, "verify-ca or verify-full"),
         (&["fence", "reset", "sqlite:x"], 64, "RESOURCE"),
         (&["init", "memory:", "--only", "fence"], 64, "only in an SQL database"),

@@ -105,9 +105,3 @@ fn the_port_of_another_store_is_not_an_internal_error() {
         }
     });
 }
-
-#[test]
-fn an_empty_url_file_variable_does_not_fall_back_to_sqlite() {
-    let end = tenure(&["run", "k", "--", "true"]).env("TENURE_URL_FILE", "").exits(64);
-    end.says("TENURE_URL_FILE is set but empty");
-}

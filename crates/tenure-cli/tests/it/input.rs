@@ -121,28 +121,6 @@ fn the_option_overrides_the_variable_which_overrides_the_file() {
     assert_rejected(named(None, Some(""), None), "TENURE_URL is set but empty");
 }
 
-/// The default engine is a file that only the user can read.
-#[test]
-fn the_default_engine_is_sqlite_in_the_state_directory() {
-    use std::os::unix::fs::PermissionsExt;
-    let home = tempfile::TempDir::new().unwrap();
-    for (variable, folder) in [("HOME", ".local/state/tenure"), ("XDG_STATE_HOME", "tenure")] {
-        let mut command = tenure(&["run", "-v", "k", "--", "sh", "-c", "echo $TENURE_ENGINE"]);
-        command.env("HOME", home.path()).env_remove("XDG_STATE_HOME").env(variable, home.path());
-        let folder = home.path().join(folder);
-        let url = format!("sqlite:{}/locks.sqlite", folder.display());
-        let end = command.finish();
-        end.says(&format!("engine {url} (from the state directory)"));
-        assert_eq!((end.code(), end.out.trim()), (0, url.as_str()), "{}", end.err);
-        assert_eq!(std::fs::metadata(folder).unwrap().permissions().mode() & 0o777, 0o700);
-    }
-    let end = tenure(&["run", "k", "--", "true"]).env("HOME", "").env_remove("XDG_STATE_HOME").finish();
-    assert_rejected(end, "HOME is not set");
-    std::fs::write(home.path().join("file"), "").unwrap();
-    let end = tenure(&["run", "k", "--", "true"]).env("XDG_STATE_HOME", home.path().join("file")).finish();
-    assert_rejected(end, "cannot be created");
-}
-
 #[test]
 fn a_wrong_password_fails_immediately_and_is_never_shown() {
     let setup = Setup::with_password("right-secret");

@@ -36,6 +36,7 @@ mod security;
 mod signals;
 mod size_limits;
 mod stopping;
+mod store;
 mod supervisor;
 #[path = "../support/mod.rs"]
 mod support;

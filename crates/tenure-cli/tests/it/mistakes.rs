@@ -5,24 +5,6 @@ use std::os::unix::fs::symlink;
 use crate::support::{Launch, Setup, shell, tenure};
 
 #[test]
-fn a_store_that_was_named_in_the_wrong_way_never_silently_becomes_a_local_lock() {
-    let setup = Setup::new();
-    let run = |words: &[&str]| {
-        let mut run = tenure(&["run"]);
-        run.args(words).env("HOME", setup.file("")).env("XDG_STATE_HOME", setup.file("state"));
-        run
-    };
-    let job = ["k", "--", "echo", "ran"];
-    for url in [setup.url(), setup.sqlite()] {
-        run(&job).env("TENURE_ENGINE", url).exits(64).prints("").says("TENURE_URL");
-    }
-    run(&job).env("TENURE_STORE", setup.url()).exits(0).says("local to this machine");
-    let nested = [&["outer", "--", env!("CARGO_BIN_EXE_tenure"), "run"][..], &job].concat();
-    run(&[&["--engine", &setup.url()][..], &nested].concat()).exits(0).says("an enclosing tenure");
-    run(&nested).exits(0).prints("ran\n").is_silent();
-}
-
-#[test]
 fn a_metrics_file_keeps_the_link_or_the_content_that_it_replaces() {
     let setup = Setup::new();
     setup.write("real.prom", "");

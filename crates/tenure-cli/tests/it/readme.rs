@@ -22,7 +22,7 @@ fn block(language: &str) -> String {
     rest.split_once("```").unwrap().0.to_owned()
 }
 
-/// A folder that looks like a clone after `cargo tenure`. It is also the home, and so has the default store.
+/// A folder that looks like a clone after `cargo tenure`. It is also the home, and so has the file of `local:`.
 struct Checkout(TempDir);
 
 impl Checkout {
@@ -88,7 +88,7 @@ fn the_transcript_is_reproduced() {
         transcript += &format!("$ {line}\n");
         let run =
             |command: &str| checkout.shell(&format!("{assignments}exec 2>&1; (exit {status}); {command}"));
-        if line.starts_with("PATH=") {
+        if line.starts_with("export ") {
             assignments += &format!("{line}; ");
         } else if let Some(command) = line.strip_suffix(" &") {
             holders.push(run(&format!("exec {command}")).launch());
@@ -109,8 +109,9 @@ fn the_alert_does_not_pass_on_a_store_that_lacks_the_job() {
     let readme = read("README.md");
     let alert = readme.split(['\n', '`']).find(|text| text.starts_with("tenure jobs --check")).unwrap();
     let checkout = Checkout::new();
-    checkout.shell("\"$0\" run --tick 1 other -- true").exits(0);
-    checkout.shell(&alert.replacen("tenure", "\"$0\"", 1)).exits(1).says("\"shop/backup\"");
+    let shell = |script: &str| checkout.shell(&format!("TENURE_URL=local: {script}"));
+    shell("\"$0\" run --tick 1 other -- true").exits(0);
+    shell(&alert.replacen("tenure", "\"$0\"", 1)).exits(1).says("\"shop/backup\"");
 }
 
 #[test]

@@ -207,7 +207,7 @@ pub(crate) fn with_long_timeout(url: &str) -> String {
 pub(crate) fn tenure(words: &[&str]) -> Command {
     let mut command = Command::new("env");
     command.args(["--default-signal=HUP,INT,QUIT,TERM,USR1,USR2", env!("CARGO_BIN_EXE_tenure")]).args(words);
-    command.env_remove("TENURE_URL").env_remove("TENURE_URL_FILE");
+    command.env_remove("TENURE_URL").env_remove("TENURE_URL_FILE").env_remove("TENURE_PARENT_URL");
     command
 }
 

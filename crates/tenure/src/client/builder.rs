@@ -422,7 +422,7 @@ impl fmt::Debug for Builder {
 /// Rejects the runtime of `blocking::wait` for an engine with a server. That runtime has no I/O, and ends with the
 /// call. An engine without a server outlives any other runtime.
 fn prepare_runtime(url: &str, background: &Background) -> Result<()> {
-    let has_server = !["memory:", "sqlite:"].iter().any(|scheme| url.starts_with(scheme));
+    let has_server = !["memory:", "sqlite:", "local:"].iter().any(|scheme| url.starts_with(scheme));
     if has_server && background.callers_runtime().is_some() && crate::blocking::is_inside_wait() {
         let what = "the runtime that was given to `current_runtime` shuts down when `blocking::wait` returns";
         return Err(Error::new(ErrorKind::Closed, what).advice("connect without `current_runtime`"));

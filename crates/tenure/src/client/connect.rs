@@ -14,6 +14,7 @@ use crate::base::error::Result;
 /// | `redis+cluster://` `rediss+cluster://[user:password@]host[:port][,host[:port]…]` | a Redis Cluster | `redis` |
 /// | `redlock://` `redlocks://[user:password@]host[:port],host[:port],host[:port]…` | a quorum of independent Redis servers | `redis` |
 /// | `sqlite:PATH` | a file, shared by the processes of one machine | `sqlite` |
+/// | `local:` | such a file in the user's state directory | `sqlite` |
 /// | `postgres://[user[:password]@]host[:port]/database` | PostgreSQL | `postgres` |
 /// | `mysql://[user[:password]@]host[:port]/database` | MySQL or MariaDB | `mysql` |
 /// | `etcd://` `etcds://[user:password@]host[:port][,host[:port]…]` | etcd | `etcd` |

@@ -169,7 +169,7 @@ pub(crate) fn find(url: &str) -> Result<&'static Row> {
 
 fn no_engine(url: &str) -> Error {
     let scheme = scheme(url);
-    if scheme == "sqlite" && !platform::IS_UNIX {
+    if feature_of(scheme) == Some("sqlite") && !platform::IS_UNIX {
         return Error::new(ErrorKind::Unsupported, "the SQLite engine does not run on Windows")
             .advice("use an engine with a server, or memory: for tests");
     }

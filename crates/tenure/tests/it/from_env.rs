@@ -32,6 +32,11 @@ fn it_connects_to_what_the_environment_names() {
     assert!(output_with(&[file]).contains("connected with 7s"), "{}", output_with(&[file]));
     let both = output_with(&[file, ("TENURE_URL", "memory:?ttl=8s")]);
     assert!(both.contains("connected with 8s"), "{both}");
+    let state = ("XDG_STATE_HOME", folder.path().to_str().unwrap());
+    let local = output_with(&[state, ("TENURE_URL", "local:?ttl=9s")]);
+    let has_sqlite = cfg!(all(feature = "sqlite", unix));
+    assert_eq!(local.contains("connected with 9s"), has_sqlite, "{local}");
+    assert_eq!(folder.path().join("tenure/locks.sqlite").exists(), has_sqlite);
     let none = output_with(&[]);
     assert!(
         none.contains("connect: the environment names no engine; set TENURE_URL or TENURE_URL_FILE"),

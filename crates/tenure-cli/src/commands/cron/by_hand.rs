@@ -2,10 +2,10 @@
 
 use rustix::process::Signal;
 
+use super::Cron;
 use super::attempt::{self, Outcome, Request, Verdict};
 use super::crontab::Crontab;
 use super::notices::Notices;
-use super::{Cron, store};
 use crate::client::session::validate_key;
 use crate::exit::{Exit, Failure};
 use crate::output::names::quoted;
@@ -14,7 +14,7 @@ use crate::signals::Signals;
 
 pub(super) async fn run(args: &Cron, key: &str) -> Result<Exit, Failure> {
     validate_key(key)?;
-    store::resolve_named(&args.engine)?;
+    let url = args.engine.resolve_for_library()?;
     let crontab = Crontab::read(&args.file)?;
     if !crontab.report_problems(&args.file) {
         return Ok(Exit::Usage);
@@ -32,7 +32,7 @@ pub(super) async fn run(args: &Cron, key: &str) -> Result<Exit, Failure> {
     let (executed, signals) =
         tokio::join!(biased; attempt::execute(request, None, &mut verdict), async { Signals::catch() });
     let (exit, report) = executed?;
-    let mut notices = Notices::new(args.on_failure.as_deref());
+    let mut notices = Notices::new(args.on_failure.as_deref(), &url);
     notices.record_forced(job, &report, verdict.failure);
     let exit = match report.outcome {
         Outcome::Busy(reason) | Outcome::Unavailable(reason) | Outcome::Rejected(reason) => {

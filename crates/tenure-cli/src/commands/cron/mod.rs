@@ -46,7 +46,7 @@ FILE is a user crontab. A comment above each job gives its key, and options of `
   # tenure: shop/backup --max-hold 2h --catch-up 6h
   0 2 * * * /app/backup
 
-The store must be named with --engine, TENURE_URL or TENURE_URL_FILE. The default --catch-up is 5m.
+The default --catch-up is 5m.
 
 SIGHUP reloads FILE. SIGTERM and SIGINT let the running jobs finish, and start no others. SIGQUIT, or a SIGINT \
 after either, also sends SIGTERM to those jobs.
@@ -57,12 +57,8 @@ Exit statuses:
   64     invalid usage or input
   69     the store rejected the connection";
 
-/// The common help for `--engine` names a default store, which replicas could not share.
-const ENGINE_HELP: &str = "Connect to URL, such as redis://127.0.0.1:6379 [default: TENURE_URL, or the URL in the file TENURE_URL_FILE]";
-
 /// `tenure cron`.
 #[derive(Args)]
-#[command(mut_arg("engine", |engine| engine.help(ENGINE_HELP).long_help(None)))]
 pub(crate) struct Cron {
     #[command(flatten)]
     engine: EngineArgs,

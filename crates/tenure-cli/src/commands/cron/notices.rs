@@ -15,6 +15,8 @@ use tokio::time::{self, Instant};
 
 use super::attempt::{FailedRun, Outcome, Report};
 use super::crontab::{Job, Variables};
+use crate::args::engine_url::EngineUrl;
+use crate::args::inheritance;
 use crate::exit::Exit;
 use crate::output::log;
 use crate::output::names::{escape_controls, quoted};
@@ -47,6 +49,8 @@ struct Unstarted {
 
 pub(super) struct Notices<'a> {
     command: Option<&'a str>,
+    /// The variables that name the store for the command.
+    store: Vec<(String, String)>,
     queue: VecDeque<Notice>,
     running: FuturesUnordered<LocalBoxFuture<'a, ()>>,
     unstarted: HashMap<String, Unstarted>,
@@ -56,9 +60,10 @@ pub(super) struct Notices<'a> {
 
 impl<'a> Notices<'a> {
     /// Without a command, there are never any notices.
-    pub(super) fn new(command: Option<&'a str>) -> Notices<'a> {
+    pub(super) fn new(command: Option<&'a str>, url: &EngineUrl) -> Notices<'a> {
         Notices {
             command,
+            store: inheritance::variables(url),
             queue: VecDeque::new(),
             running: FuturesUnordered::new(),
             unstarted: HashMap::new(),
@@ -155,13 +160,17 @@ impl<'a> Notices<'a> {
             && let Some(notice) = self.queue.pop_front()
             && let Some(command) = self.command
         {
-            self.running.push(Box::pin(notice.send(command, self.is_aborted.subscribe())));
+            self.running.push(Box::pin(notice.send(
+                command,
+                self.store.clone(),
+                self.is_aborted.subscribe(),
+            )));
         }
     }
 }
 
 impl Notice {
-    async fn send(self, command: &str, mut is_aborted: watch::Receiver<bool>) {
+    async fn send(self, command: &str, store: Vec<(String, String)>, mut is_aborted: watch::Receiver<bool>) {
         let own = [
             ("TENURE_KEY", self.key.clone()),
             ("TENURE_SCHEDULED_AT", self.failure.scheduled_at.clone()),
@@ -169,7 +178,8 @@ impl Notice {
             ("TENURE_FAILURES", self.failure.consecutive_failures.to_string()),
         ];
         let variables = self.variables.iter().map(|(name, value)| (name.to_string(), value.to_string()));
-        let variables = variables.chain(own.map(|(name, value)| (name.to_owned(), value))).collect();
+        let own = own.map(|(name, value)| (name.to_owned(), value));
+        let variables = store.into_iter().chain(variables).chain(own).collect();
         let abort = async {
             let _ = is_aborted.wait_for(|is_aborted| *is_aborted).await;
         };

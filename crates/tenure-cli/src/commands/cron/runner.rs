@@ -79,7 +79,7 @@ struct Runner<'a> {
 
 pub(super) async fn run(args: &Cron) -> Result<Exit, Failure> {
     let mut signals = Signals::catch()?;
-    let url = store::resolve_named(&args.engine)?;
+    let url = args.engine.resolve_for_library()?;
     let mut runner = Runner {
         args,
         phase: Phase::Connecting,
@@ -87,7 +87,7 @@ pub(super) async fn run(args: &Cron) -> Result<Exit, Failure> {
         jobs: HashMap::new(),
         orders: HashMap::new(),
         attempts: FuturesUnordered::new(),
-        notices: Notices::new(args.on_failure.as_deref()),
+        notices: Notices::new(args.on_failure.as_deref(), &url),
         is_hurried: false,
         repair: None,
         repaired_at: Now::read(),

@@ -7,16 +7,6 @@ use crate::errors;
 use crate::exit::{Exit, Failure};
 use crate::output::log;
 
-pub(super) fn resolve_named(engine: &EngineArgs) -> Result<EngineUrl, Failure> {
-    if engine.engine.is_none() && EngineArgs::in_environment().is_none() {
-        return Err(Exit::Usage.because(
-            "no store is named, and with a local file every replica would run every job; pass --engine URL, or set \
-             TENURE_URL or TENURE_URL_FILE (for a single machine, use sqlite:PATH)",
-        ));
-    }
-    engine.resolve_for_library()
-}
-
 /// Fails for a store that can never work. One that is unavailable may be starting together with this replica.
 pub(super) async fn check(url: &EngineUrl) -> Result<(), Failure> {
     let tenure = match tenure::connect(url.for_one_lock()).await {
@@ -39,7 +29,7 @@ pub(super) fn require_records(tenure: &Tenure) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Exit::Usage.because(format!(
-        "the engine {engine} keeps no run records for other processes; use another store, such as sqlite:PATH"
+        "the engine {engine} keeps no run records for other processes; use another store, such as local:"
     )))
 }
 

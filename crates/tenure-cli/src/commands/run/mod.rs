@@ -46,7 +46,7 @@ Examples:
 Usage: tenure run [OPTIONS] <KEY> -- <COMMAND>...
 
 Common options:
-  --engine <URL>         Use this store [default: TENURE_URL, or a local file]
+  --engine <URL>         Use this store, such as local: [default: TENURE_URL]
   --wait <DURATION>      Wait up to DURATION for the lock [default: no limit]
   --no-wait              Try once
   --ttl <DURATION>       Let a crashed holder's lock expire [default: 30s]

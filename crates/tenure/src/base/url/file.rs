@@ -101,8 +101,9 @@ fn assignment(text: &str) -> Option<(&str, &str)> {
     let text = prefixes.iter().find_map(|prefix| text.strip_prefix(prefix)).unwrap_or(text).trim_start();
     let (name, rest) = text.split_at(text.find(|c: char| !c.is_ascii_alphanumeric() && !"_.".contains(c))?);
     let value = rest.trim_start().strip_prefix('=').or_else(|| rest.strip_prefix(": "))?;
-    // The name of a file may start with a space.
-    (!name.is_empty() && name != "sqlite").then(|| (name, value.trim_start()))
+    // The name of a file may start with a space, and a comment may follow `local:`.
+    let is_url = name == "sqlite" || (name == "local" && value.trim_start().starts_with('#'));
+    (!name.is_empty() && !is_url).then(|| (name, value.trim_start()))
 }
 
 fn has_scheme(text: &str) -> bool {
@@ -138,6 +139,8 @@ mod tests {
             ("TENURE_URL=\"zk://h/a #b\"", "zk://h/a #b"),
             ("TENURE_URL=redis://h?prefix=a # c", "redis://h?prefix=a"),
             ("sqlite:/my locks/a=b", "sqlite:/my locks/a=b"),
+            ("local: # one machine", "local:"),
+            ("TENURE_URL: local:", "local:"),
         ] {
             assert_eq!(url_in(text).unwrap(), url);
         }

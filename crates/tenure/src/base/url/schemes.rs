@@ -75,6 +75,7 @@ pub(crate) fn rewriting_advice(text: &str) -> Option<&'static str> {
         "k8s" | "kube" => "for Kubernetes, write kubernetes: or kubernetes://NAMESPACE",
         "s3a" | "minio" => "for S3, write s3://BUCKET/PREFIX",
         "file" => "for SQLite, write sqlite:PATH",
+        _ if text == "local" => "for this user's own file, write local: with its colon",
         _ if text.contains("tcp(") || text.contains("unix(") => {
             "for MySQL, write mysql://USER:PASSWORD@HOST:PORT/DATABASE"
         }
@@ -91,7 +92,7 @@ pub(crate) fn feature_of(scheme: &str) -> Option<&'static str> {
     Some(match scheme {
         "redis" | "rediss" | "redis+unix" | "redis+sentinel" | "rediss+sentinel" | "redis+cluster"
         | "rediss+cluster" | "redlock" | "redlocks" => "redis",
-        "sqlite" => "sqlite",
+        "sqlite" | "local" => "sqlite",
         "postgres" | "postgresql" => "postgres",
         "mysql" => "mysql",
         "etcd" | "etcds" => "etcd",

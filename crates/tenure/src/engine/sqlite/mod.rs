@@ -13,6 +13,7 @@ mod clock;
 mod database;
 mod failure;
 mod filesystem;
+mod local;
 mod options;
 mod queue;
 mod shared;
@@ -34,6 +35,7 @@ use tokio::task::JoinSet;
 
 use self::clock::Boot;
 use self::failure::Step;
+pub use self::local::expand_local;
 use self::options::Options;
 pub use self::options::url_of;
 use self::queue::Priority;
@@ -73,7 +75,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 /// `Invalid` if the URL is malformed, and otherwise as for [`Sqlite::at`].
 #[doc(hidden)]
 pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>> {
-    let options = Options::from_url(url).map_err(connect_error)?;
+    let options = expand_local(url).and_then(|url| Options::from_url(&url)).map_err(connect_error)?;
     Ok(Arc::new(Sqlite::connect(options, background).await?))
 }
 
@@ -299,7 +301,7 @@ fn connect_error(error: Error) -> Error {
     error.operation("connect").engine(ENGINE)
 }
 
-pub(crate) const URLS: &[&str] = &["sqlite:PATH"];
+pub(crate) const URLS: &[&str] = &["sqlite:PATH", "local:"];
 
 /// Returns the engine's guarantees, before `max_ttl` is applied.
 pub(crate) fn guarantees() -> Guarantees {

@@ -94,7 +94,7 @@ pub(crate) fn scheme(text: &str) -> Option<&str> {
     let is_well_formed = !scheme.is_empty()
         && scheme.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte));
     let is_followed_as_usual = rest.starts_with("//") || rest.is_empty() || rest.parse::<u16>().is_ok();
-    let needs_no_host = ["memory", "sqlite", "redis+unix", "kubernetes"].contains(&scheme);
+    let needs_no_host = ["memory", "local", "sqlite", "redis+unix", "kubernetes"].contains(&scheme);
     (is_well_formed && (is_followed_as_usual || needs_no_host)).then_some(scheme)
 }
 

@@ -76,6 +76,32 @@ fn verify_ca_without_an_authority_checks_the_name_on_mysql() {
 }
 
 #[test]
+fn tls_require_verifies_mysql_on_every_connection() {
+    let options = MariadbOptions { tls: true, password: Some("x".to_owned()), ..Default::default() };
+    let server = MariadbServer::start(options).unwrap();
+    let unrelated = redis();
+    let machine = Machine::trusting(unrelated.certificate(), server.address());
+    let url = server.url() + "?tls=require";
+    machine.rejects_on_every_connection(&url, UNTRUSTED);
+    machine.command("init --only fence URL", &url).exits(69).says(UNTRUSTED);
+    machine
+        .command("init --only fence URL", &format!("{url}&ca={}", server.certificate().display()))
+        .exits(0);
+}
+
+#[test]
+fn a_required_certificate_is_never_replaced_by_plain_text() {
+    let server = redis();
+    let address = server.tls_address().unwrap();
+    let machine = Machine::trusting(server.certificate(), address);
+    for line in ["run --engine URL k -- true", "who --engine URL", "doctor URL"] {
+        let plain = format!("redis://{}?ssl_cert_reqs=required", server.address());
+        machine.command(line, &plain).exits(64).says("rediss://");
+    }
+    machine.command("who --engine URL", &format!("rediss://{address}?ssl_cert_reqs=required")).exits(0);
+}
+
+#[test]
 fn verify_ca_without_an_authority_checks_the_name_on_redis() {
     let server = redis();
     let address = server.tls_address().unwrap();

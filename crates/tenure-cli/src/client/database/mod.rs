@@ -61,7 +61,10 @@ impl Database {
                 schema: parameter(url, "schema"),
                 connect_timeout: connect_timeout(url),
             }),
-            "mysql" => mysql(url),
+            "mysql" => Ok(Database::Mysql {
+                options: Box::new(Mysql::options(url)?),
+                connect_timeout: connect_timeout(url),
+            }),
             "sqlite" => match sqlite_path(url) {
                 path if path.as_os_str().is_empty() => {
                     Err(invalid("the URL must name a file").advice("use sqlite:PATH"))
@@ -102,16 +105,6 @@ impl Database {
         };
         tenure::engine::after_lookups(&tenure::Background::on_this_runtime(0), open).await
     }
-}
-
-/// Parses the URL as the engine does, except that `tls=require` does not verify the certificate. Released versions
-/// of `tenure fence` give it that meaning.
-fn mysql(url: &str) -> Result<Database> {
-    let (address, query) = url.split_once('?').unwrap_or((url, ""));
-    let renamed =
-        query.split('&').map(|part| if part == "tls=require" { "verify=no&sslmode=require" } else { part });
-    let url = format!("{address}?{}", renamed.collect::<Vec<_>>().join("&"));
-    Ok(Database::Mysql { options: Box::new(Mysql::options(&url)?), connect_timeout: connect_timeout(&url) })
 }
 
 fn connect_timeout(url: &str) -> Duration {
@@ -393,7 +386,8 @@ mod tests {
         assert_eq!(mode("postgres://db.example/d?sslmode=disable"), "Disable");
         assert_eq!(mode("postgres://db.example/d?verify=no"), "Require");
         assert_eq!(mode("mysql://db.example/d"), "VerifyIdentity");
-        assert_eq!(mode("mysql://db.example/d?tls=require"), "Required");
+        assert_eq!(mode("mysql://db.example/d?tls=require"), "VerifyIdentity");
+        assert_eq!(mode("mysql://db.example/d?tls=require&verify=no"), "Required");
         assert_eq!(mode("mysql://db.example/d?tls=disable"), "Disabled");
     }
 }

@@ -25,7 +25,6 @@ pub(super) enum Check {
     Disk,
     #[serde(rename = "commits")]
     Durability,
-    Encryption,
     Eviction,
     #[serde(rename = "access")]
     FileAccess,
@@ -90,7 +89,6 @@ impl Check {
             Check::DeletedRecords => "deleted records",
             Check::Disk => "disk",
             Check::Durability => "durability",
-            Check::Encryption => "encryption",
             Check::Eviction => "eviction",
             Check::FileAccess => "file permissions",
             Check::FileSystem => "file system",

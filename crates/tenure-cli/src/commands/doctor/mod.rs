@@ -115,7 +115,6 @@ async fn examine(url: &EngineUrl, ttl: Option<Duration>) -> Result<Report, Error
             advice,
         ));
     }
-    findings.extend(check_plain_text(url.secret()));
     findings.extend(check_parameters(url.secret()));
     let ttl = ttl.unwrap_or(tenure.default_ttl());
     let key = format!("tenure-doctor/{:08x}", rand::rng().random::<u32>());
@@ -155,18 +154,6 @@ async fn report_missing_keys(url: &EngineUrl, ttl: Option<Duration>, error: Erro
         roundtrip_max_us: 0,
         ttl_ms: json::millis(ttl.unwrap_or(tenure::DEFAULT_TTL)),
         shortest_safe_ttl_ms: 0,
-    })
-}
-
-/// Warns about a URL that seems to ask for TLS, but does not.
-fn check_plain_text(url: &str) -> Option<Finding> {
-    tenure::engine::Url::read(url).is_ok_and(|url| url.expects_certificate_without_tls()).then(|| {
-        Level::Warning.finding(
-            Check::Encryption,
-            "the URL has ssl_cert_reqs=required, but the connection is not encrypted",
-            "That parameter does not turn TLS on, so the password and all requests are sent in plain text.",
-            "Use rediss:// or add sslmode=verify-full. If the server has no TLS, remove the parameter.",
-        )
     })
 }
 

@@ -45,8 +45,10 @@ pub(crate) enum TlsRule {
     VerifyName,
     /// True turns verification off.
     SkipVerification,
-    /// The value `required` keeps verification on, and any other turns it off.
+    /// The values `none` and `optional` turn verification off. Any other requires it, but does not turn TLS on.
     CertificateRequirement,
+    /// The only supported value is `full`, which requires verification, but does not turn TLS on.
+    PeerVerification,
     /// The value `direct` requires TLS, and any other requires nothing.
     Negotiation,
 }

@@ -26,10 +26,7 @@ pub(super) const TABLE: Table = &[
     (Only(FALSE, NEEDS_WRITES), "replica_only"),
     (Only(&["master", "primary"], NEEDS_WRITES), "role"),
     (Tls(TlsRule::Require), "startTls"),
-    (
-        Only(&["full"], "remove it; use sslmode=verify-ca or verify=no to verify less"),
-        "verifyPeer",
-    ),
+    (Tls(TlsRule::PeerVerification), "verifyPeer"),
     // Python: redis-py and Celery
     (
         Ignore,

@@ -136,9 +136,35 @@ fn only_tuning_parameters_are_listed_as_ignored() {
 }
 
 #[test]
-fn a_certificate_requirement_without_tls_is_accepted_and_noticed() {
-    let is_noticed = |url: &str| read(url).unwrap().expects_certificate_without_tls();
-    assert!(is_noticed("redis://h?ssl_cert_reqs=required"));
-    assert!(!is_noticed("rediss://h?ssl_cert_reqs=required"));
-    assert!(!is_noticed("redis://h"));
+fn a_request_for_a_certificate_never_connects_unverified() {
+    for (url, part) in [
+        ("redis://h?ssl_cert_reqs=required", "use rediss://"),
+        ("redis://h?ssl_cert_reqs=CERT_REQUIRED&ssl=false", "use rediss://"),
+        ("redis://h?ssl_cert_reqs=2", "use rediss://"),
+        ("redis://h?verifyPeer=FULL", "use rediss://"),
+        ("redis://h?verify=yes", "rediss:"),
+        ("redis+unix:///s?ssl_cert_reqs=required", "use rediss://"),
+        ("redis+cluster://h?ssl_cert_reqs=required", "use rediss+cluster://"),
+        ("redlock://a,b,c?ssl_cert_reqs=required", "use redlocks://"),
+        ("etcd://h?ssl_cert_reqs=required", "use etcds://"),
+        ("mysql://localhost?ssl_cert_reqs=required", "sslmode=verify-full"),
+        ("postgres://h?verify=yes&sslmode=disable", "remove one of the two"),
+        ("rediss://h?ssl_cert_reqs=required&verify=no", "more security"),
+        ("rediss://h?verifyPeer=FULL&verify=no", "more security"),
+        ("rediss://h?verifyPeer=NONE", "verify=no"),
+        ("rediss://h?ssl_cert_reqs=CERT_NONE", "verify=no"),
+    ] {
+        let Err(error) = read(url).and_then(|url| url.is_secure()) else { panic!("{url} is accepted") };
+        assert!(error.to_string().contains(part), "{url}: {error}");
+    }
+    for url in [
+        "rediss://h?ssl_cert_reqs=required",
+        "redis://h?ssl_cert_reqs=required&ssl=true",
+        "rediss://h?verifyPeer=FULL",
+        "postgres://h?verify=yes",
+    ] {
+        assert_eq!(meaning(url), ":@h:1 tls", "{url}");
+    }
+    assert_eq!(meaning("postgres://localhost?verify=yes"), ":@localhost:1 tls");
+    assert_eq!(meaning("redis://h?ssl_cert_reqs=none"), ":@h:1");
 }

@@ -11,7 +11,6 @@ mod translate;
 
 use std::net::IpAddr;
 use std::ops::Range;
-use std::sync::Once;
 use std::time::Duration;
 
 use percent_encoding::percent_decode_str;
@@ -146,17 +145,8 @@ impl Url {
             return Err(rejection.clone());
         }
         url.check_verification()?;
+        url.check_security()?;
         warn_about_fragment(text);
-        if url.expects_certificate_without_tls() {
-            // Retries and tools read one URL many times.
-            static WARNING: Once = Once::new();
-            WARNING.call_once(|| {
-                tracing::warn!(
-                    target: "tenure::login",
-                    "the connection is not encrypted, because ssl_cert_reqs in the URL does not turn TLS on; use rediss:// or add sslmode=verify-full"
-                );
-            });
-        }
         Ok(url)
     }
 
@@ -168,20 +158,27 @@ impl Url {
             && (self.user == other.user || !user_selects_database)
     }
 
-    /// Whether the URL has `ssl_cert_reqs=required`, but connects in plain text.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn expects_certificate_without_tls(&self) -> bool {
-        self.parameters.expects_certificate && matches!(self.is_secure(), Ok(false))
-    }
-
     /// Checks only the requests for security, for a program that passes the URL to another driver.
     ///
     /// # Errors
     /// `Invalid` if those requests contradict each other, or cannot be honored.
     #[doc(hidden)]
     pub fn check_security(&self) -> Result<()> {
-        self.parameters.security_rejection.clone().map_or(Ok(()), Err)
+        self.parameters.security_rejection.clone().map_or(Ok(()), Err)?;
+        let Some(name) = &self.parameters.certificate_required_by else { return Ok(()) };
+        if self.is_secure()? {
+            return Ok(());
+        }
+        let remedy = match self.scheme.as_str() {
+            scheme if is_database(scheme) => "set sslmode=verify-full".to_owned(),
+            "redis+unix" => "use rediss://HOST".to_owned(),
+            scheme => match scheme.split_once('+') {
+                Some((family, variant)) => format!("use {family}s+{variant}://"),
+                None => format!("use {scheme}s://"),
+            },
+        };
+        Err(invalid(format!("{name} in the URL asks for a certificate, but the URL does not turn TLS on"))
+            .advice(format!("{remedy}, or remove {name} if the server has no TLS")))
     }
 
     /// Rejects another driver's way to turn certificate verification off. An application's URL often has one that
@@ -265,7 +262,7 @@ impl Url {
         let has_mode = self.parameter("sslmode").is_some();
         let has_file = |name: &&str| self.parameter(name).is_some_and(|file| file != "system" || !has_mode);
         let has_certificates =
-            ["ca", "cert", "key"].iter().any(has_file) || self.parameter("verify") == Some("no");
+            ["ca", "cert", "key"].iter().any(has_file) || self.parameter("verify").is_some();
         match self.parameter("sslmode") {
             Some("require" | "verify-ca" | "verify-full") => Ok(true),
             Some("disable") if by_scheme || has_certificates => {

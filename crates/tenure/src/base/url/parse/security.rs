@@ -2,7 +2,7 @@
 
 use super::invalid;
 use super::translate::{Parameters, disagreement};
-use crate::base::error::Result;
+use crate::base::error::{Error, Result};
 use crate::base::url::drivers::{FALSE, TRUE, TlsRule};
 
 /// How much a parameter requires of the connection. Each level includes the ones before it.
@@ -45,9 +45,9 @@ pub(super) struct Security {
     is_switched_off: bool,
     /// A parameter that turns certificate verification off.
     unverified_by: Option<String>,
-    /// Whether the URL has `ssl_cert_reqs=required`. It cannot turn TLS on, because released versions accept it
-    /// without.
-    expects_certificate: bool,
+    /// A parameter that requires a verified certificate. Its own driver leaves the choice of TLS to the scheme, so the
+    /// URL's port may not speak TLS.
+    certificate_required_by: Option<String>,
     /// Whether sqlx wrote the URL. It always writes a mode, which is `prefer` if the application chose none.
     pub(super) is_from_sqlx: bool,
 }
@@ -67,10 +67,16 @@ impl Security {
             TlsRule::VerifyName if is_true()? => self.require(Level::VerifiedName, name),
             TlsRule::Verify => self.unverified_by = Some(name.to_owned()),
             TlsRule::SkipVerification if is_true()? => self.unverified_by = Some(name.to_owned()),
-            TlsRule::CertificateRequirement if !["required", "cert-required"].contains(&word.as_str()) => {
+            TlsRule::CertificateRequirement if waives_certificate(&word) => {
                 self.unverified_by = Some(name.to_owned());
             }
-            TlsRule::CertificateRequirement => self.expects_certificate = true,
+            TlsRule::PeerVerification if word != "full" => {
+                return Err(invalid(format!("{name} in the URL must be FULL"))
+                    .advice("remove it; use sslmode=verify-ca or verify=no to verify less"));
+            }
+            TlsRule::CertificateRequirement | TlsRule::PeerVerification => {
+                self.certificate_required_by = Some(name.to_owned());
+            }
             TlsRule::Negotiation if word == "direct" => self.require(Level::Encrypted, name),
             _ => {}
         }
@@ -142,13 +148,26 @@ impl Security {
                 _ => Some(Level::VerifiedName),
             };
             if offered < Some(*required) {
-                let what =
-                    format!("{name} in the URL asks for more security than its other TLS parameters allow");
-                parameters
-                    .check_security(Err(invalid(what).advice("remove the parameter that you do not want")));
+                parameters.check_security(Err(contradicted(name)));
             }
         }
+        if let Some(name) = &self.certificate_required_by
+            && parameters.get("verify") == Some("no")
+        {
+            parameters.check_security(Err(contradicted(name)));
+        }
         parameters.unverified_by = self.unverified_by;
-        parameters.expects_certificate = self.expects_certificate;
+        parameters.certificate_required_by = self.certificate_required_by;
     }
+}
+
+/// Whether a value of `ssl_cert_reqs` is Python's `CERT_NONE` or `CERT_OPTIONAL`, by name or by number.
+fn waives_certificate(word: &str) -> bool {
+    let name = word.rsplit("cert-").next().unwrap_or(word);
+    ["", "none", "optional", "1"].contains(&name) || FALSE.contains(&name)
+}
+
+fn contradicted(name: &str) -> Error {
+    invalid(format!("{name} in the URL asks for more security than its other TLS parameters allow"))
+        .advice("remove the parameter that you do not want")
 }

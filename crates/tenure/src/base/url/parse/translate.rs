@@ -39,8 +39,8 @@ pub(super) struct Parameters {
     pub(super) untranslated: Vec<(usize, String)>,
     /// The name of another driver's parameter that turns certificate verification off.
     pub(super) unverified_by: Option<String>,
-    /// Whether the URL has `ssl_cert_reqs=required`.
-    pub(super) expects_certificate: bool,
+    /// The name of a parameter that requires a verified certificate, but does not turn TLS on.
+    pub(super) certificate_required_by: Option<String>,
     /// The first reason why no engine may use this URL.
     pub(super) rejection: Option<Error>,
     /// The first such reason that concerns security.

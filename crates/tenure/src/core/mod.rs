@@ -16,6 +16,7 @@
 //! Labels such as R3 refer to the rules in `DESIGN.md`.
 
 pub(crate) mod acquire;
+mod arrivals;
 mod handoff;
 pub(crate) mod hold;
 pub(crate) mod local_queue;

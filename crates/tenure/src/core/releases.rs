@@ -4,13 +4,13 @@
 //! cleanup, because it would otherwise find the key held by its own client. No other lock is taken while this module's
 //! mutex is held.
 
-use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, MutexGuard, Weak};
 
 use tokio::sync::Notify;
 
+use super::arrivals::Arrivals;
 use super::local_queue::LocalQueue;
 use super::{Core, FastMap};
 use crate::base::key::Key;
@@ -25,8 +25,8 @@ pub(crate) struct Releases {
 
 #[derive(Default)]
 struct KeyReleases {
-    /// The number and the queue of each release, oldest first.
-    pending: VecDeque<(u64, Weak<LocalQueue>)>,
+    /// The queue of each release by its number, oldest first.
+    pending: Arrivals<Weak<LocalQueue>>,
     /// Notified when the oldest release ends. It is created only if an attempt waits for that.
     oldest_ended: Option<Arc<Notify>>,
 }
@@ -60,7 +60,7 @@ impl Releases {
     fn add(self: &Arc<Self>, key: Key, queue: Weak<LocalQueue>) -> PendingRelease {
         let mut by_key = self.lock();
         let number = self.last_number.fetch_add(1, Ordering::Relaxed) + 1;
-        by_key.entry(key.clone()).or_default().pending.push_back((number, queue));
+        by_key.entry(key.clone()).or_default().pending.push_back(number, queue);
         PendingRelease { releases: self.clone(), key, number }
     }
 
@@ -72,10 +72,8 @@ impl Releases {
             let (queue, ended) = {
                 let mut by_key = self.lock();
                 let Some(releases) = by_key.get_mut(key) else { return };
-                let Some((_, queue)) = releases.pending.front().filter(|(number, _)| *number <= last_number)
-                else {
-                    return;
-                };
+                let is_earlier = releases.pending.front_id().is_some_and(|number| number <= last_number);
+                let Some(queue) = releases.pending.front().filter(|_| is_earlier) else { return };
                 (queue.clone(), releases.oldest_ended.get_or_insert_default().clone().notified_owned())
             };
             // The releasing task may never be polled again.
@@ -92,11 +90,9 @@ impl Drop for PendingRelease {
         let mut by_key = self.releases.lock();
         let Entry::Occupied(mut entry) = by_key.entry(self.key.clone()) else { return };
         let releases = entry.get_mut();
-        let Ok(index) = releases.pending.binary_search_by_key(&self.number, |(number, _)| *number) else {
-            return;
-        };
-        releases.pending.remove(index);
-        let oldest_ended = if index == 0 { releases.oldest_ended.take() } else { None };
+        let was_oldest = releases.pending.front_id() == Some(self.number);
+        releases.pending.remove(self.number);
+        let oldest_ended = if was_oldest { releases.oldest_ended.take() } else { None };
         if releases.pending.is_empty() {
             entry.remove();
         }

@@ -96,9 +96,12 @@ impl Lookups {
         if let Some(lookup) = by_key.get(key).and_then(Weak::upgrade) {
             return lookup;
         }
-        // Unused entries are removed only when the map would grow, which keeps the cost per waiter constant.
+        // Unused entries are removed only when the map is full. Half of it is free afterwards, which keeps the cost per
+        // waiter constant.
         if by_key.len() == by_key.capacity() {
             by_key.retain(|_, lookup| lookup.strong_count() > 0);
+            let in_use = by_key.len();
+            by_key.reserve(in_use);
         }
         let lookup = Arc::new(Lookup { key: key.to_owned(), latest: tokio::sync::Mutex::default() });
         by_key.insert(key.to_owned(), Arc::downgrade(&lookup));

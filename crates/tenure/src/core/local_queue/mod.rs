@@ -28,11 +28,11 @@
 //!
 //! # Lock order
 //!
-//! The operation slot comes first, then the queue's state, then its queue entry or the releases in flight. An operation
-//! is polled with the slot locked, so it may take any other lock but must not use the slot. The registry and the
-//! renewer's schedule are never locked together with a queue's state. Dropping a queue locks the registry, and dropping
-//! an armed [`Turn`] locks the state, so neither may be dropped under that lock. An engine may hold its own
-//! lock while it asks whether a task waits, so no engine is called under the state.
+//! The operation slot comes first, then the queue's state, then its queue entry, the releases in flight or the count of
+//! held keys. An operation is polled with the slot locked, so it may take any other lock but must not use the slot. The
+//! registry and the renewer's schedule are never locked together with a queue's state. Dropping a queue locks the
+//! registry, and dropping an armed [`Turn`] locks the state, so neither may be dropped under that lock. An engine may
+//! hold its own lock while it asks whether a task waits, so no engine is called under the state.
 //!
 //! # Invariants
 //!

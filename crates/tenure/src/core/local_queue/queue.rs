@@ -1,6 +1,5 @@
 //! The state machine of a local queue, which decides whose turn it is.
 
-use std::collections::VecDeque;
 use std::sync::{Arc, MutexGuard, Weak};
 use std::time::Duration;
 
@@ -9,7 +8,7 @@ use tokio::sync::{Notify, oneshot};
 use super::operation_slot::{OperationPoller, OperationSlot};
 use super::outage::Outage;
 use super::progress::Progress;
-use super::registry::QueueId;
+use super::registry::{HeldKey, QueueId};
 use super::serve::{queue_operation, release_and_serve, serve};
 use super::turn::Turn;
 use super::waiting::Waiting;
@@ -21,6 +20,7 @@ use crate::base::unpoisoned::Mutex;
 use crate::contract::{LockEntry, Released};
 use crate::core::Core;
 use crate::core::acquire::WaitMode;
+use crate::core::arrivals::Arrivals;
 use crate::core::hold::{Hold, Settings};
 use crate::core::operations::Operation;
 use crate::core::releases::PendingRelease;
@@ -50,8 +50,10 @@ pub(crate) struct LocalQueue {
 #[derive(Default)]
 pub(super) struct State {
     phase: Phase,
+    /// Set while the phase is `Held`.
+    held_key: Option<HeldKey>,
     /// The waiting tasks in order of arrival, which is also the order of their IDs.
-    pub(super) waiting: VecDeque<Waiter>,
+    pub(super) waiting: Arrivals<Waiter>,
     pub(super) last_waiter_id: u64,
     /// Whether a waiter may only try once. This saves a scan of a long queue with every grant.
     may_have_single_attempts: bool,
@@ -132,7 +134,7 @@ impl LocalQueue {
         state.last_waiter_id += 1;
         let id = state.last_waiter_id;
         let settings = settings.clone();
-        state.waiting.push_back(Waiter { id, settings, wait_mode, reply });
+        state.waiting.push_back(id, Waiter { id, settings, wait_mode, reply });
         state.may_have_single_attempts |= wait_mode == WaitMode::TryOnce;
         state.cleanup = None;
         if was_idle {
@@ -167,15 +169,12 @@ impl LocalQueue {
 
     pub(super) fn remove_waiter(self: &Arc<Self>, core: &Core, id: u64) {
         let mut state = self.lock();
-        if let Ok(index) = state.waiting.binary_search_by_key(&id, |waiter| waiter.id) {
-            state.waiting.remove(index);
-            if state.waiting.is_empty() {
-                if matches!(state.phase, Phase::Working) {
-                    state.cleanup = Some(core.releases.begin(self));
-                }
-                drop(state);
-                self.waiter_left.notify_one();
+        if state.waiting.remove(id).is_some() && state.waiting.is_empty() {
+            if matches!(state.phase, Phase::Working) {
+                state.cleanup = Some(core.releases.begin(self));
             }
+            drop(state);
+            self.waiter_left.notify_one();
         }
     }
 
@@ -199,7 +198,9 @@ impl LocalQueue {
     /// `None`.
     pub(super) fn next_or_idle(&self) -> Option<(Arc<Settings>, WaitMode)> {
         let mut state = self.lock();
-        while state.waiting.pop_front_if(|waiter| waiter.reply.is_closed()).is_some() {}
+        while state.waiting.front().is_some_and(|waiter| waiter.reply.is_closed()) {
+            state.waiting.pop_front();
+        }
         let first = state.waiting.front().map(|first| (first.settings.clone(), first.wait_mode));
         state.cleanup = None;
         state.progress.handed_off_at = None;
@@ -237,6 +238,7 @@ impl LocalQueue {
             state.progress.forget_blocker();
             state.progress.handed_off_at = None;
             state.phase = Phase::Held(ActiveHold { turns: 1, ..held });
+            state.held_key = Some(core.queues.count_as_held(&self.id.key));
             self.dismiss_single_attempts(state, || Ok(None));
             return None;
         }
@@ -261,6 +263,7 @@ impl LocalQueue {
             return false;
         }
         let Phase::Held(held) = std::mem::replace(&mut state.phase, Phase::Working) else { return false };
+        state.held_key = None;
         drop(state);
         core.renewer.forget(held.ticket);
         core.spawn_operation(queue_operation(core, self, serve(core.clone(), self.clone())));
@@ -295,6 +298,7 @@ impl LocalQueue {
             return None;
         }
         state.phase = Phase::Working;
+        state.held_key = None;
         state.cleanup = Some(core.releases.begin(self));
         drop(state);
         // The operation may have to wait for a blocked request thread. The lock must then expire.
@@ -309,11 +313,11 @@ impl LocalQueue {
         {
             let mut state = self.lock();
             state.phase = Phase::Working;
-            state.waiting.push_back(Waiter { id: 0, settings, wait_mode: WaitMode::Wait, reply });
+            state.waiting.push_back(0, Waiter { id: 0, settings, wait_mode: WaitMode::Wait, reply });
         }
         let unusable = self.deliver_hold(core, hold);
         if unusable.is_some() {
-            self.lock().waiting.clear();
+            self.lock().waiting.pop_front();
             return None;
         }
         answer.try_recv().ok()?.ok()?
@@ -422,11 +426,10 @@ impl LocalQueue {
         matches: impl Fn(&Waiter) -> bool,
         reply: impl Fn() -> Reply,
     ) {
-        if !state.waiting.iter().any(&matches) {
+        let dismissed = state.waiting.remove_all(matches);
+        if dismissed.is_empty() {
             return;
         }
-        let (dismissed, others): (VecDeque<_>, VecDeque<_>) = state.waiting.drain(..).partition(matches);
-        state.waiting = others;
         if state.progress.is_queued() {
             self.register_cleanup_if_empty(&mut state);
         }

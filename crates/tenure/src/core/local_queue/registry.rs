@@ -1,5 +1,6 @@
 //! The registry in which a client finds the local queue of a key.
 
+use std::collections::hash_map::Entry;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, MutexGuard, Weak};
 
@@ -26,11 +27,43 @@ pub(crate) struct LocalQueues {
     by_id: Mutex<FastMap<QueueId, Weak<LocalQueue>>>,
     /// The number of private queues created so far.
     private_count: AtomicU64,
+    held: Arc<HeldKeys>,
+}
+
+/// How many queues hold each key. A key can have any number of private queues, so a timeout must not visit them. No
+/// other lock is taken while this mutex is held.
+type HeldKeys = Mutex<FastMap<Key, usize>>;
+
+/// Counts a queue among the holders of its key until it is dropped.
+pub(super) struct HeldKey {
+    held: Arc<HeldKeys>,
+    key: Key,
+}
+
+impl Drop for HeldKey {
+    fn drop(&mut self) {
+        if let Entry::Occupied(mut count) = self.held.lock().entry(self.key.clone()) {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
+    }
 }
 
 impl LocalQueues {
     pub(crate) fn lock(&self) -> MutexGuard<'_, FastMap<QueueId, Weak<LocalQueue>>> {
         self.by_id.lock()
+    }
+
+    pub(super) fn count_as_held(&self, key: &Key) -> HeldKey {
+        *self.held.lock().entry(key.clone()).or_default() += 1;
+        HeldKey { held: self.held.clone(), key: key.clone() }
+    }
+
+    /// Returns whether this client holds `key` in any mode.
+    pub(super) fn holds(&self, key: &Key) -> bool {
+        self.held.lock().contains_key(key)
     }
 }
 
@@ -64,16 +97,6 @@ impl Core {
         let queue = Arc::new(LocalQueue::new(self, id));
         *registered = Arc::downgrade(&queue);
         queue
-    }
-
-    /// Returns whether this client holds `key` in any mode. This scans all queues.
-    pub(super) fn holds(&self, key: &Key) -> bool {
-        let queues = self.queues.lock();
-        let of_key = queues.iter().filter(|(id, _)| id.key == *key);
-        let of_key: Vec<_> = of_key.filter_map(|(_, queue)| queue.upgrade()).collect();
-        // Dropping the last reference to a queue locks the registry, so unlock it first.
-        drop(queues);
-        of_key.iter().any(|queue| queue.is_held())
     }
 
     /// Removes a dropped queue, unless a new one has taken its id.

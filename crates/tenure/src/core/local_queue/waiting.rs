@@ -98,8 +98,7 @@ impl Waiting<'_> {
     /// Returns whether this client holds the key itself. `holder` is the `pid@host` that the store reported.
     fn is_blocked_by_own_client(&self, holder: Option<&str>) -> bool {
         let OperationPoller { core, queue, .. } = self.poller;
-        // Scan all queues only if the holder may be this process.
-        queue.is_held() || (holder.is_none_or(has_own_pid) && core.holds(&queue.id.key))
+        queue.is_held() || (holder.is_none_or(has_own_pid) && core.queues.holds(&queue.id.key))
     }
 }
 

@@ -34,6 +34,7 @@ mod load {
     pub(crate) mod maintenance;
     mod many;
     mod python;
+    mod supervised;
 }
 
 mod release {

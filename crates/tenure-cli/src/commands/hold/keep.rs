@@ -1,19 +1,7 @@
-//! Keeps a granted lock for a client, and stops the client's program before that lock can pass to another client.
+//! Serves the client of a granted lock, until it ends the grant or the lock is lost.
 //!
-//! Both protocols call [`keep`] after they have reported a grant, and [`stop_program`] if it ends with a loss.
-//!
-//! # Invariants
-//!
-//! - The program's deadlines never wait for the client. All waits for a request or for room in the pipe are in
-//!   [`Protocol::serve_next`], which is dropped when a deadline is due.
-//! - A loss takes precedence over a request, and a request over a deadline. If this process was paused past the
-//!   expiry, it therefore reports the loss first. A program that has asked for the release is not killed.
-//! - The deadlines are checked after every step, so a stream of requests cannot delay them.
-//!
-//! # Cancellation
-//!
-//! Dropping either future leaves the program unsupervised, so both must run to completion. A protocol ends [`keep`]
-//! with [`Step::Ended`] instead.
+//! Both protocols call [`keep`] after they have reported a grant. A loss takes precedence over a request, so if this
+//! process was paused past the expiry, it reports the loss first.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -21,7 +9,7 @@ use std::time::Duration;
 use tenure::{LossCause, Moment};
 use tokio::time;
 
-use super::program::{Program, kill_margin};
+use super::program::kill_margin;
 
 /// How many times per TTL the lease is checked for a renewal. It is renewed three times per TTL.
 pub(super) const CHECKS_PER_TTL: u32 = 12;
@@ -39,7 +27,7 @@ pub(super) trait Protocol {
     /// The end of validity on the library's clock. It changes only with a renewal.
     fn valid_until(&self) -> Moment;
 
-    /// The end of validity on the clock of the program's deadlines. The clocks differ only with the test store.
+    /// The end of validity on the boot clock. The clocks differ only with the test store.
     fn valid_until_on_boot_clock(&self) -> Moment;
 
     fn reports_renewals(&self) -> bool;
@@ -63,8 +51,8 @@ pub(super) enum Step<End> {
 pub(super) struct Loss {
     pub(super) cause: LossCause,
     /// The last known end of validity, on the boot clock.
-    valid_until: Moment,
-    ttl: Duration,
+    pub(super) valid_until: Moment,
+    pub(super) ttl: Duration,
 }
 
 impl Loss {
@@ -77,20 +65,16 @@ impl Loss {
     }
 }
 
-/// Serves the client and enforces the program's deadlines, until the protocol ends or `lost` completes.
+/// Serves the client until the protocol ends or `lost` completes.
 pub(super) async fn keep<P: Protocol>(
     mut protocol: P,
     lost: impl Future<Output = LossCause>,
-    mut program: Option<&mut Program>,
 ) -> Result<P::End, Loss> {
     let mut lost = pin!(lost);
     let mut reported = protocol.valid_until();
     let mut valid_until = protocol.valid_until_on_boot_clock();
-    let needs_checks = protocol.reports_renewals() || program.is_some();
     loop {
         let ttl = protocol.ttl();
-        let next_signal =
-            program.as_ref().map_or(Duration::MAX, |program| program.next_deadline(valid_until));
         let has_renewal = protocol.reports_renewals() && protocol.valid_until() != reported;
         tokio::select! {
             biased;
@@ -100,30 +84,10 @@ pub(super) async fn keep<P: Protocol>(
                 Step::Reported(renewal) => reported = renewal,
                 Step::Ended(end) => return Ok(end),
             },
-            () = time::sleep(next_signal.min(ttl / CHECKS_PER_TTL)), if needs_checks => {}
+            () = time::sleep(ttl / CHECKS_PER_TTL), if protocol.reports_renewals() => {}
         }
         // The test store derives this time from the remaining validity, which drops to zero at a loss.
         valid_until = valid_until.max(protocol.valid_until_on_boot_clock());
-        if let Some(program) = &mut program {
-            program.enforce_deadlines(valid_until);
-        }
-    }
-}
-
-/// Kills the program after a loss, unless `released` completes within the grace period that the loss leaves.
-///
-/// The caller must not wait for room in the pipe before it calls this, because a stalled program does not read.
-pub(super) async fn stop_program(mut program: Program, loss: &Loss, released: impl Future) {
-    let grace = if loss.cause == LossCause::Taken {
-        program.signal_once()
-    } else if let Some(remaining) = loss.validity_after_early_expiry() {
-        program.signal_once().min(remaining - kill_margin(loss.ttl))
-    } else {
-        // An ordinary expiry has already used up the grace period.
-        Duration::ZERO
-    };
-    if time::timeout(grace, released).await.is_err() {
-        program.kill();
     }
 }
 

@@ -3,7 +3,8 @@
 //! There are two wire formats. [`v1`] serves a single lock, and `--many` by default. [`v2`] serves `--protocol 2`.
 //! They share these modules:
 //!
-//! - [`keep`] watches a granted lock, and stops its [`program`] in time.
+//! - [`keep`] serves the client of a granted lock.
+//! - [`watchdog`] stops the [`program`] of that lock in time.
 //! - [`lookups`] finds the holder that a request waits for.
 //! - [`ready`] describes this command to a client.
 
@@ -13,6 +14,7 @@ mod program;
 mod ready;
 mod v1;
 mod v2;
+mod watchdog;
 
 use clap::Args;
 use rustix::process::Signal;

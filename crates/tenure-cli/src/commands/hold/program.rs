@@ -1,12 +1,12 @@
-//! `--program`: stops the process that works under a lock before that lock can pass to another client.
+//! `--program`: the process that works under a lock, and how it is stopped.
 
+use std::io;
 use std::time::Duration;
 
 use clap::Args;
 use rustix::process::{Pid, Signal};
-use tenure::Moment;
-use tokio::time;
 
+use super::watchdog::Watchdog;
 use crate::args::grace::grace_period;
 use crate::args::{duration, heading};
 use crate::exit::{Exit, Failure};
@@ -53,11 +53,11 @@ pub(super) fn kill_margin(ttl: Duration) -> Duration {
 
 /// A process that must not continue without its lock.
 pub(super) struct Program {
-    process: ProcessHandle,
-    signal: Signal,
-    ttl: Duration,
-    grace: Duration,
-    was_signalled: bool,
+    pub(super) process: ProcessHandle,
+    pub(super) signal: Signal,
+    pub(super) ttl: Duration,
+    pub(super) grace: Duration,
+    pub(super) watchdog: Watchdog,
 }
 
 impl Program {
@@ -71,65 +71,9 @@ impl Program {
     }
 
     /// Opens a running process.
-    pub(super) fn new(
-        pid: i32,
-        signal: Signal,
-        grace: Duration,
-        ttl: Duration,
-    ) -> rustix::io::Result<Program> {
+    pub(super) fn new(pid: i32, signal: Signal, grace: Duration, ttl: Duration) -> io::Result<Program> {
         let pid = Pid::from_raw(pid).ok_or(rustix::io::Errno::SRCH)?;
         let process = ProcessHandle::open(pid)?;
-        Ok(Program { process, signal, ttl, grace, was_signalled: false })
-    }
-
-    /// The time by which the program must be dead.
-    fn kill_deadline(&self, valid_until: Moment) -> Moment {
-        valid_until - kill_margin(self.ttl)
-    }
-
-    /// The time until the next signal is due.
-    pub(super) fn next_deadline(&self, valid_until: Moment) -> Duration {
-        let kill_deadline = self.kill_deadline(valid_until);
-        let next =
-            if self.was_signalled { kill_deadline } else { kill_deadline.min(valid_until - self.grace) };
-        next.since(Moment::now())
-    }
-
-    /// Sends the signal that is due, if any.
-    pub(super) fn enforce_deadlines(&mut self, valid_until: Moment) {
-        let now = Moment::now();
-        if now >= self.kill_deadline(valid_until) {
-            self.kill();
-        } else if now >= valid_until - self.grace {
-            self.signal_once();
-        }
-    }
-
-    /// Sends the `--on-lost` signal, unless it has been sent before. Returns the grace period.
-    pub(super) fn signal_once(&mut self) -> Duration {
-        if !std::mem::replace(&mut self.was_signalled, true) {
-            self.process.signal(self.signal);
-        }
-        self.grace
-    }
-
-    /// Sends the `--on-lost` signal, and SIGKILL after the grace period or before the lease expires. Completes when the
-    /// process has exited.
-    pub(super) async fn stop(mut self, valid_until: Moment) {
-        let grace = self.signal_once().min(self.kill_deadline(valid_until).since(Moment::now()));
-        if time::timeout(grace, self.exit()).await.is_err() {
-            self.kill();
-            self.exit().await;
-        }
-    }
-
-    async fn exit(&self) {
-        while !self.process.has_exited() {
-            time::sleep(Duration::from_millis(20)).await;
-        }
-    }
-
-    pub(super) fn kill(&self) {
-        self.process.signal(Signal::KILL);
+        Ok(Program { process, signal, ttl, grace, watchdog: Watchdog::start()? })
     }
 }

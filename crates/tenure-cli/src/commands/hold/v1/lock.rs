@@ -13,9 +13,10 @@ use crate::client::acquire::acquire_locks;
 use crate::client::held::{Held, RunResult};
 use crate::client::retry::RetryBudget;
 use crate::commands::hold::boot_millis;
-use crate::commands::hold::keep::{Protocol, Step, cause_name, keep, stop_program};
+use crate::commands::hold::keep::{Protocol, Step, cause_name, keep};
 use crate::commands::hold::lookups::{Blocker, Lookups};
 use crate::commands::hold::program::Program;
+use crate::commands::hold::watchdog::Supervision;
 use crate::errors;
 use crate::exit::{Exit, Failure};
 use crate::output::json::{self, EventHeader};
@@ -99,23 +100,27 @@ impl LockRequest<'_> {
         &self,
         held: Held,
         ttl: Duration,
-        mut program: Option<Program>,
+        program: Option<Program>,
         mut end: Pin<&mut impl Future<Output = Exit>>,
     ) -> Result<Exit, Failure> {
+        let supervision = program.map(|program| Supervision::begin(program, held.leases(), None));
         let protocol = Granted { request: self, held: &held, ttl, end: end.as_mut() };
         let lost = async { held.lost().await.1 };
-        let loss = match keep(protocol, lost, program.as_mut()).await {
-            Ok(exit) => return self.release(held, exit).await,
+        let loss = match keep(protocol, lost).await {
+            Ok(exit) => {
+                drop(supervision);
+                return self.release(held, exit).await;
+            }
             Err(loss) => loss,
         };
         let stopping = async {
-            if let Some(program) = program {
-                stop_program(program, &loss, end).await;
+            if let Some(supervision) = supervision {
+                supervision.until_killed_or(end).await;
             }
         };
         let reporting = self.lost(self.token(&held), loss.cause, held.renewal_error());
-        // Both run concurrently: a stalled program may not read its pipe, and the blocked event must not delay the
-        // kill.
+        // Both run concurrently: a stalled program may not read its pipe, and a blocked event must not hide its
+        // release.
         let ((), exit) = tokio::join!(stopping, reporting);
         Ok(exit)
     }

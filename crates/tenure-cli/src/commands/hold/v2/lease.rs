@@ -14,12 +14,15 @@ use super::grant::Grant;
 use super::reply::{Command, Commands, Reply, interruption, release};
 use super::request::{JobResult, LeaseAction};
 use crate::args::grace::default_grace;
-use crate::commands::hold::keep::{CHECKS_PER_TTL, Loss, Protocol, Step, cause_name, keep, stop_program};
+use crate::commands::hold::keep::{CHECKS_PER_TTL, Loss, Protocol, Step, cause_name, keep};
 use crate::commands::hold::program::Program;
+use crate::commands::hold::watchdog::Supervision;
 
 /// The causes that the helper records for a failed run.
 const MAX_HOLD: &str = "max_hold was reached";
 const CLOSED: &str = "the program exited or closed its client";
+
+const LOST_AT_MAX_HOLD: Event<'static> = Event::Lost { cause: "max_hold", renewal_error: None };
 
 /// A request whose key has been granted.
 pub(super) struct GrantedRequest<'a> {
@@ -45,7 +48,8 @@ enum End {
 
 impl GrantedRequest<'_> {
     /// Reports the grant, and keeps it until the final event.
-    pub(super) async fn serve(mut self, mut grant: Grant, mut program: Option<Program>) {
+    pub(super) async fn serve(mut self, mut grant: Grant, program: Option<Program>) {
+        let supervision = program.map(|program| Supervision::begin(program, grant.leases(), self.held_until));
         self.reply.send(&Event::Granted(grant.describe(
             self.key,
             self.ttl,
@@ -57,14 +61,28 @@ impl GrantedRequest<'_> {
             let handler =
                 CommandHandler { request: &mut self, grant: &grant, actions: FuturesUnordered::new() };
             // The handler is dropped when this returns, so unfinished actions fail before the final event.
-            let end = match keep(handler, grant.lost(), program.as_mut()).await {
+            let end = match keep(handler, grant.lost()).await {
                 Ok(end) => end,
-                Err(loss) => return self.lost(loss, grant.renewal_error(), program).await,
+                Err(loss) => return self.lost(loss, grant.renewal_error(), supervision).await,
             };
+            let is_being_stopped = self.is_supervised && self.time_until_max_hold() == Some(Duration::ZERO);
             match end {
-                End::Release { result } => return self.release(grant, result).await,
-                End::MaxHold => return Box::pin(self.end_at_max_hold(grant, program, grace)).await,
+                // The watchdog may have been faster than this task, and the client then only reacts to its signal.
+                End::Release { result } if is_being_stopped => {
+                    drop(supervision);
+                    self.reply.finish(&LOST_AT_MAX_HOLD);
+                    return Box::pin(release_at_max_hold(grant, Some(result))).await;
+                }
+                End::InputEnded if is_being_stopped => {
+                    return Box::pin(self.end_at_max_hold(grant, supervision, grace)).await;
+                }
+                End::Release { result } => {
+                    drop(supervision);
+                    return self.release(grant, result).await;
+                }
+                End::MaxHold => return Box::pin(self.end_at_max_hold(grant, supervision, grace)).await,
                 End::InputEnded => {
+                    drop(supervision);
                     self.reply.finish(&Event::Lost { cause: "closed", renewal_error: None });
                     return drop(Box::pin(grant.release(JobResult::failed(CLOSED))).await);
                 }
@@ -145,11 +163,11 @@ impl GrantedRequest<'_> {
 
     /// Reports a loss, but keeps the lock until the holder has stopped. Without a program, nothing can stop the holder,
     /// so it gets only `grace`.
-    async fn end_at_max_hold(mut self, grant: Grant, program: Option<Program>, grace: Duration) {
-        self.reply.finish_but_keep_id(&Event::Lost { cause: "max_hold", renewal_error: None });
+    async fn end_at_max_hold(mut self, grant: Grant, supervision: Option<Supervision>, grace: Duration) {
+        self.reply.finish_but_keep_id(&LOST_AT_MAX_HOLD);
         let stopped = async {
-            match program {
-                Some(program) => program.stop(grant.valid_until_on_boot_clock(&self.server.store)).await,
+            match supervision {
+                Some(supervision) => supervision.until_exit().await,
                 None => time::sleep(grace).await,
             }
         };
@@ -159,22 +177,26 @@ impl GrantedRequest<'_> {
             () = stopped => None,
         };
         drop(self.reply);
-        let result = result.filter(|result| matches!(result, JobResult::NotStarted));
-        drop(grant.release(result.unwrap_or_else(|| JobResult::failed(MAX_HOLD))).await);
+        release_at_max_hold(grant, result).await;
     }
 
     /// Reports a loss. Dropping the grant releases whatever the store still has, so this returns only when the client
     /// no longer relies on the lock.
-    async fn lost(mut self, loss: Loss, renewal_error: Option<String>, program: Option<Program>) {
-        // This only buffers the event, so a full pipe cannot delay the kill.
+    async fn lost(mut self, loss: Loss, renewal_error: Option<String>, supervision: Option<Supervision>) {
         self.reply.finish_but_keep_id(&Event::Lost { cause: cause_name(loss.cause), renewal_error });
         let released = interruption(&mut self.commands);
-        if let Some(program) = program {
-            stop_program(program, &loss, released).await;
+        if let Some(supervision) = supervision {
+            supervision.until_killed_or(released).await;
         } else if let Some(remaining) = loss.validity_after_early_expiry() {
             let _ = time::timeout(remaining, released).await;
         }
     }
+}
+
+/// Releases a grant after its time limit. A run has then failed, unless the client reports that it never started.
+async fn release_at_max_hold(grant: Grant, result: Option<JobResult>) {
+    let result = result.filter(|result| matches!(result, JobResult::NotStarted));
+    drop(grant.release(result.unwrap_or_else(|| JobResult::failed(MAX_HOLD))).await);
 }
 
 /// Serves the commands about one grant. A downgrade replaces the grant, and this handler with it.

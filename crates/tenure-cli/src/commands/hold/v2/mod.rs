@@ -3,7 +3,8 @@
 //! # Threads
 //!
 //! One thread reads requests ([`input`]), sends them to the store and writes events ([`output`]), so a request causes
-//! no thread switch. That thread never blocks on a pipe. The library renews leases on another thread.
+//! no thread switch. That thread never blocks on a pipe. The library renews leases on another thread, and the
+//! [watchdog](super::watchdog) stops programs on a third.
 //!
 //! # Invariants
 //!

@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use std::fmt;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use clap::Args;
@@ -12,6 +13,7 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode
 use tenure::engine::{Url, sqlite};
 use tenure::{Tenure, redact};
 
+use crate::args::inheritance::{self, SecretUrl};
 use crate::args::{duration, heading};
 use crate::cloud;
 use crate::exit::{Exit, Failure};
@@ -73,6 +75,8 @@ pub(crate) struct EngineUrl {
     pub(crate) source: &'static str,
     /// The file that contains the URL, if it came from one.
     pub(super) file: Option<String>,
+    /// The copy that nested commands read, if they need one.
+    pub(super) for_nested: OnceLock<Option<SecretUrl>>,
 }
 
 impl EngineArgs {
@@ -107,7 +111,10 @@ impl EngineArgs {
             return Err(format!("{name} is set but empty; {SET_A_URL}"));
         }
         let inherited = variable(PARENT_URL)?.ok_or_else(|| format!("no store is named; {SET_A_URL}"))?;
-        validated(inherited, PARENT_URL)
+        let url = inheritance::url_in(inherited).ok_or_else(|| {
+            format!("the enclosing tenure has exited or belongs to another user, so its store is unknown; {SET_A_URL}")
+        })?;
+        validated(url, PARENT_URL)
     }
 }
 
@@ -214,7 +221,7 @@ fn validated(url: String, source: &'static str) -> Result<EngineUrl, String> {
     if let Some(warning) = redact::fragment_warning(&url) {
         log::notice(warning);
     }
-    Ok(EngineUrl { url, source, file: None })
+    Ok(EngineUrl { url, source, file: None, for_nested: OnceLock::new() })
 }
 
 /// A variable's value, unless it is empty.
@@ -255,7 +262,8 @@ mod tests {
             ("secret", "(a URL without a scheme)"),
         ];
         for (url, shown) in table {
-            let url = EngineUrl { url: url.to_owned(), source: OPTION, file: None };
+            let url =
+                EngineUrl { url: url.to_owned(), source: OPTION, file: None, for_nested: OnceLock::new() };
             assert_eq!(url.to_string(), shown);
         }
     }
@@ -269,7 +277,11 @@ mod tests {
             ("mysql://h/d#a?b", "mysql://h/d?connections=1#a?b"),
             ("redis://h", "redis://h"),
         ] {
-            assert_eq!(EngineUrl { url: url.to_owned(), source: OPTION, file: None }.for_one_lock(), asked);
+            assert_eq!(
+                EngineUrl { url: url.to_owned(), source: OPTION, file: None, for_nested: OnceLock::new() }
+                    .for_one_lock(),
+                asked
+            );
         }
     }
 

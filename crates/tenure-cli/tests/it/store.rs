@@ -67,8 +67,14 @@ fn local_is_a_private_file_in_the_state_directory() {
         job(&format!("sqlite:{}/locks.sqlite", folder.display())).prints("");
         assert_eq!(std::fs::metadata(folder).unwrap().permissions().mode() & 0o777, 0o700);
     }
-    for line in ["init local:", "doctor local:", "prune local:", "fence show local:", "jobs --engine local:"]
-    {
+    for line in [
+        "init local:",
+        "init --only fence local:",
+        "doctor local:",
+        "prune local:",
+        "fence show local:",
+        "jobs --engine local:",
+    ] {
         at_home(&setup, &line.split(' ').collect::<Vec<_>>()).exits(0);
     }
     let who = |url: &str| at_home(&setup, &["who", "--engine", url]);
@@ -135,7 +141,7 @@ fn hooks_and_jobs_inherit_the_store() {
 }
 
 #[test]
-fn a_password_in_a_file_or_a_variable_reaches_no_other_variable() {
+fn a_password_reaches_no_new_variable() {
     let setup = Setup::with_password("s3cret");
     let url = format!("redis://:s3cret@{}?timeout=60s", setup.server.address());
     setup.write("url", &url);
@@ -144,5 +150,12 @@ fn a_password_in_a_file_or_a_variable_reaches_no_other_variable() {
         let environment = outer(&setup, &[], &script).env(name, value).exits(0).out;
         assert!(environment.contains("TENURE_KEY=outer") && !environment.contains("s3cret"), "{name}");
     }
-    outer(&setup, &["--engine", &url], FINDS_OUTER).exits(0);
+    for url in [url, format!("{}&pass=s3cret", setup.url())] {
+        let environment = outer(&setup, &["--engine", &url], &script).exits(0).out;
+        assert!(!environment.contains("s3cret"));
+        let reference = environment.lines().find_map(|line| line.strip_prefix("TENURE_PARENT_URL=")).unwrap();
+        at_home(&setup, &["who"]).env("TENURE_PARENT_URL", reference).exits(64).says("has exited");
+        let twice = r#""$PROGRAM" run middle -- sh -c "$INNER""#;
+        outer(&setup, &["--engine", &url], twice).env("INNER", FINDS_OUTER).exits(0);
+    }
 }

@@ -72,7 +72,8 @@ fn the_table_says_which_engines_have_rate_limits() {
 fn the_help_of_cron_promises_no_default_store() {
     for option in ["-h", "--help"] {
         let help = tenure(&["cron", option]).exits(0).out;
-        assert!(help.contains("--engine <URL>") && !help.to_lowercase().contains("sqlite"), "{help}");
+        let help = help.split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(help.contains("[default: TENURE_URL or TENURE_URL_FILE]"), "{help}");
     }
 }
 

@@ -152,3 +152,23 @@ impl SocketDirectory {
         &self.0
     }
 }
+
+/// A file that only this user can read, until it is dropped. It is in memory, so not even SIGKILL leaves it behind.
+pub(crate) struct SecretFile {
+    _file: OwnedFd,
+    path: PathBuf,
+}
+
+impl SecretFile {
+    pub(crate) fn create(text: &str) -> io::Result<SecretFile> {
+        let file = rustix::fs::memfd_create("tenure", rustix::fs::MemfdFlags::CLOEXEC)?;
+        let number = std::os::fd::AsRawFd::as_raw_fd(&file);
+        let path = std::fs::canonicalize("/proc/self")?.join(format!("fd/{number}"));
+        std::fs::write(&path, text)?;
+        Ok(SecretFile { _file: file, path })
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+}

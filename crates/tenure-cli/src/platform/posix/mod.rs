@@ -156,3 +156,18 @@ impl SocketDirectory {
         self.0.path()
     }
 }
+
+/// A file that only this user can read, until it is dropped.
+pub(crate) struct SecretFile(tempfile::NamedTempFile);
+
+impl SecretFile {
+    pub(crate) fn create(text: &str) -> io::Result<SecretFile> {
+        let file = tempfile::NamedTempFile::new()?;
+        std::fs::write(file.path(), text)?;
+        Ok(SecretFile(file))
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        self.0.path()
+    }
+}

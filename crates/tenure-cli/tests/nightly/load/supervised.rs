@@ -6,12 +6,12 @@ use std::process::{Command, Stdio};
 use serde_json::{Value, json};
 use tenure_testkit::proxy::{Opaque, Proxy};
 
-use crate::support::{Launch, Running, Setup, runs, tenure};
+use crate::support::{Launch, Running, Setup, runs, tenure, until_queued};
 
 const OPEN_REQUESTS: usize = 100_000;
 
-/// Cuts a helper off from its store, and sends it the requests that `fields` describes until it is at its limit.
-fn the_program_ends_before_the_next_holder_begins(fields: fn(usize) -> Value) {
+/// Sends a helper the requests that `fields` describes, and cuts it off from its store before the request `cut_at`.
+fn the_program_ends_before_the_next_holder_begins(cut_at: usize, fields: fn(usize) -> Value) {
     let setup = Setup::new();
     let proxy = Proxy::start(setup.server.address(), Opaque).unwrap();
     let url = format!("redis://{}?timeout=60s", proxy.address());
@@ -27,12 +27,15 @@ fn the_program_ends_before_the_next_holder_begins(fields: fn(usize) -> Value) {
     writeln!(requests, "{acquire}").and_then(|()| requests.flush()).unwrap();
     assert!(events.any(|event| event.contains(r#""event":"granted""#)));
     let next_holder = setup.sh(&["k"], &format!("grep State: /proc/{}/status", program.pid()));
+    until_queued(&setup.url(), "k");
     assert!(runs(&program.pid()));
 
-    proxy.half_open();
     let reader =
         std::thread::spawn(move || events.filter(|event| event.contains(r#""event":"failed""#)).count());
     for id in 1..OPEN_REQUESTS {
+        if id == cut_at {
+            proxy.half_open();
+        }
         let mut request = fields(id);
         request["id"] = json!(id);
         request["op"] = json!("acquire");
@@ -42,18 +45,18 @@ fn the_program_ends_before_the_next_holder_begins(fields: fn(usize) -> Value) {
     // The program is a zombie, because this test has not reaped it.
     next_holder.exits(0).shows("zombie");
     drop(requests);
-    proxy.heal();
     assert_eq!(reader.join().unwrap(), OPEN_REQUESTS - 1);
 }
 
 #[test]
 fn timeouts_do_not_delay_the_stop_of_a_program() {
-    the_program_ends_before_the_next_holder_begins(|id| json!({"key": format!("other/{id}"), "wait_ms": 50}));
+    the_program_ends_before_the_next_holder_begins(
+        1,
+        |id| json!({"key": format!("other/{id}"), "wait_ms": 50}),
+    );
 }
 
 #[test]
-fn waiters_do_not_delay_the_stop_of_a_program() {
-    the_program_ends_before_the_next_holder_begins(
-        |_| json!({"key": "other", "shared": true, "wait_ms": 2500}),
-    );
+fn open_requests_do_not_delay_the_stop_of_a_program() {
+    the_program_ends_before_the_next_holder_begins(OPEN_REQUESTS - 1, |_| json!({"key": "k"}));
 }

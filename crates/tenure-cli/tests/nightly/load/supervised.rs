@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader, BufWriter, Write as _};
 use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
-use tenure_testkit::proxy::{Opaque, Proxy};
+use tenure_testkit::proxy::{Direction, Opaque, Proxy};
 
 use crate::support::{Launch, Running, Setup, runs, tenure, until_queued};
 
@@ -34,7 +34,7 @@ fn the_program_ends_before_the_next_holder_begins(cut_at: usize, fields: fn(usiz
         std::thread::spawn(move || events.filter(|event| event.contains(r#""event":"failed""#)).count());
     for id in 1..OPEN_REQUESTS {
         if id == cut_at {
-            proxy.half_open();
+            proxy.hold(Direction::Request, true);
         }
         let mut request = fields(id);
         request["id"] = json!(id);

@@ -6,7 +6,6 @@ A wrong type raises :class:`WrongType`, and a wrong value raises :class:`Invalid
 from __future__ import annotations
 
 import base64
-import contextlib
 import inspect
 import math
 import operator
@@ -19,7 +18,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, Protocol, SupportsFloat
 
-from ._errors import Invalid, WrongType, log
+from ._errors import Invalid, WrongType
 
 
 class _SqlAlchemyUrl(Protocol):
@@ -56,14 +55,6 @@ def warn(message: str) -> None:
     warnings.warn(message, RuntimeWarning, stacklevel=level)
 
 
-def warn_and_continue(message: str) -> None:
-    """Warns about a call that may be correct, so this never raises, even if warnings are errors."""
-    # The logger alone would not do, because it is silent by default.
-    log.warning("%s", message)
-    with contextlib.suppress(RuntimeWarning):
-        warn(message)
-
-
 def text(name: str, given: object) -> str:
     """Accepts a string that can be encoded as UTF-8, or its encoding."""
     if type(given) is str and given.isascii():
@@ -90,14 +81,12 @@ def key(name: str, given: object) -> str:
 
 
 def other_key(given: object) -> str:
-    """Accepts any additional key, but warns about one that is probably a misplaced option."""
     if isinstance(given, _KEY_TYPES):
         return key("an additional key", given)
-    warn(
-        f"a positional argument of type {type(given).__name__} is used as an additional key; "
-        "pass a duration as ttl= or wait=, or convert a key with str()"
+    raise WrongType(
+        f"a positional argument of type {type(given).__name__} is not a key; "
+        "pass a duration as ttl= or wait=, unpack a list of keys with *, or convert a key with str()"
     )
-    return text("an additional key", f"{given}")
 
 
 def milliseconds(name: str, given: object) -> float:

@@ -5,12 +5,13 @@ Here that lookup creates a new object each time. The enter method attaches its e
 while the entry is still open, the entry is abandoned, which releases the lock.
 
 This also tells the exit method which entry is its own, when many threads and tasks share one lock object.
-Other callers, such as ``contextlib.ExitStack``, may discard the method and keep the lock, so their entries last as long as the
-lock object instead.
+``contextlib.ExitStack`` looks up the method in the same order. Like a caller of the enter method, it may be discarded while the
+program keeps working, so its entry is never abandoned.
 """
 
 from __future__ import annotations
 
+import contextlib
 import dis
 import sys
 import threading
@@ -24,11 +25,12 @@ if TYPE_CHECKING:
 
 #: The instruction with which a ``with`` statement looks up its methods.
 _LOAD_SPECIAL = dis.opmap["LOAD_SPECIAL"]
+_STACK_METHODS = (contextlib.ExitStack.enter_context.__code__, contextlib.AsyncExitStack.enter_async_context.__code__)
 
 
 class _Upcoming(threading.local):
-    #: The exit method that a ``with`` statement of this thread looked up last.
-    exit: weakref.ref[partial[Any]] | None = None
+    #: The exit method that this thread looked up last, and whether a ``with`` statement did so.
+    exit: tuple[weakref.ref[partial[Any]], bool] | None = None
 
 
 _upcoming = _Upcoming()
@@ -51,17 +53,22 @@ class GuardedExit:
         # Unlike a bound method, a partial stays alive for the whole call, and no traceback refers to it.
         bound = partial(self._function, lock, [])
         caller = sys._getframe().f_back
-        if caller is not None and caller.f_code.co_code[caller.f_lasti] == _LOAD_SPECIAL:
-            _upcoming.exit = weakref.ref(bound)
+        is_statement = caller is not None and caller.f_code.co_code[caller.f_lasti] == _LOAD_SPECIAL
+        _upcoming.exit = (weakref.ref(bound), is_statement)
         return bound
 
 
 def guard(entry: Entry, lock: object) -> None:
-    """Ties an entry to the ``with`` statement that is being entered."""
-    bound = None if _upcoming.exit is None else _upcoming.exit()
+    """Ties an entry to the ``with`` statement or the exit stack that is calling the enter method."""
+    reference, is_statement = _upcoming.exit or (None, False)
+    bound = None if reference is None else reference()
     if bound is not None and bound.args[0] is lock and not bound.args[1]:
-        bound.args[1].append(entry)
-        entry.has_statement = True
-        entry.guard = weakref.ref(bound, entry.abandon)
-    else:
-        entry.guard = weakref.ref(lock, entry.abandon_with_warning)
+        if is_statement:
+            bound.args[1].append(entry)
+            entry.has_statement = True
+            entry.guard = weakref.ref(bound, entry.abandon)
+            return
+        caller = sys._getframe(1).f_back
+        if caller is not None and caller.f_code in _STACK_METHODS:
+            bound.args[1].append(entry)
+    entry.guard = weakref.ref(lock)

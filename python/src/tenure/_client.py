@@ -36,8 +36,6 @@ if TYPE_CHECKING:
     from ._policy import Policy, Retry
     from .testing import Store
 
-#: Stands for a URL that was not passed at all, as opposed to ``None``.
-_FROM_ENVIRONMENT: Any = object()
 _RELATIVE_SQLITE = re.compile(r"\s*(jdbc:)?sqlite3?:(?!/)")
 _new_number = itertools.count(1).__next__
 
@@ -48,7 +46,8 @@ class Client:
     The client connects when it is first used. It is pickled as its URL and the directory in which it was created.
 
     :param url: The store's URL, in the format of ``tenure run --engine``. By default, the client reads ``TENURE_URL`` or
-        ``TENURE_URL_FILE``. If neither is set, it uses a local SQLite file, which does not exclude other machines.
+        ``TENURE_URL_FILE``. If neither is set, its first use raises :class:`Invalid`. ``"local:"`` needs no server, but does
+        not exclude other machines.
     """
 
     #: The test store that all clients currently use in place of their own.
@@ -56,13 +55,8 @@ class Client:
     #: The test store that has created this client.
     _own_store: Store | None = None
 
-    def __init__(self, url: Url | None = _FROM_ENVIRONMENT) -> None:
-        if url is None:
-            _arguments.warn(
-                "the URL is None, so the client uses TENURE_URL, TENURE_URL_FILE or else a local file, which does not exclude "
-                "other machines; pass a URL, or call Client() without an argument"
-            )
-        self._url = None if url is None or url is _FROM_ENVIRONMENT else _url_of(url)
+    def __init__(self, url: Url | None = None) -> None:
+        self._url = None if url is None else _url_of(url)
         #: Relative paths must name the same files for each helper that this client starts.
         self._directory = working_directory()
         self._number = _new_number()
@@ -283,10 +277,9 @@ class Client:
         return pruned_of(await self._call_async({"op": "prune", "idle_ms": _arguments.milliseconds("idle", idle)}))
 
     def close(self) -> None:
-        """Releases all locks and waits for the helper process to exit. The next use reconnects.
+        """Releases the client's locks, ends the loops of its jobs, and lets the helper process exit. The next use reconnects.
 
-        For a block that is still running, this is a loss. Its lock is kept for up to 5 s, so that it can end first.
-        The loops of the client's jobs end.
+        A block that is still running is told of a loss, but keeps its lock until it ends. This waits up to 5 s for that.
         """
         connection, holds = self._disconnect()
         try:
@@ -363,10 +356,11 @@ class Client:
 
     @staticmethod
     def _end(connection: Connection | None, holds: list[Hold]) -> list[tuple[Connection, Request]]:
-        """Releases everything, and returns the requests to wait for. The helper of a test store continues."""
-        ending: list[tuple[Connection, Request]] = [] if connection is None else [(connection, connection.end())]
+        """Releases the locks that no block uses, and returns the requests to wait for. The helper of a test store continues."""
+        helper_exit = None if connection is None else connection.end_after_blocks()
+        ending = [] if connection is None or helper_exit is None else [(connection, helper_exit)]
         for hold in holds:
-            if hold.connection is not connection:
+            if (helper_exit is None or hold.connection is not connection) and not hold.has_running_block():
                 hold.give_back()
                 ending.append((hold.connection, hold))
         return ending

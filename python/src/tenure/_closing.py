@@ -1,4 +1,4 @@
-"""Lets the running blocks of a client end before it is closed, so that no other holder gets in while they work."""
+"""Tells the running blocks of a client that it is closed, and waits for them. A block that takes longer keeps its lock."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def _pauses(holds: list[Hold], task: object) -> Iterator[float]:
     for hold in holds:
         hold.client_is_closing()
     thread = threading.current_thread()
-    blocks = [entry for hold in holds if hold.grant is not None for entry in hold.entries[:] if entry.is_block]
+    blocks = [entry for hold in holds if hold.grant is not None for entry in hold.entries[:] if entry.is_running_block()]
     running = [entry for entry in blocks if entry.thread is not thread or (task and entry.is_of_task and entry.owner is not task)]
     # A block with a signal ends within its grace period, because the process is killed otherwise.
     grace = max((hold.grace for hold in holds if hold.grant is not None and hold.loss_signal is not None), default=0)

@@ -26,7 +26,6 @@ import posix
 import sys
 import threading
 import time
-import warnings
 import weakref
 from collections.abc import Callable
 from functools import partial
@@ -108,6 +107,8 @@ class Connection:
         self.new_id = itertools.count(1).__next__
         #: Whether the helper accepts new requests.
         self.is_open = True
+        #: Whether the client is closed, and the helper stays only until the running blocks have ended.
+        self._is_draining = False
         self._has_own_url = url is not None
         self._requests: dict[int, Request] = {}
         self._was_ready = False
@@ -151,6 +152,9 @@ class Connection:
         self.send(b'{"id":%d,%b}\n' % (request.id, fields), loop)
         if self._failure is not None:
             request.finish(self._failure)
+        elif not self.is_open:
+            # The closing thread may not have seen this request, and would end its lock without a report.
+            request.client_is_closing()
 
     def send(self, line: bytes, loop: asyncio.AbstractEventLoop | None = None) -> None:
         """Writes a line soon, together with those of other callers. A caller that does not wait next must also flush."""
@@ -200,16 +204,18 @@ class Connection:
     def defer_warning(self, message: str) -> None:
         self._log_writes.add(partial(self._call_program, log.warning, "%s", message))
 
-    def warn_from_finalizer(self, message: str) -> None:
-        """The garbage collector can interrupt the code that reports losses, which must not wait for standard error."""
-        if _signals.are_blocked() or self._channel.is_interrupting_itself():
-            self._log_writes.add(partial(self._call_program, warnings.warn, message, RuntimeWarning))
-        else:
-            warnings.warn(message, RuntimeWarning, stacklevel=3)
-
     def start_callback(self, callback: Callable[..., object], *arguments: object) -> None:
         # A callback may wait for another lock or for another callback, so each gets its own thread.
         threading.Thread(target=self._call_program, args=(callback, *arguments), name="tenure-callback", daemon=True).start()
+
+    def end_after_blocks(self) -> Request | None:
+        """Like :meth:`end`, but returns ``None`` if a block is running. The listener then ends the helper after the last."""
+        self.is_open = False
+        requests = self.requests()
+        for request in requests:
+            request.client_is_closing()
+        self._is_draining = any(request.has_running_block() for request in requests)
+        return None if self._is_draining else self.end()
 
     def end(self) -> Request:
         """Tells the helper to release all locks and exit. The returned request finishes when it has exited."""
@@ -393,6 +399,9 @@ class Connection:
             is_due |= request.watch(now, silence)
             if request.stage == FINISHED:
                 self._requests.pop(request.id, None)
+        if self._is_draining and not any(request.has_running_block() for request in requests):
+            self._is_draining = False
+            self.end()
         if is_due and self._silence is None:
             self._silence = 0
             self.send(b'{"id":%d,"op":"ping"}\n' % self.new_id())

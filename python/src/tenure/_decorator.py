@@ -74,9 +74,7 @@ def _wrap_function(function: Function, section_of: SectionOfCall) -> Function:
         with section_of(args, kwargs) as lease:
             if lease is None:
                 return None
-            result = _run(functools.partial(function, *args, **kwargs), lease, wraps_generator)
-        _warn_if_lazy(result, lease)
-        return result
+            return _run(functools.partial(function, *args, **kwargs), lease, wraps_generator)
 
     return call
 
@@ -98,6 +96,7 @@ def _run(call: Callable[[], object], lease: Lease, wraps_generator: bool) -> obj
             "the decorated function wraps a generator, which would run after the lock is released; "
             "put the lock's decorator directly above the generator's `def`"
         )
+    _reject_generator(result, lease)
     return result
 
 
@@ -106,9 +105,7 @@ def _wrap_coroutine(function: Function, section_of: SectionOfCall) -> Function:
         async with section_of(args, kwargs) as lease:
             if lease is None:
                 return None
-            result = await _run_async(functools.partial(function, *args, **kwargs), lease)
-        _warn_if_lazy(result, lease)
-        return result
+            return await _run_async(functools.partial(function, *args, **kwargs), lease)
 
     return call
 
@@ -116,17 +113,19 @@ def _wrap_coroutine(function: Function, section_of: SectionOfCall) -> Function:
 async def _run_async(call: Callable[[], Awaitable[object]], lease: Lease) -> object:
     token = _current.set(lease)
     try:
-        return await call()
+        result = await call()
     finally:
         _current.reset(token)
+    _reject_generator(result, lease)
+    return result
 
 
-def _warn_if_lazy(result: object, lease: Lease) -> None:
-    """Call this after the release, which must not wait for the log."""
+def _reject_generator(result: object, lease: Lease) -> None:
+    """Call this inside the section, so that a job whose code has not run is recorded as failed."""
     if isinstance(result, _GENERATOR_TYPES):
-        _arguments.warn_and_continue(
-            "the decorated function returned a generator, or a context manager made of one, which runs after the lock is "
-            f"released; if it needs {quoted(lease.key)}, put the decorator directly above the generator's `def`, or return a list"
+        raise TypeError(
+            "the decorated function returned a generator, or a context manager made of one, which would run after "
+            f"{quoted(lease.key)} is released; put the decorator directly above the generator's `def`, or return a list"
         )
 
 
@@ -170,7 +169,7 @@ def _wrap_async_generator(function: Function, section_of: SectionOfCall) -> Func
 
 def _is_stepped(entry: Entry) -> bool:
     """Whether the calling generator has a consumer. If it implements a context manager, it is a block like any other."""
-    return entry.generator == _generators.running_generators()[0]
+    return entry.generator is _generators.running_generators()[0]
 
 
 class _CheckedSteps:

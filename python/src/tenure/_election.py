@@ -131,6 +131,9 @@ class _Observation(Request):
             self._latest = event
             self.advance(ANSWERED)
 
+    def client_is_closing(self) -> None:
+        self.finish({"event": "failed", "kind": "closed", "message": "the client was closed"})
+
     def watch(self, now_ms: float, silence_ms: float) -> bool:
         return False
 

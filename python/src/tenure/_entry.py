@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from . import _callers, _generators, _nesting
 from ._connection import boot_clock_ms
-from ._errors import Lost, quoted
+from ._errors import Lost
 
 if TYPE_CHECKING:
     from contextvars import Token
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from ._callers import Caller
     from ._claim import Claim
     from ._hold import Hold
-    from ._ledger import Ledger
 
 #: The values of ``Lost.cause`` for the losses that are a special case of another.
 _PUBLIC_CAUSES = {"loop_closed": "closed", "max_hold": "expired"}
@@ -34,8 +33,8 @@ class Entry:
     #: Whether the entry has left its hold.
     has_left = False
     loss: str | None = None
-    #: The weak reference whose callback abandons a block, or discards an entry that was left to expire.
-    guard: object = None
+    #: A weak reference to what can end the entry. Its callback abandons a statement, or discards an entry left to expire.
+    guard: Callable[[], object] | None = None
     #: The lock object of an entry that has no block, and ends by itself. The lease keeps that object alive too.
     expiring_lock: weakref.ref[Any] | None = None
     #: Whether the block belongs to a ``with`` statement, as opposed to an ``ExitStack`` or a call of the enter method.
@@ -52,25 +51,20 @@ class Entry:
     context_token: Token[tuple[int, ...]] | None = None
     #: A number that is greater than 0 once the caller has received its lease.
     serial = 0
-    #: Whether a hand-over has freed this entry, but may have meant another caller's.
-    is_displaced = False
 
-    def __init__(self, claim: Claim, registry: dict[Entry, None], ledger: Ledger, is_block: bool) -> None:
+    def __init__(self, claim: Claim, registry: dict[Entry, None], granted: dict[Entry, None], is_block: bool) -> None:
         self.claim = claim
-        #: The entries of the same lock object, and the ledger that this object shares with its attempts.
+        #: The entries of the same lock object, and the granted ones, which that object shares with its attempts.
         self.registry = registry
-        self.ledger = ledger
+        self.granted = granted
         self.is_block = is_block
         #: The test store that the client used at the acquire. It may use another one later.
         self.test_store = claim.client._test_store()
-        self.requested = _nesting.new_serial()
         #: Identifies the exception that was already being handled at the acquire, without keeping its frames alive.
         self.exception_id = id(sys.exc_info()[1])
         task = self.set_owner()
-        #: The caller whose ``release()`` ends this entry. It is the owner, unless the acquire runs in a task of its own.
+        #: The caller of the acquire. It is the owner, unless the acquire runs in a task of its own.
         self.caller: Caller = self.owner
-        #: The caller, or the task that awaits it if it is a job.
-        self.acquirer: Caller = self.owner
         self.generator = _generators.holding_generator(None if task is None else getattr(task.get_coro(), "cr_frame", None))
         self.callbacks: list[Callable[[], object]] = []
 
@@ -84,10 +78,12 @@ class Entry:
         return task
 
     def belongs_to(self, caller: object) -> bool:
-        return caller is self.caller or caller is self.acquirer
+        return caller is self.caller or caller is self.owner
 
-    def is_ending(self) -> bool:
-        return self.has_left or self.release_serial != 0
+    def is_running_block(self) -> bool:
+        """A block that was entered by hand and whose lock object is gone can never end. It is like a lease without a block."""
+        guard = self.guard
+        return self.is_block and not self.has_left and guard is not None and guard() is not None
 
     def is_inherited(self) -> bool:
         return self.hold is not None and self.hold.is_inherited()
@@ -142,6 +138,8 @@ class Entry:
     def _discard_when_unreferenced(self) -> None:
         if self.expiring_lock is None or self.has_left:
             return
+        # The frame of a generator that has ended keeps its variables, and one of them may be the lock object.
+        self.generator = None
         lock = self.expiring_lock()
         if lock is None:
             _nesting.discard(self)
@@ -216,9 +214,9 @@ class Entry:
         self.task = None
         _nesting.forget(self)
         self.registry.pop(self, None)
-        self.ledger.granted.pop(self, None)
-        self.ledger.waiting.pop(self, None)
+        self.granted.pop(self, None)
         self.guard = None
+        self.generator = None
 
     def abandon(self, _guard: object = None) -> None:
         """Leaves without waiting, because the caller has failed or is gone."""
@@ -237,14 +235,3 @@ class Entry:
             if self.serial:
                 self.lose("loop_closed")
             self.abandon()
-
-    def abandon_with_warning(self, _guard: object) -> None:
-        """Abandons a block that was entered by hand. Its program may believe that it still holds the lock."""
-        hold = self.hold
-        was_held = self.serial and not self.has_left and hold is not None and hold.loss is None and not self.is_inherited()
-        self.abandon()
-        if hold is not None and was_held and not sys.is_finalizing():
-            hold.connection.warn_from_finalizer(
-                f"{quoted(self.claim.keys[0])} was released, because its lock object was garbage-collected inside a block; "
-                "keep a reference to it, or use acquire()"
-            )

@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 from typing import Any
 
+#: It has no handler, so Python prints its warnings and errors unless the program configures logging.
 log = logging.getLogger("tenure")
-log.addHandler(logging.NullHandler())
 
 
 class Error(Exception):
@@ -57,6 +57,10 @@ class Unsupported(Invalid):
 
 class WrongType(Invalid, TypeError):
     """An argument has the wrong type."""
+
+
+class NotOwned(Invalid, RuntimeError):
+    """The caller has tried to release a lock that it does not hold."""
 
 
 class AsyncDeadlock(Deadlock, TimeoutError):

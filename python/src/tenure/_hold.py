@@ -117,12 +117,19 @@ class Hold(Request):
     def lose(self, cause: str) -> None:
         if self.loss is None:
             self.loss = cause
-            self.connection.defer_warning(self.describe_loss(cause))
+            # Closing is the usual way to end a lock without a block.
+            if cause != "closed" or self.has_running_block():
+                self.connection.defer_warning(self.describe_loss(cause))
         for entry in self.entries[:]:
             entry.lose(self.loss)
 
     def ends_by_itself(self) -> bool:
         return not self.claim.terms.is_renewed or self.held_until != math.inf
+
+    def has_running_block(self) -> bool:
+        """Whether the helper still keeps the lock for a block. A block that has not seen its grant yet counts too."""
+        is_kept = self.grant is not None and not self.is_released and self.stage < FINISHED
+        return is_kept and any(entry.is_running_block() for entry in self.entries[:])
 
     def is_inherited(self) -> bool:
         return self.connection.pid != os.getpid()
@@ -155,9 +162,8 @@ class Hold(Request):
             return
         # Closing is the usual way to end a lock without a block. Only a block of another caller is still working.
         caller = _callers.current_task() or threading.current_thread()
-        if not any(
-            entry.is_block and (entry.owner if entry.is_of_task else entry.thread) is not caller for entry in self.entries
-        ):
+        blocks = [entry for entry in self.entries[:] if entry.is_running_block()]
+        if all((entry.owner if entry.is_of_task else entry.thread) is caller for entry in blocks):
             self.loss_signal = None
         self.revoke("closed")
 
@@ -173,6 +179,9 @@ class Hold(Request):
             return now_ms >= self.reply_due
         if now_ms >= self.held_until:
             self._end_at_max_hold(now_ms)
+        elif self.loss == "closed" and not self.has_running_block():
+            # A reentrant acquire without a block may have outlasted the block for which the lock was kept.
+            self.give_back()
         if self.loss_signal is None:
             return False
         # A helper that answers sends the signal itself. The ping begins early enough to know that when the signal is due.

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import datetime
-import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from . import _arguments, _callers
+from . import _arguments, _callers, _nesting
 from ._connection import boot_clock_ms, encode_fields
 from ._errors import Invalid, Lost, quoted
 from ._release import Release
@@ -31,7 +30,7 @@ class Lease:
         self._entry = entry
         self._hold = hold
         self._grant = hold.grant
-        # A block that was entered by hand lasts as long as its lock object, or as this lease.
+        # An entry that nobody may release is tracked for as long as its lock object lives, or this lease.
         self._lock = lock
         self.key: str = entry.claim.keys[0]
 
@@ -51,15 +50,10 @@ class Lease:
 
     def _reject(self, message: str) -> NoReturn:
         """Raises for a misuse. The caller may have no name for its own lease, but any other lease has an owner at work."""
-        if not self._entry.is_block and self._is_callers_own():
+        if not self._entry.is_block and self._entry.belongs_to(_callers.current_caller()):
             self._entry.abandon()
             raise TypeError(f"{message}; {quoted(self.key)} has been released")
         raise TypeError(message)
-
-    def _is_callers_own(self) -> bool:
-        if _callers.is_wrapping_an_awaitable():
-            return self._entry.thread is threading.current_thread()
-        return self._entry.belongs_to(_callers.current_caller())
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("a lease belongs to its process and cannot be pickled; pass lease.token instead")
@@ -158,7 +152,6 @@ class Lease:
         """Releases exactly this lease, from any thread or task, and waits for the result. A second call does nothing.
 
         If the store does not reply, the lock expires after its TTL. For a block that another caller is running, this is a loss.
-        If :meth:`Lock.release` has freed this permit or read lock in place of another, that other one is released.
 
         :return: False if the lease had been lost or released.
         """
@@ -169,7 +162,8 @@ class Lease:
         return self._new_release().run_async()
 
     def _new_release(self) -> Release:
-        return Release(lambda release: self._entry.ledger.choose_lease(release, self._entry), [self._entry])
+        entry = self._entry
+        return Release([entry], is_loss=entry.is_block and not _nesting.is_called_by(entry, _callers.current_caller()))
 
     def extend(self, ttl: Duration) -> None:
         """Renews the lease now with a new TTL, which later renewals also use. Validity is never shortened."""

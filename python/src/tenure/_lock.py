@@ -6,16 +6,15 @@ import functools
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple, TypedDict, cast, overload
 
-from . import _arguments, _callers
+from . import _arguments, _callers, _generators
 from ._claim import Terms
 from ._decorator import decorate
-from ._entry import Entry
 from ._errors import Invalid, quoted
 from ._lease import Lease
 from ._policy import policy_fields, retry_fields
 from ._release import Release
 from ._section import Section
-from ._template import warn_of_fields
+from ._template import reject_fields
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
@@ -25,6 +24,7 @@ if TYPE_CHECKING:
     from ._arguments import Duration, Key, Value
     from ._claim import OnLost
     from ._client import Client
+    from ._entry import Entry
     from ._inspection import Holder, Waiting
     from ._policy import Policy, Retry
 
@@ -128,7 +128,7 @@ class Attempt(Section[Lease | None]):
     def __call__[**Parameters, Result](self, function: Callable[Parameters, Result]) -> Callable[Parameters, Result | None]: ...
 
     def __call__(self, function: Callable[..., Any]) -> Any:
-        warn_of_fields(self._claim.keys, function)
+        reject_fields(self._claim.keys, function)
         return decorate(function, lambda _args, _kwargs: self)
 
 
@@ -137,7 +137,7 @@ class Acquirable[LeaseType: Lease](Section[LeaseType]):
 
     def __call__[Decorated: Callable[..., Any]](self, function: Decorated) -> Decorated:
         """Holds the lock during each call of a function. :func:`current_lease` returns the lease."""
-        warn_of_fields(self._claim.keys, function)
+        reject_fields(self._claim.keys, function)
         return cast("Decorated", decorate(function, lambda _args, _kwargs: self))
 
     def acquire(self, wait: Duration | None = _OWN_WAIT) -> LeaseType:
@@ -153,18 +153,20 @@ class Acquirable[LeaseType: Lease](Section[LeaseType]):
 
     def acquire_async(self, wait: Duration | None = _OWN_WAIT) -> Coroutine[Any, Any, LeaseType]:
         """Like :meth:`acquire`. Cancelling it leaves the queue. Unlike ``async with``, a loss does not cancel the task."""
-        return cast("Coroutine[Any, Any, LeaseType]", self._acquire_unguarded_async(self._begin_async(), wait, False))
+        entry = self._new_entry(is_block=False)
+        return cast("Coroutine[Any, Any, LeaseType]", self._acquire_unguarded_async(entry, wait, False))
 
     def try_acquire_async(self, wait: Duration | None = 0) -> Coroutine[Any, Any, LeaseType | None]:
         """Like :meth:`try_acquire`."""
-        return self._acquire_unguarded_async(self._begin_async(), wait, True)
+        return self._acquire_unguarded_async(self._new_entry(is_block=False), wait, True)
 
     def release(self) -> bool:
-        """Releases the caller's lease and waits for the result. Prefer :meth:`Lease.release`, which names the lease.
+        """Releases the newest lease that the caller has acquired from this object, and waits for the result.
 
-        A caller that has never acquired this object releases the oldest lease, which another is taken to have handed over.
+        The caller is the current task, pool job or thread. Any other caller must use :meth:`Lease.release`.
 
-        :return: False if the lock had been lost, or if nothing was released.
+        :return: False if the lock had been lost.
+        :raises Invalid: If the caller has no such lease. The error is a ``RuntimeError`` too, and is also logged.
         """
         return self._new_release().run()
 
@@ -173,40 +175,39 @@ class Acquirable[LeaseType: Lease](Section[LeaseType]):
         return self._new_release().run_async()
 
     def _new_release(self) -> Release:
-        return Release(self._ledger.choose, list(self._ledger.granted))
+        return Release(self._own_entries(), required_key=self._claim.keys[0])
+
+    def _own_entries(self) -> list[Entry]:
+        """Returns the caller's entries, newest first. Those of a running generator precede the others."""
+        entries = list(self._granted)[::-1]
+        running = _generators.running_generators() if any(entry.generator for entry in entries) else []
+        caller = _callers.current_caller()
+        # A generator keeps its leases when another caller advances it, or when its event loop closes it in a new task.
+        of_generators = [entry for entry in entries if entry.generator in running]
+        # One caller can advance several calls of a generator function, and each works under its own lease.
+        running_code = [frame.f_code for frame in running]
+        others = [entry for entry in entries if getattr(entry.generator, "f_code", None) not in running_code]
+        return of_generators + [entry for entry in others if entry.belongs_to(caller)]
 
     def _wait_of(self, wait: object) -> float | None:
         return self._wait if wait is _OWN_WAIT else _arguments.wait(wait)
 
     def _acquire_unguarded(self, wait: object, is_optional: bool) -> LeaseType | None:
-        entry = Entry(self._claim, self._entries, self._ledger, is_block=False)
+        entry = self._new_entry(is_block=False)
         try:
-            self._ledger.begin(entry)
-            self._ledger.waiting[entry] = None
             return cast("LeaseType | None", self._acquire(entry, self._wait_of(wait), is_optional))
-        except BaseException as error:
-            self._fail(entry, error)
+        except BaseException:
+            entry.abandon()
             raise
-
-    def _begin_async(self) -> Entry:
-        """Identifies the caller now. A timeout can run the acquire in another task, and cancel that before it has started."""
-        entry = Entry(self._claim, self._entries, self._ledger, is_block=False)
-        _callers.note_acquiring_task(entry.requested)
-        self._ledger.begin(entry)
-        return entry
 
     async def _acquire_unguarded_async(self, entry: Entry, wait: object, is_optional: bool) -> LeaseType | None:
+        """The entry is created by the caller, because a timeout or a shield can run this coroutine in another task."""
         try:
             entry.set_owner()
-            self._ledger.waiting[entry] = None
             return cast("LeaseType | None", await self._acquire_async(entry, self._wait_of(wait), is_optional))
-        except BaseException as error:
-            self._fail(entry, error)
+        except BaseException:
+            entry.abandon()
             raise
-
-    def _fail(self, entry: Entry, error: BaseException) -> None:
-        self._ledger.fail(entry, error)
-        entry.abandon()
 
 
 class Lock(Acquirable[Lease]):
@@ -218,12 +219,11 @@ class Lock(Acquirable[Lease]):
 
     def attempt(self, wait: Duration | None = 0) -> Attempt:
         """Returns a block or a decorator that does not raise :class:`Busy`. See :class:`Attempt`."""
-        return Attempt(self._claim, _arguments.wait(wait), self._ledger)
+        return Attempt(self._claim, _arguments.wait(wait), self._granted)
 
     def owned(self) -> bool:
         """Whether the caller holds this lock object. No request is sent."""
-        own = self._ledger.owned_by(_callers.current_caller())
-        return any(entry.hold is not None and Lease(entry, entry.hold, self).is_held for entry in own)
+        return any(entry.hold is not None and Lease(entry, entry.hold, self).is_held for entry in self._own_entries())
 
     def locked(self) -> bool:
         """Whether any client holds one of the keys, in any mode."""

@@ -92,7 +92,7 @@ def _is_bare_permit(entry: Entry) -> bool:
 
 def is_called_by(entry: Entry, caller: object) -> bool:
     """Whether the caller acquired the entry, or runs outside any task in a context that it has from the entry's task."""
-    if entry.belongs_to(caller) or (not entry.is_block and entry.caller is _callers.task_of_context()):
+    if entry.belongs_to(caller) or (entry.generator is not None and entry.generator in _generators.running_generators()):
         return True
     return entry.is_of_task and _callers.current_task() is None and _latest.get()[-1:] == (entry.serial,)
 
@@ -136,7 +136,7 @@ def check(entry: Entry, wait: float | None, blocks_thread: bool) -> Deadlock | N
     is_unbounded = wait is None and not claim.terms.has_retry
     error_if_busy = None
     for key in claim.keys:
-        stalled = [outer for outer in _stalled_entries(entry, key, blocks_thread) if outer.loss is None]
+        stalled = [outer for outer in _stalled_entries(entry, key, blocks_thread) if _keeps_lock(outer)]
         # Another client of the same store may stand for another process, so a bounded wait for it is left alone.
         stalled = [outer for outer in stalled if is_unbounded or outer.claim.client is claim.client]
         # Without a block, another thread may be about to release the lock.
@@ -165,6 +165,10 @@ def check_queue(entry: Entry, holds: list[Hold]) -> None:
             )
             error.key = key
             raise error
+
+
+def _keeps_lock(outer: Entry) -> bool:
+    return outer.loss is None or (outer.loss == "closed" and outer.hold is not None and outer.hold.has_running_block())
 
 
 def _is_certain(outer: Entry, entry: Entry, is_unbounded: bool) -> bool:

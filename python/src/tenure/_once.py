@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import datetime
 import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, overload
 
 from . import _arguments
-from ._errors import Invalid, Stopped, quoted
+from ._errors import Error, Invalid, Stopped, quoted
 from ._hold import STOPPED
 from ._jobs import JobHandle, Stop, TaskLoop, ThreadLoop, check_function
 from ._lease import Lease
@@ -17,7 +18,7 @@ from ._lock import Attempt
 from ._section import Section
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Coroutine
+    from collections.abc import Awaitable, Coroutine, Iterator
 
     from ._claim import Claim, Terms
     from ._entry import Entry
@@ -84,6 +85,16 @@ def _tick(given: object) -> str:
     if isinstance(given, str):
         return _arguments.text("tick", given)
     raise _arguments.wrong_type("tick", "a string, a whole number, a date or a datetime", given)
+
+
+@contextlib.contextmanager
+def _tolerating_outages() -> Iterator[None]:
+    """Lets a service start while its store is unavailable, or still lacks its tables. The job's loop logs that failure."""
+    try:
+        yield
+    except Error as error:
+        if error.kind in ("invalid", "denied", "closed"):
+            raise
 
 
 class NextRun(Section[Lease]):
@@ -157,10 +168,13 @@ class Once:
 
         When the main thread ends, the loop stops, and Python waits until a running job has ended or lost its lock.
 
-        :raises Invalid: If the key, the schedule or the function is wrong. This does not use the store.
+        :raises Invalid: If the key, the schedule, the function or the URL is wrong.
+        :raises Unavailable: If the store rejects the login. An outage raises nothing.
         """
         check_function(function, can_await=False)
         self.validate_schedule()
+        with _tolerating_outages():
+            self.last_run()
         stop = Stop()
         return ThreadLoop(self._next_run(stop), stop).start(function)
 
@@ -171,6 +185,8 @@ class Once:
         """
         check_function(function, can_await=True)
         await self._claim.client._call_async(self._validation())
+        with _tolerating_outages():
+            await self.last_run_async()
         stop = Stop()
         return TaskLoop(self._next_run(stop), stop).start(function)
 

@@ -65,7 +65,11 @@ class Request:
         return self.final
 
     def client_is_closing(self) -> None:
-        """Called before the client releases all of its locks."""
+        """Called before the client releases its locks."""
+
+    def has_running_block(self) -> bool:
+        """Whether the helper must stay for this request, even if its client is closed."""
+        return False
 
     def watch(self, now_ms: float, silence_ms: float) -> bool:
         """Enforces the deadlines for which the helper cannot be relied on. Returns whether it should show that it is alive.

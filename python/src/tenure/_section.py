@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import threading
 from typing import TYPE_CHECKING, Any
 
 from . import _block, _callers, _nesting
@@ -13,8 +12,7 @@ from ._errors import Busy, Deadlock, error_of, log, quoted
 from ._hold import Hold
 from ._inspection import last_run_of
 from ._lease import Lease
-from ._ledger import Ledger
-from ._release import log_release
+from ._release import log_release, reject_release
 from ._request import ANSWERED, FINISHED
 
 if TYPE_CHECKING:
@@ -32,12 +30,13 @@ class Section[Entered]:
     #: Whether a block is entered with ``None`` if the lock is busy.
     _is_optional = False
 
-    def __init__(self, claim: Claim, wait: float | None, ledger: Ledger | None = None) -> None:
+    def __init__(self, claim: Claim, wait: float | None, granted: dict[Entry, None] | None = None) -> None:
         self._claim = claim
         self._wait = wait
         #: The entries that were granted or skipped, and have not ended yet, oldest first.
         self._entries: dict[Entry, None] = {}
-        self._ledger = ledger or Ledger()
+        #: The entries whose callers have received their leases, oldest first. A lock shares them with its attempts.
+        self._granted = {} if granted is None else granted
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of {', '.join(map(quoted, self._claim.keys))}>"
@@ -46,9 +45,8 @@ class Section[Entered]:
         return type(self), (self._claim, self._wait)
 
     def __enter__(self) -> Entered:
-        entry = Entry(self._claim, self._entries, self._ledger, is_block=True)
+        entry = self._new_entry(is_block=True)
         try:
-            self._ledger.begin(entry)
             _block.guard(entry, self)
             return self._acquire(entry, self._wait, self._is_optional)  # type: ignore[return-value]
         except BaseException:
@@ -56,9 +54,8 @@ class Section[Entered]:
             raise
 
     async def __aenter__(self) -> Entered:
-        entry = Entry(self._claim, self._entries, self._ledger, is_block=True)
+        entry = self._new_entry(is_block=True)
         try:
-            self._ledger.begin(entry)
             _block.guard(entry, self)
             lease = await self._acquire_async(entry, self._wait, self._is_optional)
             entry.task = asyncio.current_task()
@@ -68,6 +65,9 @@ class Section[Entered]:
         except BaseException:
             entry.abandon()
             raise
+
+    def _new_entry(self, *, is_block: bool) -> Entry:
+        return Entry(self._claim, self._entries, self._granted, is_block)
 
     def _acquire(self, entry: Entry, wait: float | None, is_optional: bool) -> Lease | None:
         hold, error_if_busy = self._request(entry, wait, None)
@@ -104,17 +104,15 @@ class Section[Entered]:
         return hold, error_if_busy
 
     def _admit(self, entry: Entry, hold: Hold, is_optional: bool, error_if_busy: Deadlock | None) -> Lease | None:
-        if hold.grant is None or hold.refusal is not None or entry.is_ending():
+        if hold.grant is None or hold.refusal is not None or entry.has_left:
             self._explain_refusal(hold, is_optional, error_if_busy)
             if entry.is_block:
                 self._entries[entry] = None
-            else:
-                self._ledger.fail(entry, None)
             entry.has_left = True
             return None
         self._entries[entry] = None
         _nesting.remember(entry)
-        self._ledger.admit(entry)
+        self._granted[entry] = None
         if not entry.is_block and hold.ends_by_itself():
             entry.allow_expiry(self)
         lease = self._lease_class(entry, hold, self)
@@ -133,7 +131,7 @@ class Section[Entered]:
         elif final["event"] == "skipped":
             log.info("skipped %s, which has already run: %s", key, last_run_of(final["last_run"]))
         elif final["event"] != "failed":
-            raise Busy(f"the wait for {key} was cancelled, because another thread released the lock")
+            raise Busy(f"the wait for {key} was cancelled")
         elif final["kind"] != "busy":
             raise error_of(final)
         elif not is_optional or self._claim.terms.is_job:
@@ -141,25 +139,26 @@ class Section[Entered]:
 
     def _own_block(self, statement: list[Entry]) -> Entry | None:
         """Returns the entry that an exit method ends."""
-        if statement:
-            entry = statement[0]
-        else:
-            blocks = [entry for entry in list(self._entries) if entry.is_block]
-            # A with statement ends its own entry.
-            blocks = [entry for entry in blocks if not entry.has_statement] or blocks
-            caller = _callers.current_caller()
-            own = [entry for entry in blocks if entry.owner is caller]
-            own = own or [entry for entry in blocks if entry.thread is threading.current_thread() and not entry.is_of_task]
-            if not blocks:
-                return None
-            entry = own[-1] if own else blocks[0]
-        if entry.has_left and entry.loss is None:
+        entry = statement[0] if statement else self._block_entered_by_hand()
+        if entry is not None and entry.has_left and entry.loss is None:
             # The block may have released the lock and acquired it again.
             for later in list(self._entries):
                 if not later.is_block and later.caller is entry.owner and later.serial > entry.serial:
                     entry.close()
                     return later
         return entry
+
+    def _block_entered_by_hand(self) -> Entry | None:
+        """A framework may call the exit method as another caller than the enter method. That must leave no choice."""
+        caller = _callers.current_caller()
+        blocks = [entry for entry in list(self._entries) if entry.is_block]
+        own = [entry for entry in blocks if entry.owner is caller]
+        # A with statement ends its own entry.
+        by_hand = [entry for entry in blocks if not entry.has_statement]
+        candidates = [entry for entry in own if not entry.has_statement] or by_hand or own
+        if len({entry.hold for entry in candidates}) > 1 and candidates[-1] not in own:
+            reject_release(self._claim.keys[0], "several blocks hold it, and the caller of the exit method has entered none")
+        return candidates[-1] if candidates else None
 
     def _exit(self, statement: list[Entry], kind: type[BaseException] | None, *_: object) -> None:
         entry = self._own_block(statement)

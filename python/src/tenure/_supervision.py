@@ -38,10 +38,12 @@ def demand_release(hold: Hold, is_signalled: bool) -> None:
 
 
 def excuse(closed: Client | Connection) -> None:
-    """Closing counts as the release of the locks that had already been lost, as it does for the helper."""
+    """Closing counts as the release of the locks that had already been lost."""
     for hold in list(_deadlines):
         if closed in (hold.claim.client, hold.connection) and hold.loss != "closed":
-            hold.loss_signal = None
+            # The helper may stay for other blocks, and would kill a process that has not released.
+            hold.release(False, None)
+            hold.connection.flush()
 
 
 def _kill_unless_released(hold: Hold, deadline: float) -> None:

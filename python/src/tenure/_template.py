@@ -2,32 +2,37 @@
 
 from __future__ import annotations
 
+import collections
+import dataclasses
+import gc
 import inspect
 import re
 import string
+import types
 from collections.abc import Callable
 from typing import Any
 
-from . import _arguments
 from ._errors import Invalid, WrongType, quoted
 
 #: The end of the default text of an object, a function or a generator.
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+>")
+#: A part of the text of every set.
+_SET_TEXT = re.compile(r"\{|set\(")
+_CONTAINERS = (list, tuple, dict, collections.deque, types.SimpleNamespace)
 #: The name with which a field begins. Unlike a template, a literal key need not have balanced braces.
 _FIELD_NAME = re.compile(r"\{(\w+)(?:[.\[!:][^}]*)?\}")
 _USE_A_FUNCTION = "if another decorator hides or adds parameters, pass a function as the key, which gets the call's arguments"
 
 
-def warn_of_fields(keys: tuple[str, ...], function: Callable[..., Any]) -> None:
-    """Warns if a literal key looks like a template for the function's arguments. It may also be a Redis hash tag."""
+def reject_fields(keys: tuple[str, ...], function: Callable[..., Any]) -> None:
+    """Rejects a literal key that looks like a template for the function's arguments. Other braces may be a Redis hash tag."""
     for key in keys:
         for name in _FIELD_NAME.findall(key):
             if _has_parameter(function, name):
-                _arguments.warn_and_continue(
-                    f"{{{name}}} in the key {quoted(key)} is not replaced by the argument, so all calls share one key; "
-                    "use a block with an f-string inside the function, or Client.synchronized for a lock"
+                raise WrongType(
+                    f"{{{name}}} in the key {quoted(key)} would not be replaced by the argument, so all calls would share one "
+                    "key; use a block with an f-string inside the function, or Client.synchronized for a lock"
                 )
-                return
 
 
 def _has_parameter(function: Callable[..., Any], name: str) -> bool:
@@ -76,27 +81,37 @@ def _checked(value: object, text: str) -> str:
             f"the key would contain the memory address of an object of type {type(value).__name__}; "
             "name one of its attributes in the template, as in {order.id}"
         )
-    if _contains_set(value):
-        _arguments.warn_and_continue(
-            "the key contains a set, whose order differs between processes, so equal calls can get different locks; "
+    if _SET_TEXT.search(text) and _shows_set(value):
+        raise WrongType(
+            "the key would contain a set, whose order differs between processes, so equal calls could get different locks; "
             "pass a sorted list, or a function as the key"
         )
     return text
 
 
-def _contains_set(value: object) -> bool:
-    """Looks only into the exact built-in containers. Any other type could run the application's code, such as a lazy load."""
+def _shows_set(value: object) -> bool:
+    """Looks into standard containers and dataclasses. It calls none of their methods, which could start a lazy load."""
     pending = [value]
-    visited: set[int] = set()
+    visited: dict[int, object] = {}
     while pending:
         part = pending.pop()
         if id(part) in visited:
             continue
-        visited.add(id(part))
-        if type(part) is set or type(part) is frozenset:
+        visited[id(part)] = part
+        kind = type(part)
+        # A subclass with a text of its own may sort its elements.
+        if kind.__repr__ in (set.__repr__, frozenset.__repr__) and kind.__str__ is object.__str__:
             return True
-        if type(part) is list or type(part) is tuple or type(part) is dict:
-            pending.extend(part)
-        if type(part) is dict:
-            pending.extend(part.values())
+        if issubclass(kind, _CONTAINERS):
+            pending.extend(gc.get_referents(part))
+        elif dataclasses.is_dataclass(kind):
+            pending.extend(_stored_field(part, field.name) for field in dataclasses.fields(kind) if field.repr)
     return False
+
+
+def _stored_field(instance: object, name: str) -> object:
+    stored = inspect.getattr_static(instance, name, None)
+    if type(stored) is types.MemberDescriptorType:
+        # The class has slots, and this one may be empty.
+        return getattr(instance, name, None)
+    return stored

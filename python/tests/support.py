@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 # A timeout for hangs only: no test asserts on elapsed time.
 HANG = 60
 HOUR = 3600
+#: For a program that provokes a loss, whose warning would otherwise go to standard error.
+EXPECT_LOSS = "import logging; logging.getLogger('tenure').addFilter(lambda record: 'lost' not in record.getMessage())"
 GEVENT = "from gevent import monkey; monkey.patch_all(); import gevent"
 #: Eventlet logs that it could not patch one lock, even in an otherwise empty program.
 EVENTLET = """

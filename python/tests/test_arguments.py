@@ -11,6 +11,7 @@ import signal
 import tempfile
 import uuid
 from datetime import datetime, timedelta
+from functools import partial
 from pathlib import PurePosixPath
 from typing import Any, get_args, get_type_hints
 from unittest import mock
@@ -71,16 +72,26 @@ class Arguments(Case):
         self.assertRaisesRegex(tenure.Invalid, "one schedule", self.locks.once, self.key)
         self.assertRaisesRegex(tenure.Invalid, "time zone", self.locks.once, self.key, tick=datetime(2026, 1, 1))
 
-    def test_a_number_as_an_additional_key_and_none_as_the_url_only_warn(self) -> None:
-        with self.assertWarnsRegex(RuntimeWarning, "ttl=") as warned:
-            lock = self.locks.lock(self.key, 30)  # type: ignore[arg-type]
-        self.assertEqual(warned.filename, __file__)
-        with lock as lease:
-            self.assertIn("30", lease.tokens)
-        with self.assertWarnsRegex(RuntimeWarning, "does not exclude other machines"):
-            client = tenure.Client(None)
-        with client, client.lock(self.key):
-            self.assertTrue(self.is_locked())
+    def test_an_additional_key_of_another_type_is_rejected(self) -> None:
+        for other in (30, ["a", "b"], {"a", "b"}):
+            self.assertRaisesRegex(TypeError, "ttl=", self.locks.lock, self.key, other)
+
+    def test_a_client_without_a_url_fails_and_says_what_to_set(self) -> None:
+        with tempfile.TemporaryDirectory() as home, mock.patch.dict(os.environ, HOME=home, XDG_STATE_HOME=home):
+            with tenure.Client(None) as client, client.lock(self.key):
+                self.assertTrue(self.is_locked())
+            del os.environ["TENURE_URL"]
+            for client in (tenure.Client(), tenure.Client(None)):
+                job = client.once(self.key, every=HOUR)
+                for use in (client.lock(self.key).acquire, client.held_keys, partial(job.start, print)):
+                    with self.assertRaisesRegex(tenure.Invalid, "TENURE_URL.*local:") as raised:
+                        use()
+                    self.assertNotIn("--", str(raised.exception))
+                with tenure.testing.Store() as store, store.capture(), client.lock(self.key):
+                    self.assertIsNone(store.client().lock(self.key).try_acquire())
+            self.assertEqual(os.listdir(home), [])
+            with tenure.Client("local:") as first, tenure.Client("local:") as second, first.lock(self.key):
+                self.assertIsNone(second.lock(self.key).try_acquire())
 
     def test_an_error_blames_the_variable_only_if_the_url_came_from_it(self) -> None:
         for url in ("nosuch:", "redis://127.0.0.1:1", "redis://127.0.0.1?nosuch=1", ""):

@@ -13,7 +13,7 @@ import signal
 import threading
 from unittest import mock
 
-from support import HANG, HOUR, helper_pid, on_a_thread, reserved_port, until
+from support import EXPECT_LOSS, HANG, HOUR, helper_pid, on_a_thread, redis_server, reserved_port, until
 from test_jobs import JobCase
 
 import tenure
@@ -106,6 +106,22 @@ class Starting(LoopCase):
                 self.assertRaises(TypeError, asyncio.run, job.start_async(function))
             self.assertTrue(job.start(print).stop(HANG))
 
+    def test_a_wrong_url_or_login_is_raised(self) -> None:
+        with redis_server() as (_, path):
+            for url, kind in (
+                ("reddis://127.0.0.1", "invalid"),
+                (f"redis+unix://{path}?nosuch=1", "invalid"),
+                (f"redis+unix://nobody:hunter2@{path}?timeout=60s", "denied"),
+            ):
+                with tenure.Client(url) as locks:
+                    job = locks.once(self.key, every=HOUR)
+                    for start in (lambda job=job: job.start(print), lambda job=job: asyncio.run(job.start_async(idle))):
+                        with self.assertRaises(tenure.Error) as raised:
+                            start()
+                        self.assertEqual(raised.exception.kind, kind)
+                        self.assertNotIn("hunter2", str(raised.exception))
+                    self.assertFalse(any(locks in loop.owners for loop in list(_jobs._loops)))
+
     def test_the_job_gets_its_lease_and_not_the_context_of_its_starter(self) -> None:
         variable = contextvars.ContextVar("request", default=None)
         seen = queue.Queue()
@@ -131,6 +147,16 @@ class Starting(LoopCase):
 
 
 class Failures(LoopCase):
+    def test_they_reach_standard_error_without_any_configuration(self) -> None:
+        ended = self.run_program("""
+            import threading
+            began = threading.Event()
+            locks.once(key, every=3600).start(lambda lease: began.set() or 1 / 0)
+            began.wait()
+        """)
+        self.assertEqual(ended.returncode, 0)
+        self.assertRegex(ended.stderr, f"(?s){self.key}.*has failed.*Traceback.*ZeroDivisionError")
+
     def test_any_exception_fails_one_run_of_a_thread(self) -> None:
         with self.assertLogs("tenure", "ERROR") as logs:
             causes = self.causes([*(mock.Mock(side_effect=error) for error in FAILURES), id], is_async=False)
@@ -414,7 +440,8 @@ class Exiting(LoopCase):
         self.assertEqual((self.output(program), self.status()["state"]), (["0"], "done"))
 
     def test_the_exit_does_not_wait_for_a_job_that_has_lost_its_lock(self) -> None:
-        self.output("""
+        self.output(f"""
+            {EXPECT_LOSS}
             began = threading.Event()
             locks.once(key, every=1, max_hold=0.5).start(lambda lease: (began.set(), time.sleep(3600)))
             began.wait()

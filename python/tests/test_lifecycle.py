@@ -180,10 +180,8 @@ class Interrupts(Case):
             lock = client.lock(self.key, ttl=HOUR)
 
             def cycle() -> None:
-                try:
-                    lock.acquire()
-                finally:
-                    lock.release()
+                lock.acquire()
+                lock.release()
 
             def afterwards() -> None:
                 while lock.owned():
@@ -204,28 +202,6 @@ class Interrupts(Case):
                     lease.check()
 
             self.sweep(cycle, handler, lambda: None)
-
-    def test_a_block_that_was_entered_by_hand_ends_with_its_lock_object(self) -> None:
-        lease = self.locks.lock(self.key, ttl=HOUR).__enter__()
-        gc.collect()
-        self.assertTrue(lease.is_held and self.is_locked())
-        with self.assertWarns(RuntimeWarning):
-            del lease
-            gc.collect()
-        until(lambda: not self.is_locked())
-
-    def test_a_thread_of_the_package_that_collects_a_block_does_not_wait_for_the_warning(self) -> None:
-        self.assert_program_passes("""
-            import gc, threading, warnings
-            meeting = threading.Barrier(3)
-            warnings.showwarning = lambda *_: meeting.wait()
-            gc.disable()
-            cycle = [locks.lock(key).__enter__()]
-            cycle.append(cycle)
-            del cycle
-            tenure._connection.start_thread(lambda: (gc.collect(), meeting.wait()))
-            meeting.wait()
-        """)
 
     def test_cancelled_tasks_leave_no_lock_and_log_nothing(self) -> None:
         async def work() -> None:

@@ -12,8 +12,9 @@ import threading
 import unittest
 import weakref
 from collections.abc import Iterator
+from unittest import mock
 
-from support import HANG, HOUR, Case, helper_pid, on_a_thread, until
+from support import EXPECT_LOSS, HANG, HOUR, Case, helper_pid, on_a_thread, until
 
 import tenure
 import tenure.testing
@@ -69,7 +70,7 @@ class Signals(Case):
             assert tenure.Client().lock(key).try_acquire(0.5) is None and not lease.release()
             tenure.Client().lock(key).acquire()
         """
-        self.assertEqual(self.assert_program_passes(text), "TERM")
+        self.assertEqual(self.assert_program_passes(text, before=EXPECT_LOSS), "TERM")
 
     def test_the_process_is_killed_while_the_helper_is_stalled(self) -> None:
         # The shell resumes the helper when the program has died, so that the helper exits.
@@ -85,7 +86,22 @@ class Signals(Case):
             while lease._hold.loss_signal or tenure._supervision._deadlines:
                 time.sleep(0.01)
             """
-            self.assertEqual(self.assert_program_passes(text), "TERM")
+            self.assertEqual(self.assert_program_passes(text, before=EXPECT_LOSS), "TERM")
+
+    def test_a_close_after_the_signal_saves_the_process_while_another_block_runs(self) -> None:
+        text = f"""{STUBBORN}
+            lease = locks.lock(key, on_lost="TERM", ttl=6, grace=2).acquire()
+            try:
+                with locks.lock(key + "/block"):
+                    tenure.Client().force_release(key)
+                    while not tenure._supervision._deadlines:
+                        time.sleep(0.01)
+                    locks.close()
+                    time.sleep(3)
+            except tenure.Lost:
+                pass
+        """
+        self.assertEqual(self.assert_program_passes(text, before=EXPECT_LOSS), "TERM")
 
     def test_no_thread_of_the_package_takes_a_signal(self) -> None:
         text = f"""{STUBBORN}
@@ -185,24 +201,6 @@ class BlockedLog(OnATestStore):
 
         self.assertIsInstance(on_a_thread(lambda: asyncio.run(main())).exception(HANG), tenure.Lost)
         until(lambda: not self.store.holders("k"))
-
-    def test_a_decorator_releases_before_it_warns(self) -> None:
-        has_run = threading.Semaphore(0)
-
-        def rows():
-            has_run.release()
-            return (row for row in ())
-
-        async def async_rows():
-            return rows()
-
-        lock = self.locks.lock("k", ttl=HOUR)
-        calls = [on_a_thread(lock(rows)), on_a_thread(lambda: asyncio.run(lock(async_rows)()))]
-        self.assertTrue(all(has_run.acquire(timeout=HANG) for _ in calls))
-        until(lambda: not self.store.holders("k"))
-        self.may_write.set()
-        for call in calls:
-            call.result(HANG)
 
 
 class Generators(OnATestStore):
@@ -399,9 +397,11 @@ class MaxHold(OnATestStore):
 
 
 class Closing(Case):
-    def test_a_running_block_keeps_its_lock_until_it_ends(self) -> None:
-        self.addCleanup(setattr, tenure._closing, "_TIMEOUT", tenure._closing._TIMEOUT)
-        tenure._closing._TIMEOUT = HANG
+    def wait_at_most(self, seconds: float) -> None:
+        self.enterContext(mock.patch.object(tenure._closing, "_TIMEOUT", seconds))
+
+    def test_it_waits_for_a_running_block(self) -> None:
+        self.wait_at_most(HANG)
         client = tenure.Client()
         with self.assertRaises(tenure.Lost), client.lock(self.key) as lease:
             closing = on_a_thread(client.close)
@@ -410,13 +410,60 @@ class Closing(Case):
         closing.result(HANG)
         self.assertFalse(self.is_locked())
 
-    def test_a_block_that_waits_for_the_close_does_not_hang(self) -> None:
-        self.addCleanup(setattr, tenure._closing, "_TIMEOUT", tenure._closing._TIMEOUT)
-        tenure._closing._TIMEOUT = 0.05
+    def test_a_block_that_outlasts_the_call_keeps_its_lock_and_its_helper(self) -> None:
+        self.wait_at_most(0.05)
         client = tenure.Client()
-        with self.assertRaises(tenure.Lost), client.lock(self.key):
+        helper = client._connect()[0]._channel.process
+        with self.assertRaises(tenure.Lost), client.lock(self.key, ttl=3):
             on_a_thread(client.close).result(HANG)
-            self.assertFalse(self.is_locked())
+            # This exceeds the TTL.
+            self.assertIsNone(self.worker().call(lambda: self.other.lock(self.key).try_acquire(4)))
+        until(lambda: helper.returncode == 0)
+        self.assertFalse(self.is_locked())
+
+    def test_everything_but_the_running_blocks_ends(self) -> None:
+        self.wait_at_most(0.05)
+        client = tenure.Client()
+        leaders = client.election(f"{self.key}/election").observe()
+        next(leaders)
+        client.lock(f"{self.key}/without a block", ttl=HOUR).acquire()
+        with self.assertRaises(tenure.Lost), client.lock(self.key, ttl=HOUR):
+            waiter = on_a_thread(client.lock(self.key, ttl=HOUR).acquire)
+            until(lambda: len(client._connect()[0].requests()) == 4)
+            client.close()
+            self.assertEqual(self.other.held_keys(self.key), [self.key])
+            self.assertIsInstance(waiter.exception(HANG), tenure.Unavailable)
+            self.assertRaises(tenure.Unavailable, next, leaders)
+            self.assertRaises(tenure.Deadlock, client.lock(self.key, wait=HANG).acquire)
+        until(lambda: not self.is_locked())
+
+    def test_a_task_keeps_its_lock_while_the_call_blocks_its_event_loop(self) -> None:
+        async def main() -> None:
+            async with client.lock(self.key, ttl=HOUR):
+                client.close()
+                self.assertTrue(self.is_locked())
+
+        client = tenure.Client()
+        self.assertRaises(tenure.Lost, asyncio.run, main())
+        until(lambda: not self.is_locked())
+
+    def test_a_client_of_a_test_store_keeps_the_lock_until_the_block_ends(self) -> None:
+        with tenure.testing.Store() as store:
+            client = store.client()
+            lock = client.lock("k", ttl=HOUR, reentrant=True)
+            with self.assertRaises(tenure.Lost), lock:
+                lock.acquire()
+                client.close()
+                self.assertIsNone(store.client().lock("k").try_acquire(0.1))
+            self.assertTrue(store.client().lock("k").acquire(HANG))
+
+    def test_a_lease_without_a_block_is_released_silently(self) -> None:
+        self.assert_program_passes("""
+            import time
+            locks.lock(key).acquire()
+            locks.close()
+            time.sleep(0.1)
+        """)
 
     def test_a_cancelled_task_cleans_up_under_its_lock(self) -> None:
         async def work(entered: asyncio.Event) -> None:

@@ -7,7 +7,6 @@ import contextlib
 import os
 import random
 import unittest
-import warnings
 from concurrent.futures import ThreadPoolExecutor
 
 from support import HANG, HOUR, Worker, on_a_thread
@@ -71,10 +70,8 @@ class Model:
         self.capacity = capacity
         self.held: list[tuple[Caller, tenure.Lease]] = []
         self.ended: list[tenure.Lease] = []
-        self.users: set[Caller] = set()
 
     def acquire(self, caller: Caller, _: random.Random) -> None:
-        self.users.add(caller)
         try:
             lease = caller.call(self.lock, "acquire", 0 if len(self.held) == self.capacity else HANG)
         except tenure.Busy:
@@ -87,37 +84,37 @@ class Model:
 
     def cancel(self, caller: Caller, _: random.Random) -> None:
         if caller.kind == "task" and len(self.held) == self.capacity and not self._own(caller):
-            self.users.add(caller)
             with contextlib.suppress(TimeoutError):
                 caller.in_task(lambda: asyncio.wait_for(self.lock.acquire_async(), 0.001))
             self._release(caller, "the release after a cancellation")
 
     def release(self, caller: Caller, _: random.Random) -> None:
-        if caller in self.users:
-            self._release(caller, f"a {'first' if self._own(caller) else 'repeated'} release of a {caller.kind}")
+        self._release(caller, f"the release of a {caller.kind}")
 
-    def hand_over(self, _caller: Caller, choices: random.Random) -> None:
-        if len(self.held) == 1:
-            with ThreadPoolExecutor(1) as pool:
-                assert choices.choice((on_a_thread, pool.submit))(self.lock.release).result(HANG), "a hand-over failed"
-            self.ended.append(self.held.pop()[1])
+    def release_as_a_stranger(self, _caller: Caller, choices: random.Random) -> None:
+        with ThreadPoolExecutor(1) as pool:
+            error = choices.choice((on_a_thread, pool.submit))(self.lock.release).exception(HANG)
+        assert isinstance(error, tenure.Invalid), "the release of a new caller was accepted"
 
     def release_lease(self, caller: Caller, choices: random.Random) -> None:
         leases = [lease for _, lease in self.held] + self.ended[-1:]
-        # The model can also judge an older package, whose leases have no release.
-        if leases and hasattr(tenure.Lease, "release"):
+        if leases:
             lease = choices.choice(leases)
             assert caller.call(lease, "release") is (lease not in self.ended), "the release of a lease had the wrong result"
             self.held = [pair for pair in self.held if pair[1] is not lease]
             self.ended.append(lease)
 
     def _own(self, caller: Caller) -> list[tuple[Caller, tenure.Lease]]:
-        return [pair for pair in self.held if pair[0] is caller]
+        # Each call through a pool is a new job, and so a new caller.
+        return [pair for pair in self.held if pair[0] is caller and caller.kind != "pool job"]
 
     def _release(self, caller: Caller, what: str) -> None:
         own = self._own(caller)
-        assert caller.call(self.lock, "release") is bool(own), f"{what} freed {'nothing' if own else 'a foreign lease'}"
-        if own:
+        try:
+            assert caller.call(self.lock, "release") and own, f"{what} has raised no error"
+        except tenure.Invalid:
+            assert not own, f"{what} was rejected"
+        else:
             self.held.remove(own[-1])
             self.ended.append(own[-1][1])
 
@@ -129,7 +126,7 @@ class Model:
 def run(client: tenure.Client, seed: int) -> None:
     choices = random.Random(seed)
     models = [Model(client.lock(f"{seed}/mutex", ttl=HOUR), 1), Model(client.semaphore(f"{seed}/permits", 2, ttl=HOUR), 2)]
-    actions = [Model.acquire] * 4 + [Model.release] * 3 + [Model.cancel, Model.hand_over, Model.release_lease]
+    actions = [Model.acquire] * 4 + [Model.release] * 3 + [Model.cancel, Model.release_as_a_stranger, Model.release_lease]
     # This stands for asyncio's default executor, which all loops share here.
     with ThreadPoolExecutor(3, "asyncio") as pool, contextlib.ExitStack() as stack:
         callers = [Caller(kind, pool) for kind in ("thread", "task", "pool job") * 2]
@@ -146,8 +143,7 @@ def run(client: tenure.Client, seed: int) -> None:
 
 class SharedObjects(unittest.TestCase):
     def test_each_release_frees_the_lease_that_the_model_expects(self) -> None:
-        with tenure.Client("memory:") as client, warnings.catch_warnings():
-            warnings.simplefilter("ignore", RuntimeWarning)
+        with tenure.Client("memory:") as client, self.assertLogs("tenure", "ERROR"):
             for seed in range(SEEDS):
                 with self.subTest(seed=seed):
                     run(client, seed)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import collections
 import contextlib
 import dataclasses
 import datetime
@@ -11,7 +12,6 @@ import inspect
 import io
 import pickle
 import queue
-import warnings
 from typing import TYPE_CHECKING, NoReturn
 
 from support import HANG, HOUR, Case, on_a_thread, until
@@ -61,25 +61,36 @@ class Decorators(Case):
         self.assertEqual(self.locks.synchronized(lambda end: self.key + end)(lambda _: self.is_locked())(""), True)
         self.assertRaisesRegex(tenure.Invalid, "order", self.locks.synchronized("{order}"), lambda: None)
 
-    def test_a_set_in_a_key_causes_a_warning(self) -> None:
+    def test_a_set_in_a_key_is_rejected(self) -> None:
         def key_of(field: str, tags: object) -> str:
             return self.locks.synchronized(self.key + field)(lambda tags: tenure.current_lease().key)(tags)
 
+        class Tags(set[str]):
+            pass
+
+        class SortedTags(set[str]):
+            def __repr__(self) -> str:
+                return f"{{{sorted(self)}}}"
+
         for field, tags in (
             ("{tags}", {"a", "b"}),
+            ("{tags}", set()),
             ("{tags!r}", frozenset("ab")),
             ("{tags[0]}", [{"a"}]),
             ("{tags}", (1, {"x": [{"a", "b"}]})),
+            ("{tags}", Tags("ab")),
+            ("{tags}", collections.defaultdict(set, x={"a"})),
+            ("{tags}", collections.namedtuple("Query", "tags")({"a"})),
+            ("{tags}", dataclasses.make_dataclass("Query", ["tags"])({"a"})),
+            ("{tags}", dataclasses.make_dataclass("Query", ["tags"], slots=True)({"a"})),
         ):
-            with self.assertWarnsRegex(RuntimeWarning, "sorted"):
-                self.assertEqual(key_of(field, tags), self.key + field.format(tags=tags))
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
-            cycle: list[object] = ["a"]
-            cycle.append(cycle)
-            for tags in (cycle, {"a": 1}, "{'a', 'b'}"):
-                key_of("{tags}", tags)
-        self.assertEqual(caught, [])
+            with self.subTest(tags):
+                self.assertRaisesRegex(TypeError, "sorted", key_of, field, tags)
+        cycle: list[object] = [{}]
+        cycle.append(cycle)
+        hidden = dataclasses.make_dataclass("Query", ["name", ("tags", set, dataclasses.field(repr=False))])("{", {"a"})
+        for tags in (cycle, {"a": 1}, "{'a', 'b'}", SortedTags("ab"), hidden):
+            self.assertEqual(key_of("{tags}", tags), f"{self.key}{tags}")
 
     def test_the_search_for_sets_runs_no_code_of_the_application(self) -> None:
         def load(*_: object) -> NoReturn:
@@ -90,7 +101,7 @@ class Decorators(Case):
             items: list[str]
 
             def __repr__(self) -> str:
-                return "lazy"
+                return "{lazy}"
 
         class Rows(list[str]):
             __iter__ = load
@@ -140,7 +151,7 @@ class Decorators(Case):
         for field, order in (("{order}", Named()), ("{order:03}", 7), ("{order!r}", "<a at 0x1>"), ("{order[0]}", [1.5])):
             self.assertEqual(key_of(field, order), self.key + field.format(order=order))
 
-    def test_a_result_that_runs_after_the_release_causes_a_warning(self) -> None:
+    def test_a_result_that_runs_after_the_release_is_rejected(self) -> None:
         def rows() -> Iterator[None]:
             yield
 
@@ -152,8 +163,12 @@ class Decorators(Case):
 
         lock = self.locks.lock(self.key)
         for make in (rows, async_rows, contextlib.contextmanager(rows), contextlib.asynccontextmanager(async_rows)):
-            self.assertWarnsRegex(RuntimeWarning, "generator", lock(lambda make=make: make()))
-            self.assertWarnsRegex(RuntimeWarning, "generator", asyncio.run, lock(awaited)(make))
+            self.assertRaisesRegex(TypeError, "generator", lock(lambda make=make: make()))
+            self.assertRaisesRegex(TypeError, "generator", asyncio.run, lock(awaited)(make))
+        self.assertFalse(self.is_locked())
+        job = self.locks.once(self.key, every=3600)
+        self.assertRaisesRegex(TypeError, "return a list", job(lambda: (row for row in ())))
+        self.assertEqual(job.last_run().state, "failed")
         self.assertEqual(lock(lambda: io.StringIO("a file"))().read(), "a file")
 
     def test_a_wrapper_names_only_globals_that_cloudpickle_can_import(self) -> None:
@@ -219,7 +234,7 @@ class Locks(Case):
         until(lambda: reports.get(timeout=HANG).pid == holder.pid)
         self.assertEqual([removed.owner for removed in self.locks.force_release(self.key)], [lease.owner])
         self.assertGreater(waiter.result(HANG).token, lease.token)
-        self.assertEqual((lock.release(), waiting.release()), (False, True))
+        self.assertEqual((lock.release(), waiter.result().release()), (False, True))
 
 
 class Elections(Case):
@@ -240,7 +255,7 @@ class Elections(Case):
                 self.assertEqual(getattr(election.leader(), "value", None), "moved")
             self.assertGreater(rival.result(HANG).token, leadership.token)
             observe("second")
-            campaign.release()
+            rival.result().release()
         self.assertIsNone(election.leader())
 
     def test_a_task_can_lead_and_observe(self) -> None:

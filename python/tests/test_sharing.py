@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import gc
 import threading
-import warnings
 from concurrent.futures import ThreadPoolExecutor
 
 from support import HANG, HOUR, Case, on_a_thread, until
@@ -37,90 +37,6 @@ class SharedObject(Case):
         self.assertEqual(len({token for future in futures for token in future.result(HANG)}), 24)
         self.assertFalse(lock.owned() or lock.locked())
 
-    def test_a_release_after_a_failed_acquire_frees_nothing(self) -> None:
-        lock = self.locks.lock(self.key, ttl=HOUR)
-
-        def times_out() -> bool:
-            with self.assertRaises(tenure.Busy):
-                lock.acquire(wait=0)
-            return lock.release()
-
-        def tries() -> bool:
-            self.assertIsNone(lock.try_acquire())
-            return lock.release()
-
-        def passes_a_wrong_type() -> bool:
-            with self.assertRaises(TypeError):
-                lock.acquire(wait="soon")  # type: ignore[arg-type]
-            return lock.release()
-
-        async def is_cancelled(timeout: float) -> bool:
-            with self.assertRaises(TimeoutError):
-                await asyncio.wait_for(lock.acquire_async(), timeout)
-            return await lock.release_async()
-
-        lease = lock.acquire()
-        cancelled = [lambda: asyncio.run(is_cancelled(0)), lambda: asyncio.run(is_cancelled(0.02))]
-        for failing in (times_out, tries, passes_a_wrong_type, *cancelled):
-            self.assertFalse(on_a_thread(failing).result(HANG))
-        # The holder's own second acquire fails too, and has its own release.
-        self.assertRaises(tenure.Deadlock, lock.acquire)
-        self.assertFalse(lock.release())
-        self.assertTrue(lease.is_held and self.is_locked())
-        self.assertTrue(lock.release())
-        self.assertFalse(self.is_locked())
-
-    def test_a_shielded_release_belongs_to_the_task_that_called_it(self) -> None:
-        semaphore = self.locks.semaphore(self.key, 2)
-        first = on_a_thread(semaphore.acquire).result(HANG)
-
-        async def main() -> None:
-            own = await asyncio.shield(semaphore.acquire_async())
-            self.assertTrue(await asyncio.shield(semaphore.release_async()))
-            self.assertEqual((first.is_held, own.is_held), (True, False))
-            second = on_a_thread(semaphore.acquire).result(HANG)
-            with self.assertRaises(tenure.Busy):
-                await semaphore.acquire_async(wait=0)
-            self.assertFalse(await asyncio.shield(semaphore.release_async()))
-            self.assertTrue(first.is_held and second.is_held)
-
-        asyncio.run(main())
-
-    def test_a_release_on_a_worker_thread_frees_nothing_after_its_task_has_failed(self) -> None:
-        lock = self.locks.lock(self.key)
-        lease = on_a_thread(lock.acquire).result(HANG)
-
-        async def main() -> None:
-            self.assertIsNone(await lock.try_acquire_async())
-            self.assertFalse(await asyncio.to_thread(lock.release))
-
-        asyncio.run(main())
-        self.assertTrue(lease.is_held)
-
-    def test_a_worker_thread_can_release_for_a_task_whose_next_acquire_has_failed(self) -> None:
-        lock = self.locks.lock(self.key)
-
-        async def main() -> None:
-            await lock.acquire_async()
-            with self.assertRaises(tenure.Busy):
-                await lock.acquire_async(wait=0)
-            self.assertTrue(await asyncio.to_thread(lock.release))
-
-        asyncio.run(main())
-
-    def test_a_failure_of_an_earlier_job_does_not_keep_a_pool_thread_from_releasing(self) -> None:
-        lock = self.locks.lock(self.key, wait=0)
-        with ThreadPoolExecutor(1) as pool:
-            with self.other.lock(self.key):
-                self.assertIsInstance(pool.submit(lock.acquire).exception(HANG), tenure.Busy)
-            lock.acquire(HANG)
-            self.assertTrue(pool.submit(lock.release).result(HANG))
-
-            lease = lock.acquire(HANG)
-            self.assertIsInstance(pool.submit(lock.acquire).exception(HANG), tenure.Busy)
-            self.assertFalse(pool.submit(lock.release).result(HANG))
-            self.assertTrue(lease.is_held)
-
     def test_a_block_can_release_early_after_an_earlier_failure(self) -> None:
         lock = self.locks.lock(self.key)
         with self.other.lock(self.key):
@@ -136,17 +52,19 @@ class SharedObject(Case):
             stack.close()
             self.assertEqual((stacked.is_held, lease.is_held), (False, True))
 
-    def test_another_thread_can_release(self) -> None:
-        lock = self.locks.lock(self.key)
-        lock.acquire()
-        self.assertTrue(on_a_thread(lock.release).result(HANG))
-        self.assertFalse(self.is_locked() or lock.release())
+    def test_a_block_learns_that_another_thread_has_released_its_lease(self) -> None:
         told = threading.Event()
-        with self.assertRaises(tenure.Lost) as raised, lock as lease:
+        with self.assertRaises(tenure.Lost) as raised, self.locks.lock(self.key) as lease:
             lease.on_lost(told.set)
-            on_a_thread(lock.release).result(HANG)
+            on_a_thread(lease.release).result(HANG)
         self.assertEqual(raised.exception.cause, "released")
         self.assertTrue(told.wait(HANG))
+
+    def test_a_worker_that_releases_a_lease_without_a_block_causes_no_loss(self) -> None:
+        told = threading.Event()
+        lease = self.locks.lock(self.key, on_lost=told.set).acquire()
+        self.assertTrue(on_a_thread(lease.release).result(HANG))
+        self.assertFalse(told.wait(0.2))
 
     def test_a_block_can_release_its_own_lock_and_acquire_it_again(self) -> None:
         lock = self.locks.lock(self.key)
@@ -264,8 +182,7 @@ class Nesting(Case):
             writer = on_a_thread(write.acquire)
             until(lambda: self.locks.inspect(self.key).waiting)
             self.assert_deadlock(config.read)
-        writer.result(HANG)
-        write.release()
+        writer.result(HANG).release()
 
     def test_a_reentrant_block_has_the_same_token_and_the_last_exit_releases(self) -> None:
         lock = self.locks.lock(self.key, reentrant=True)
@@ -327,20 +244,18 @@ class LeaseAsABlock(Case):
                 self.assertFalse(lease.is_held)
                 until(lambda: not self.is_locked())
 
-    def test_a_tasks_own_acquire_is_released(self) -> None:
+    def test_a_tasks_own_acquire_is_released_but_not_that_of_another_task(self) -> None:
         async def main() -> None:
             lock = self.locks.lock(self.key)
-            for acquire in (lock.acquire_async, lambda: asyncio.to_thread(lock.acquire)):
-                lease = await acquire()
-                with self.assertRaises(TypeError):
-                    async with lease:
-                        pass
-                self.assertFalse(lease.is_held)
-            for wrap in (asyncio.gather, asyncio.shield, lambda lease: asyncio.wait_for(lease, HANG)):
-                lease = lock.acquire()
+            lease = await lock.acquire_async()
+            for wrap in (asyncio.gather, asyncio.shield):
                 with self.assertRaises(TypeError):
                     await wrap(lease)
-                self.assertFalse(lease.is_held)
+                self.assertTrue(lease.is_held)
+            with self.assertRaises(TypeError):
+                async with lease:
+                    pass
+            self.assertFalse(lease.is_held)
 
         asyncio.run(main())
 
@@ -356,16 +271,6 @@ class LeaseAsABlock(Case):
 
 
 class SilentMistakes(Case):
-    def test_a_release_that_only_answers_a_deadlock_is_logged(self) -> None:
-        lock = self.locks.lock(self.key)
-        lease = lock.acquire()
-        self.assertRaises(tenure.Deadlock, lock.acquire)
-        with self.assertLogs("tenure", "WARNING") as logs, warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
-            self.assertFalse(lock.release())
-        self.assertRegex(logs.output[0], "Deadlock.*still holds")
-        self.assertTrue(lease.is_held and not caught and lock.release())
-
     def test_a_deadlock_without_a_block_does_not_advise_reentrancy(self) -> None:
         lock = self.locks.lock(self.key)
         lock.acquire()
@@ -373,7 +278,7 @@ class SilentMistakes(Case):
             lock.acquire(20)
         self.assertNotIn("reentrant", str(raised.exception))
 
-    def test_a_literal_key_that_names_a_parameter_causes_a_warning(self) -> None:
+    def test_a_literal_key_that_names_a_parameter_is_rejected(self) -> None:
         def invoice(customer: str) -> str:
             return tenure.current_lease().key
 
@@ -383,12 +288,9 @@ class SilentMistakes(Case):
             self.locks.semaphore("{customer!r:>9}", 2).attempt(),
             self.locks.election("{customer[0]}").campaign(),
         ):
-            self.assertWarnsRegex(RuntimeWarning, "{customer}.*f-string", decorator, invoice)
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
-            self.locks.lock("{tag}/{customers}/{customer")(invoice)
-        self.assertEqual(caught, [])
-        self.assertEqual(self.locks.lock(self.key + "{customer}")(invoice)("ada"), self.key + "{customer}")
+            self.assertRaisesRegex(TypeError, "{customer}.*f-string", decorator, invoice)
+        key = self.key + "{tag}/{customers}/{customer"
+        self.assertEqual(self.locks.lock(key)(invoice)("ada"), key)
 
     def test_no_permits_are_counted_with_another_total(self) -> None:
         with self.locks.semaphore(self.key, 3):
@@ -438,7 +340,10 @@ class SilentMistakes(Case):
 
         asyncio.run(work())
 
-    def test_dropping_an_open_block_warns_that_its_lock_is_released(self) -> None:
-        with self.assertWarnsRegex(RuntimeWarning, self.key), contextlib.ExitStack() as stack:
-            stack.enter_context(self.locks.lock(self.key))
-            stack.pop_all()
+    def test_a_block_that_is_dropped_keeps_its_lock_until_the_client_is_closed(self) -> None:
+        for enter in (lambda lock: contextlib.ExitStack().enter_context(lock), tenure.Lock.__enter__):
+            with tenure.Client() as client:
+                enter(client.lock(self.key))
+                gc.collect()
+                self.assertIsNone(self.other.lock(self.key).try_acquire(0.1))
+            self.assertFalse(self.is_locked())

@@ -25,32 +25,32 @@ class Permits(WaitingCase):
     def test_a_producer_waits_for_its_workers(self) -> None:
         for reentrant in (False, True):
             semaphore = self.locks.semaphore(self.key, 3, reentrant=reentrant)
-            self.assertEqual(len({semaphore.acquire().owner for _ in range(3)}), 3)
+            leases = [semaphore.acquire() for _ in range(3)]
+            self.assertEqual(len({lease.owner for lease in leases}), 3)
             self.assert_waits(semaphore)
             with ThreadPoolExecutor(2) as pool:
                 for _ in range(5):
-                    pool.submit(semaphore.release)
-                    semaphore.acquire(HANG)
-                for _ in range(3):
-                    pool.submit(semaphore.release)
+                    pool.submit(leases.pop(0).release)
+                    leases.append(semaphore.acquire(HANG))
+                for lease in leases:
+                    pool.submit(lease.release)
             self.assertEqual(semaphore.available(), 3)
 
     def test_a_task_waits_for_its_workers(self) -> None:
         semaphore = self.locks.semaphore(self.key, 2, reentrant=True, wait=HANG)
         running = set()
 
-        async def work(number: int) -> None:
+        async def work(number: int, lease: tenure.Lease) -> None:
             running.add(number)
             await asyncio.sleep(0.005)
             self.assertLessEqual(len(running), 2)
             running.remove(number)
-            self.assertTrue(await semaphore.release_async())
+            self.assertTrue(await lease.release_async())
 
         async def main() -> None:
             tasks = []
             for number in range(6):
-                await semaphore.acquire_async()
-                tasks.append(asyncio.create_task(work(number)))
+                tasks.append(asyncio.create_task(work(number, await semaphore.acquire_async())))
             await asyncio.gather(*tasks)
 
         asyncio.run(main())
@@ -58,7 +58,7 @@ class Permits(WaitingCase):
     def test_a_block_waits_for_a_permit_without_a_block(self) -> None:
         semaphore = self.locks.semaphore(self.key, 1, reentrant=True, wait=HANG)
         lease = semaphore.acquire()
-        on_a_thread(lambda: until(self.is_awaited) or semaphore.release())
+        on_a_thread(lambda: until(self.is_awaited) or lease.release())
         with semaphore as later:
             self.assertGreater(later.token, lease.token)
 
@@ -89,7 +89,7 @@ class Jobs(WaitingCase):
                 self.assertRaises(tenure.Deadlock, asyncio.run, self.locks.lock(self.key).acquire_async())
             lock.acquire()
             self.assertRaises(tenure.Deadlock, lock.acquire)
-            self.assertEqual((lock.release(), lock.release()), (False, True))
+            self.assertTrue(lock.release())
 
         async def main() -> None:
             await asyncio.to_thread(job)
@@ -135,6 +135,27 @@ class Generators(WaitingCase):
         on_a_thread(lambda: until(self.is_awaited) or steps.close())
         with self.assertLogs("tenure", "WARNING") as logs, lock:
             self.assertIn("which this caller has acquired", logs.output[0])
+
+    def test_a_loop_over_a_generator_enters_its_reentrant_lock(self) -> None:
+        lock = self.locks.lock(self.key, reentrant=True, wait=HANG)
+
+        @lock
+        def rows():
+            yield from range(3)
+
+        @lock
+        async def async_rows():
+            yield 7
+
+        @lock
+        async def update(row: int) -> int:
+            return row
+
+        async def main() -> list[int]:
+            return [await update(row) async for row in async_rows()]
+
+        self.assertEqual([lock(abs)(row) for row in rows()] + asyncio.run(main()), [0, 1, 2, 7])
+        self.assertFalse(self.is_locked())
 
     def test_a_generator_encloses_only_what_it_calls(self) -> None:
         lock = self.locks.lock(self.key, reentrant=True)

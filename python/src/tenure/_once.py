@@ -89,11 +89,11 @@ def _tick(given: object) -> str:
 
 @contextlib.contextmanager
 def _tolerating_outages() -> Iterator[None]:
-    """Lets a service start while its store is unavailable, or still lacks its tables. The job's loop logs that failure."""
+    """Lets a service start while its store is unavailable. The job's loop meets the same failure, and logs it."""
     try:
         yield
     except Error as error:
-        if error.kind in ("invalid", "denied", "closed"):
+        if isinstance(error, Invalid) or error.kind in ("denied", "closed"):
             raise
 
 
@@ -168,7 +168,7 @@ class Once:
 
         When the main thread ends, the loop stops, and Python waits until a running job has ended or lost its lock.
 
-        :raises Invalid: If the key, the schedule, the function or the URL is wrong.
+        :raises Invalid: If the key, the schedule, the function or the URL is wrong. That includes a missing database.
         :raises Unavailable: If the store rejects the login. An outage raises nothing.
         """
         check_function(function, can_await=False)

@@ -48,17 +48,18 @@ def web(request: dict[str, str], respond: Callable[[str, list[tuple[str, str]]],
 exporting = locks.lock("export")
 
 
-def export() -> None:
+def export(lease: tenure.Lease) -> None:
     while not Path("finish").exists():
         time.sleep(0.01)
-    exporting.release()
+    lease.release()
 
 
 def start_export() -> int:
     """Starts the export unless it is running, and returns the HTTP status."""
-    if not exporting.try_acquire():
+    lease = exporting.try_acquire()
+    if lease is None:
         return 409
-    threading.Thread(target=export, daemon=True).start()
+    threading.Thread(target=export, args=(lease,), daemon=True).start()
     return 202
 
 

@@ -17,7 +17,7 @@ import warnings
 from pathlib import Path
 
 import test_lifecycle
-from support import EVENTLET, GEVENT, HANG, HOUR, Case, on_a_thread
+from support import EVENTLET, EXPECT_LOSS, GEVENT, HANG, HOUR, Case, on_a_thread
 
 import tenure
 
@@ -54,6 +54,21 @@ class Gevent(Case):
         # The application may also patch after it has used the client.
         self.assert_program_passes(f"\n            locks.inspect(key); {GEVENT}{text}")
 
+    def test_another_greenlet_can_release_only_the_lease(self) -> None:
+        text = """
+            lock = locks.lock(key)
+            lease = lock.acquire()
+            def release():
+                try:
+                    lock.release()
+                except tenure.Invalid:
+                    return lease.release()
+            assert gevent.spawn(release).get() and lease.release() is False and not lock.locked()
+            print("rejected")
+        """
+        ended = self.run_program(text, before=GEVENT)
+        self.assertTrue(ended.stdout == "rejected\n" and "lease.release()" in ended.stderr, ended.stderr)
+
     def test_a_fork_inherits_no_listener(self) -> None:
         text = """
             with locks.lock(key) as lease:
@@ -88,13 +103,22 @@ class Eventlet(Case):
                     return "entered"
             for thread in [eventlet.spawn(work) for _ in range(10)]:
                 thread.wait()
-            lock.acquire()
+            lease = lock.acquire()
             assert eventlet.spawn(gives_up).wait() is None
-            assert eventlet.spawn(lock.release).wait() and not lock.locked()
+            assert eventlet.spawn(lease.release).wait() and not lock.locked()
             told = eventlet.Event()
             locks.lock(key, max_hold=0.1, on_lost=told.send).acquire()
             told.wait()
             locks.close()
+        """
+        self.assert_program_passes(text, before=EVENTLET + EXPECT_LOSS)
+
+    def test_a_block_can_sleep(self) -> None:
+        text = """
+            import time
+            for _ in range(3):
+                with locks.lock(key):
+                    time.sleep(0.1)
         """
         self.assert_program_passes(text, before=EVENTLET)
 
@@ -143,6 +167,26 @@ def test_without_the_fixture():
             line = [sys.executable, "-m", "pytest", "-W", "error", "-p", "no:tenure", "-p", "tenure.pytest_plugin"]
             ended = subprocess.run(line, cwd=folder, capture_output=True, text=True, timeout=HANG, check=False)
         self.assertTrue("3 passed" in ended.stdout, ended.stdout)
+
+    def test_a_test_enters_the_reentrant_lock_of_its_fixture(self) -> None:
+        source = """
+import pytest, tenure
+lock = tenure.Client("memory:").lock("k", reentrant=True, wait=20)
+
+@pytest.fixture
+def held():
+    with lock as lease:
+        yield lease
+
+def test_it(held):
+    with lock as lease:
+        assert lease.token == held.token
+"""
+        with tempfile.TemporaryDirectory() as folder:
+            Path(folder, "test_application.py").write_text(source)
+            line = [sys.executable, "-m", "pytest"]
+            ended = subprocess.run(line, cwd=folder, capture_output=True, text=True, timeout=HANG, check=False)
+        self.assertIn("1 passed", ended.stdout)
 
 
 class EveryBytecode(test_lifecycle.Interrupts):

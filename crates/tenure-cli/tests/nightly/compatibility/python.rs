@@ -1,4 +1,4 @@
-//! The Python package with other stores and interpreters, and with the tests of its releases.
+//! The Python package with other stores, libraries and interpreters.
 
 use tenure_testkit::patience::HANG;
 use tenure_testkit::server::launcher;
@@ -16,33 +16,12 @@ pub(crate) fn passes(setup: &Setup, script: &str, arguments: &[String]) {
 }
 
 #[test]
-fn the_tests_of_every_release_pass_with_this_package() {
-    let script = r#"
-export TENURE=$0
-for commit in $("$root/scripts/released.sh" list); do
-    TENURE_URL=$1 "$root/released/python.sh" "$commit"
-    # The other modules need Redis.
-    for module in $(tar -tf "$root/released/$commit/python-tests.tar.gz" | grep -oE 'test_(locks|primitives).py'); do
-        TENURE_URL=$2 "$root/released/python.sh" "$commit" "$module"
-    done
-done"#;
-    let setup = Setup::new();
-    passes(&setup, script, &[setup.url(), setup.with_test_prefix(&setup.stores().postgres.url())]);
-}
-
-#[test]
-fn the_restored_programs_pass_with_this_package_and_with_their_own_release() {
+fn it_works_with_eventlet_gevent_and_pytest() {
     let script = r#"
 python3 -m venv venv
 venv/bin/pip install --quiet eventlet gevent pytest
-export TENURE_URL=$1
-run() {
-    source=$1; shift
-    PYTHONPATH=$source/python/src:$root/python/tests:$root/python/tests/earlier venv/bin/python -m unittest "$@"
-}
-run "$root" test_libraries
-run "$("$root/scripts/released.sh" source ec28f570)" test_earlier_programs test_libraries.OfVersion011
-run "$("$root/scripts/released.sh" source bd52f63)" test_libraries.OfVersion010"#;
+export PYTHONPATH=$root/python/src:$root/python/tests TENURE_URL=$1
+venv/bin/python -m unittest discover -s "$root/python/tests/earlier""#;
     let setup = Setup::new();
     passes(&setup, script, &[setup.url()]);
 }

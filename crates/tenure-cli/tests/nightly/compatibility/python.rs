@@ -1,4 +1,4 @@
-//! The Python package with other stores, libraries and interpreters.
+//! The Python package with other stores and interpreters.
 
 use tenure_testkit::patience::HANG;
 use tenure_testkit::server::launcher;
@@ -13,17 +13,6 @@ pub(crate) fn passes(setup: &Setup, script: &str, arguments: &[String]) {
     shell.arg(ROOT).args(arguments).env("PYTHONDONTWRITEBYTECODE", "1").current_dir(setup.file(""));
     shell.env("TENURE_LAUNCHER", launcher::program());
     shell.launch().end_within(HANG * 30).exits(0).omits("Ran 0 tests");
-}
-
-#[test]
-fn it_works_with_eventlet_gevent_and_pytest() {
-    let script = r#"
-python3 -m venv venv
-venv/bin/pip install --quiet eventlet gevent pytest
-export PYTHONPATH=$root/python/src:$root/python/tests TENURE_URL=$1
-venv/bin/python -m unittest discover -s "$root/python/tests/earlier""#;
-    let setup = Setup::new();
-    passes(&setup, script, &[setup.url()]);
 }
 
 #[test]

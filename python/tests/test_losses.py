@@ -58,6 +58,9 @@ class Signals(Case):
     def test_the_process_is_killed_after_max_hold(self) -> None:
         self.assert_is_killed("pass", "ttl=3600, grace=0.3, max_hold=0.1")
 
+    def test_closing_the_client_does_not_let_a_block_outlast_max_hold(self) -> None:
+        self.assert_is_killed("time.sleep(0.3); locks.close()", "ttl=3600, grace=2, max_hold=0.1")
+
     def test_the_process_is_killed_after_max_hold_while_it_keeps_the_gil(self) -> None:
         self.assert_is_killed("import itertools; sum(itertools.repeat(0))", "max_hold=1")
         until(lambda: not self.is_locked())

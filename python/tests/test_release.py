@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import sys
+import unittest
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -273,6 +275,7 @@ class OfAnotherCaller(ReleaseCase):
         self.assertEqual(ended.returncode, 0, ended.stderr)
         self.assertIn("lease.release()", ended.stderr)
 
+    @unittest.skipIf(sys.version.startswith("3.14"), "the tests without the GIL run on 3.14, whose exit stacks bind no method")
     def test_an_exit_stack_that_another_caller_closes_ends_its_own_block(self) -> None:
         semaphore = self.locks.semaphore(self.key, 3)
 

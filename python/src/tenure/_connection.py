@@ -399,7 +399,7 @@ class Connection:
             is_due |= request.watch(now, silence)
             if request.stage == FINISHED:
                 self._requests.pop(request.id, None)
-        if self._is_draining and not any(request.has_running_block() for request in requests):
+        if self._is_draining and not any(request.has_running_block() for request in self.requests()):
             self._is_draining = False
             self.end()
         if is_due and self._silence is None:

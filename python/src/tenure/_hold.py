@@ -157,8 +157,9 @@ class Hold(Request):
             return
         if self.claim.terms.loss_signal is not None and boot_clock_ms() >= self.held_until:
             # This answers the helper's signal, which can arrive before its event.
-            self.release(False, None)
-            self.connection.flush()
+            if not self.has_running_block():
+                self.release(False, None)
+                self.connection.flush()
             return
         # Closing is the usual way to end a lock without a block. Only a block of another caller is still working.
         caller = _callers.current_task() or threading.current_thread()

@@ -38,9 +38,9 @@ def demand_release(hold: Hold, is_signalled: bool) -> None:
 
 
 def excuse(closed: Client | Connection) -> None:
-    """Closing counts as the release of the locks that had already been lost."""
+    """Closing counts as the release of the locks that had already been lost, unless one is still kept for its block."""
     for hold in list(_deadlines):
-        if closed in (hold.claim.client, hold.connection) and hold.loss != "closed":
+        if closed in (hold.claim.client, hold.connection) and hold.loss != "closed" and not hold.has_running_block():
             # The helper may stay for other blocks, and would kill a process that has not released.
             hold.release(False, None)
             hold.connection.flush()

@@ -109,6 +109,6 @@ class Beside(unittest.TestCase):
                 waiting = thread.submit(ours.acquire)
             waiting.result(HANG).check()
             self.assertFalse(theirs.acquire(blocking=False))
-            ours.release()
+            waiting.result().release()
             self.assertTrue(theirs.acquire(blocking=False))
             theirs.release()

@@ -105,19 +105,6 @@ pub struct Sale {
 }
 
 impl Sale {
-    /// Checks that the sale opens before it closes, and that it can have an order.
-    ///
-    /// # Errors
-    /// A description of what is wrong.
-    #[deprecated(note = "use `validate`, which also rejects times in seconds")]
-    pub fn check(&self) -> Result<(), &'static str> {
-        self.check_hours()?;
-        if self.most_per_order == 0 || !(1..=LATEST_MS).contains(&self.pay_within_ms) {
-            return Err("most_per_order and pay_within_ms must be greater than zero");
-        }
-        Ok(())
-    }
-
     fn check_hours(&self) -> Result<(), &'static str> {
         if (0..self.closes_at).contains(&self.opens_at) && self.closes_at <= LATEST_MS {
             return Ok(());

@@ -27,7 +27,6 @@ mod permanent_errors;
 mod pipelining;
 mod preparation;
 mod readiness;
-mod released;
 mod removal;
 mod repeats;
 mod replies;

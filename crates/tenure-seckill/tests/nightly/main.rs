@@ -13,8 +13,7 @@ mod search;
 mod slow_database;
 
 mod compatibility {
-    pub(crate) mod mixed_fleet;
-    mod restored;
+    mod mixed_fleet;
 }
 
 mod load {
@@ -23,8 +22,6 @@ mod load {
 }
 
 mod release {
-    mod other_shop;
-
     mod alone {
         mod kills;
     }

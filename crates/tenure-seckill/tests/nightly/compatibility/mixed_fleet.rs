@@ -13,14 +13,14 @@ use crate::support::{Database, redis, redis_url};
 /// How many sales a node may take to reach its crash point.
 const MAX_SALES: u32 = 20;
 
-pub(crate) fn node(program: &Path, database: &Database, redis: &RedisServer) -> Command {
+fn node(program: &Path, database: &Database, redis: &RedisServer) -> Command {
     let url = redis_url(redis);
     let mut node = serve_with(program, &database.url(), &url);
     node.args(["--dev", "--lock", &url]);
     node
 }
 
-pub(crate) fn current() -> &'static Path {
+fn current() -> &'static Path {
     Path::new(env!("CARGO_BIN_EXE_seckill"))
 }
 

@@ -13,11 +13,9 @@ use tenure_seckill::service::Service;
 use tokio::signal::unix::Signal;
 use tokio::sync::oneshot;
 
-use self::columns::{Layout, is_heading, is_number, is_same_heading};
+use self::columns::{DEFAULT_HEADING, Layout, MAX_HEADING_ROWS, empty_file, is_same_heading};
 
 const MAX_FILE_MIB: u64 = 256;
-/// The rows from which the columns are chosen.
-const SAMPLE_ROWS: usize = 1000;
 /// The digits that a spreadsheet keeps of a number.
 const MAX_EXACT_DIGITS: usize = 15;
 const DELIMITERS: [char; 3] = [',', ';', '\t'];
@@ -62,11 +60,15 @@ fn reload(source: &Source, service: &Service) -> Result<(), String> {
     if path.metadata().is_ok_and(|metadata| !metadata.is_file()) {
         return Err(format!("--denied {}: only a regular file can be read again", path.display()));
     }
-    service.admission().replace_denied(read(source)?);
+    // A failed export leaves an empty file, which must unblock nobody.
+    let buyers = read(source)?
+        .ok_or_else(|| format!("--denied {}: {}", path.display(), empty_file(DEFAULT_HEADING)))?;
+    service.admission().replace_denied(buyers);
     Ok(())
 }
 
-pub(super) fn read(Source { path, column }: &Source) -> Result<HashSet<Name>, String> {
+/// Returns `None` if the file has no rows, and no column is named.
+pub(super) fn read(Source { path, column }: &Source) -> Result<Option<HashSet<Name>>, String> {
     let file = path.display();
     let max_bytes = MAX_FILE_MIB << 20;
     let mut bytes = Vec::new();
@@ -74,29 +76,12 @@ pub(super) fn read(Source { path, column }: &Source) -> Result<HashSet<Name>, St
     if read.map_err(|error| format!("--denied {file}: {error}"))? as u64 > max_bytes {
         return Err(format!("--denied {file}: the file must not be larger than {MAX_FILE_MIB} MiB"));
     }
-    let list = parse(&bytes, column.as_deref()).map_err(|error| format!("--denied {file}: {error}"))?;
-    let columns: Vec<usize> = list.layout.columns.iter().map(|column| column + 1).collect();
-    if !list.has_rows {
-        tracing::warn!(%file, "the blocklist is empty, so no buyer is blocked");
-    } else if list.layout.is_guessed {
-        tracing::warn!(
-            %file,
-            buyers = list.buyers.len(),
-            ?columns,
-            "read the blocklist, but guessed its columns; name the buyers' column with --denied-column"
-        );
-    } else {
-        tracing::info!(%file, buyers = list.buyers.len(), ?columns, "read the blocklist");
+    let buyers = parse(&bytes, column.as_deref()).map_err(|error| format!("--denied {file}: {error}"))?;
+    match buyers.as_ref().map_or(0, HashSet::len) {
+        0 => tracing::warn!(%file, "the blocklist names no buyer"),
+        buyers => tracing::info!(%file, buyers, "read the blocklist"),
     }
-    Ok(list.buyers)
-}
-
-#[derive(Debug)]
-struct Blocklist {
-    buyers: HashSet<Name>,
-    layout: Layout,
-    /// Whether the file has anything below its headings.
-    has_rows: bool,
+    Ok(buyers)
 }
 
 /// A record with at least one value.
@@ -122,46 +107,39 @@ impl Row {
 }
 
 /// `column` is the heading of the buyers' column, if the operator has named it.
-fn parse(bytes: &[u8], column: Option<&str>) -> Result<Blocklist, String> {
+fn parse(bytes: &[u8], column: Option<&str>) -> Result<Option<HashSet<Name>>, String> {
     let text = decode(bytes)?.replace("\r\n", "\n").replace('\r', "\n");
     let text = text.trim_start_matches('\u{feff}');
     let declared = declared_delimiter(text);
     let mut reader = csv::ReaderBuilder::new()
         .has_headers(false)
         .flexible(true)
-        .delimiter(declared.unwrap_or_else(|| detect_delimiter(text, column)))
+        .delimiter(declared.unwrap_or_else(|| detect_delimiter(text, column.unwrap_or(DEFAULT_HEADING))))
         .from_reader(text.as_bytes());
     // Reading valid UTF-8 from memory into records of any length cannot fail.
     let records = reader.records().flatten().skip(usize::from(declared.is_some()));
     let mut rows = records.map(Row).filter(|row| row.values().next().is_some());
-    let sample: Vec<Row> = rows.by_ref().take(SAMPLE_ROWS).collect();
+    let top: Vec<Row> = rows.by_ref().take(MAX_HEADING_ROWS).collect();
     let layout = match column {
-        Some(heading) => Layout::named(&sample, heading)?,
-        None => Layout::of(&sample).map_err(|cause| {
-            format!(
-                "the buyers' column is unclear: {cause}; start the file with one row of headings, and name that \
-                 column with --denied-column, or give it the heading \"buyer\""
-            )
-        })?,
+        Some(heading) => Layout::named(&top, heading)?,
+        None if top.is_empty() => return Ok(None),
+        None => Layout::by_default(&top)?,
     };
-    let has_rows = sample.iter().skip(layout.rows_before_data).any(|row| !layout.is_heading_row(row));
     let has_odd_quotes = text.bytes().filter(|byte| *byte == b'"').count() % 2 == 1;
     let mut buyers = HashSet::new();
-    for row in sample.into_iter().chain(rows).skip(layout.rows_before_data) {
+    for row in top.into_iter().chain(rows).skip(layout.rows_before_data) {
         if has_odd_quotes && row.0.iter().any(|cell| cell.contains('\n')) {
             return Err(format!(
                 "line {} or a later one has a quotation mark that is not closed; close it",
                 row.line()
             ));
         }
-        if !layout.is_repeated_heading(&row) {
+        if !layout.is_heading_row(&row) {
             layout.check_width(&row)?;
-            // Unless the column is named, a line with a single cell is a buyer, whatever the other lines look like.
-            let columns = if row.0.len() == 1 && column.is_none() { &[0][..] } else { &layout.columns };
-            add_buyers(&row, columns, &mut buyers)?;
+            add_buyer(&row, layout.column, &mut buyers)?;
         }
     }
-    Ok(Blocklist { buyers, layout, has_rows })
+    Ok(Some(buyers))
 }
 
 /// Reads Excel's first line `sep=;`.
@@ -175,9 +153,8 @@ fn declared_delimiter(text: &str) -> Option<u8> {
 }
 
 /// No buyer's name contains a delimiter, so the first one counts. A title may contain one, so headings take precedence.
-fn detect_delimiter(text: &str, column: Option<&str>) -> u8 {
-    let is_wanted =
-        |cell: &str| column.map_or_else(|| is_heading(cell), |heading| is_same_heading(cell, heading));
+fn detect_delimiter(text: &str, heading: &str) -> u8 {
+    let is_wanted = |cell: &str| is_same_heading(cell, heading);
     let next_to_heading = |line: &str| {
         let fits = |delimiter: &char| {
             line.contains(*delimiter) && line.split(*delimiter).map(unquote).any(is_wanted)
@@ -185,36 +162,32 @@ fn detect_delimiter(text: &str, column: Option<&str>) -> u8 {
         DELIMITERS.into_iter().find(fits)
     };
     let first = || text.chars().find(|character| DELIMITERS.contains(character));
-    let delimiter = text.lines().take(columns::MAX_HEADING_ROWS).find_map(next_to_heading).or_else(first);
+    let delimiter = text.lines().take(MAX_HEADING_ROWS).find_map(next_to_heading).or_else(first);
     delimiter.and_then(|delimiter| u8::try_from(delimiter).ok()).unwrap_or(b',')
 }
 
-/// Blocks the names in the `columns` of a row, which must have at least one.
-fn add_buyers(row: &Row, columns: &[usize], buyers: &mut HashSet<Name>) -> Result<(), String> {
-    let describe = |column: usize, cause: &str| {
-        let shown = row.cell(column).chars().take(80).collect::<String>().escape_debug().to_string();
+fn add_buyer(row: &Row, column: usize, buyers: &mut HashSet<Name>) -> Result<(), String> {
+    let cell = row.cell(column);
+    let describe = |cause: &str| {
+        let shown = cell.chars().take(80).collect::<String>().escape_debug().to_string();
         format!("line {}, column {}: \"{shown}\" is not a buyer: {cause}", row.line(), column + 1)
     };
-    let mut errors = Vec::new();
-    for &column in columns {
-        let cell = row.cell(column);
-        match cell.parse::<Name>() {
-            Ok(name) => {
-                if let Some(cause) = damage(cell) {
-                    return Err(describe(column, cause));
-                }
-                buyers.insert(name);
-                buyers.extend(whole_number(cell).and_then(|digits| digits.parse().ok()));
-            }
-            Err(_) if cell.is_empty() => errors.push("the cell is empty".to_owned()),
-            Err(error) => errors.push(error),
-        }
+    let name = cell.parse::<Name>().map_err(|error| {
+        let cause = if cell.is_empty() { "the cell is empty" } else { &error };
+        describe(&format!(
+            "{cause}; correct the line, or pass --denied-column HEADING for the buyers' column"
+        ))
+    })?;
+    if let Some(cause) = damage(cell) {
+        return Err(describe(cause));
     }
-    if errors.len() < columns.len() {
-        return Ok(());
-    }
-    let remedy = "correct the line, or name another column with --denied-column";
-    Err(describe(columns[0], &format!("{}; {remedy}", errors[0])))
+    buyers.insert(name);
+    buyers.extend(whole_number(cell).and_then(|digits| digits.parse().ok()));
+    Ok(())
+}
+
+fn is_number(cell: &str) -> bool {
+    !cell.is_empty() && cell.bytes().all(|byte| byte.is_ascii_digit())
 }
 
 /// Returns the id that an export has written as `100123.0`.
@@ -268,22 +241,21 @@ mod tests {
 
     #[test]
     fn lists_are_read_as_people_and_spreadsheets_save_them() {
-        let utf16: Vec<u8> =
-            "\u{feff}ann@x.org\tspam\r\nbob\t\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let utf16: Vec<u8> = "\u{feff}buyer\twhy\r\nann@x.org\tspam\r\nbob\t\r\n"
+            .encode_utf16()
+            .flat_map(u16::to_le_bytes)
+            .collect();
         for list in [
             "\u{feff}email\r\n\"ann@x.org\"\r\n  bob \r\n\r\n".as_bytes(),
             b"'ann@x.org'\n'bob'\n",
             b"ann@x.org,\nbob,\n,\n",
             b"ann@x.org\rbob\r",
-            b"ann@x.org,\"fraud, twice\nin May\"\nbob,r\xe9p\xe9t\xe9\n",
-            b"Full name;E-mail address\nAnn Lee;ann@x.org\nBob Ray;bob\n",
-            b"17,ann@x.org\nbob,\n",
-            b"reason,user_id,email\nspam,17,ann@x.org\nspam,bob,bob@x.org\n",
-            b"user,buyer\nspam,ann@x.org\nbob\n",
+            b"buyer,why\nann@x.org,\"fraud, twice\nin May\"\nbob,r\xe9p\xe9t\xe9\n",
+            b"Full name;Buyer\nAnn Lee;ann@x.org\nBob Ray;bob\n",
             &utf16,
         ] {
             let text = String::from_utf8_lossy(list);
-            let buyers = parse(list, None).unwrap_or_else(|error| panic!("{text:?}: {error}")).buyers;
+            let buyers = parse(list, None).unwrap_or_else(|error| panic!("{text:?}: {error}")).unwrap();
             let has = |name: &str| buyers.contains(&name.parse::<Name>().unwrap());
             assert!(has("ann@x.org") && has("bob") && !has("spam"), "{text:?}: {buyers:?}");
         }
@@ -305,24 +277,18 @@ mod tests {
     #[test]
     fn only_the_buyers_of_a_table_are_blocked() {
         for (list, expected) in [
-            ("Order,Customer Email,Reason\n1001,ann@x.org,spam\n", "ann@x.org"),
+            ("Order,Buyer,Email\n1001,ann,ann@x.org\n", "ann"),
             ("sep=;\nnote, if any;buyer\nspam;ann\n", "ann"),
-            ("Blocked, as of May\n\nOrder;E-Mail\n1001;ann@x.org\n", "ann@x.org"),
-            ("id,user_id,reason\n1,700,spam\n2,800,spam\n", "700 800"),
-            ("id,customer_id\n5,700\n", "700"),
-            ("id,email\n17,ann@x.org\n23,bob@x.org\n", "17 23 ann@x.org bob@x.org"),
-            ("user_id,blocked_by\n17,admin@x.org\n", "17"),
-            ("username,role\nann,user\nbob,user\n", "ann bob"),
-            ("email,reason\nann@x.org,spam\nemail,reason\nbob@x.org,spam\n", "ann@x.org bob@x.org"),
+            ("Blocked, as of May\n\nOrder;buyer\n1001;ann@x.org\n", "ann@x.org"),
+            ("Blocked buyers\nbuyer\nann\n", "ann"),
+            ("buyer,role\nann,buyer\nbuyer,role\nbob,buyer\n", "ann bob"),
             ("100123.0\n", "100123 100123.0"),
-            ("100123,spam\n100456,fraud\n", "100123 100456"),
-            ("2026-05-01,ann@x.org\n", "ann@x.org"),
-            ("ann,spam\nbob,email\ncid,spam\n", "ann bob cid"),
-            ("ann\nuser\nauth0|5f7c\n", "ann auth0|5f7c user"),
+            ("ann\nbuyer\nauth0|5f7c\n", "ann auth0|5f7c buyer"),
             ("buyer,reason\n", ""),
+            ("buyer\n", ""),
         ] {
             let buyers =
-                parse(list.as_bytes(), None).unwrap_or_else(|error| panic!("{list:?}: {error}")).buyers;
+                parse(list.as_bytes(), None).unwrap_or_else(|error| panic!("{list:?}: {error}")).unwrap();
             let mut buyers: Vec<&str> = buyers.iter().map(Name::as_str).collect();
             buyers.sort_unstable();
             assert_eq!(buyers.join(" "), expected, "{list:?}");
@@ -330,32 +296,40 @@ mod tests {
     }
 
     #[test]
-    fn an_unclear_file_is_rejected_with_the_cause() {
+    fn no_column_is_guessed() {
+        let late_table = "ann\n".repeat(2000) + "17,bob\n";
+        for list in [
+            "Order,Customer Email,Reason\n1001,ann@x.org,spam\n",
+            "id,user_id,reason\n1,700,spam\n",
+            "uid;name\n700;ann\n",
+            "buyer_id\tname\n700\tann\n",
+            "email,reason\n",
+            "ann@x.org,spam\nbob@x.org,fraud\n",
+            "ann,bob,cid\n",
+            ",ann\n,bob\n",
+            "ann,spam\nbob,buyer\ncid,spam\n",
+            "ann,buyer\nbob,buyer\n",
+            "ann@x.org,buyer\nbob@x.org,seller\n",
+            &late_table,
+        ] {
+            let error = parse(list.as_bytes(), None).expect_err(list);
+            assert!(error.contains("pass --denied-column HEADING"), "{list:?}: {error}");
+        }
+    }
+
+    #[test]
+    fn a_damaged_file_is_rejected_with_the_cause() {
         for (list, cause) in [
-            ("Customer,,Details\nOrder,Email,Reason\n1001,ann@x.org,spam\n", "second row of headings"),
-            ("Shop,Details\norder,user_id\n1001,700\n", "second row of headings"),
-            ("Bestellung,Kunde\nA-1,ann@x.org\n", "email addresses"),
-            ("User,Details\nNo,Address\n1001,ann@x.org\n", "email addresses"),
-            ("email,reason\n1001,ann@x.org\n", "email addresses"),
-            ("name,contact\nAnn,ann@x.org\n", "email addresses"),
-            ("id,email\n1,ann@x.org\n2,bob@x.org\n", "number the rows"),
-            ("1,ann\n2,bob\n", "number the rows"),
-            ("1001,ann@x.org\n1007,bob@x.org\n", "columns 1 and 2"),
-            ("Bestellung,Kunde\n1001,ann\n1007,bob\n", "columns 1 and 2"),
-            ("100,123\n200,456\n", "columns 1 and 2"),
-            ("spam,ann\nspam,bob\n", "repeats"),
-            ("ann@x.org,admin@x.org\nbob@x.org,admin@x.org\n", "repeats"),
-            ("2026-05-01,ann\n", "dates"),
-            ("reason,who\nspam,ann\n", "no heading"),
-            ("ann,bob,cid\n", "one buyer per line"),
-            ("name,user_id\nLee, Ann,17\n", "more cells"),
-            ("buyer\n100,123\n", "more cells"),
+            ("name,buyer\nLee, Ann,17\n", "more cells"),
+            ("buyer,reason\n100,123,spam\n", "more cells"),
+            ("buyer\n100,123\n", "several cells"),
+            ("buyer,Buyer\nann,bob\n", "several columns"),
             ("1.00123E+11\n", "rounded"),
             ("12345678901234568.0\n", "rounded"),
             ("ann@x.org|spam\n", "besides the address"),
             ("<ann@x.org>\n", "besides the address"),
-            ("user_id|reason\n17|spam\n", "commas"),
-            ("ann,\"spam\nbob,spam\n", "not closed"),
+            ("buyer|reason\n17|spam\n", "commas"),
+            ("buyer,reason\nann,\"spam\nbob,spam\n", "not closed"),
         ] {
             let error = parse(list.as_bytes(), None).expect_err(list);
             assert!(error.contains(cause), "{list:?}: {error}");
@@ -370,10 +344,10 @@ mod tests {
             "sep=|\nid|uid\n1|700\nid|uid\n",
             "\u{feff}uid\r\n700\r\n",
         ] {
-            let read =
-                parse(list.as_bytes(), Some("uid")).unwrap_or_else(|error| panic!("{list:?}: {error}"));
-            assert_eq!(read.buyers, ["700".parse().unwrap()].into(), "{list:?}");
-            assert!(!read.layout.is_guessed);
+            let read = parse(list.as_bytes(), Some("uid"))
+                .unwrap_or_else(|error| panic!("{list:?}: {error}"))
+                .unwrap();
+            assert_eq!(read, ["700".parse().unwrap()].into(), "{list:?}");
         }
         for (list, cause) in [
             ("", "the file is empty"),

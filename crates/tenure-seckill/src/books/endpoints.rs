@@ -1,16 +1,17 @@
 //! Reads the database's addresses and login from its URL.
 //!
-//! Parameters that sqlx knows keep their meaning. Certificates, `verify` and host lists are read as in the URL of a
-//! lock store.
+//! The parameters for TLS and host lists are read as in the URL of a lock store. The others that sqlx knows keep their
+//! meaning.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use sqlx::any::AnyConnectOptions;
-use sqlx::mysql::MySqlSslMode;
-use sqlx::postgres::{PgConnectOptions, PgSslMode};
+use sqlx::postgres::PgConnectOptions;
 use sqlx::{ConnectOptions, Error};
+use tenure::engine::Url as LockUrl;
 use tenure::engine::mysql::Mysql;
 use tenure::engine::postgres::Postgres;
 use tenure::redact::Redactor;
@@ -63,19 +64,16 @@ impl Endpoints {
             Dialect::Sqlite if !has_mode => vec![format!("{text}&mode=rwc").parse()?],
             Dialect::Postgres if needs_translation(base, query) => {
                 let servers = Postgres::options(text).map_err(wrong)?.for_sqlx();
-                servers.into_iter().map(postgres).collect::<Result<_, _>>()?
+                let mut addresses = LockUrl::read(text).map_err(wrong)?.addresses().into_iter();
+                let translate = |server| postgres(server, addresses.next(), query);
+                servers.into_iter().map(translate).collect::<Result<_, _>>()?
             }
             Dialect::Mysql if needs_translation(base, query) => {
                 let login = Mysql::options(text).map_err(wrong)?.login();
-                let mode = match login.get_ssl_mode() {
-                    MySqlSslMode::Disabled => "disabled",
-                    MySqlSslMode::Required => "required",
-                    _ => "verify_identity",
-                };
                 let user = login.get_username().to_owned();
                 let socket = login.get_socket().cloned();
                 let mut url = login.username("user").to_url_lossy();
-                complete_url(&mut url, &user, mode);
+                reset_url(&mut url, &user);
                 if let Some(path) = socket {
                     url.query_pairs_mut().append_pair("socket", &path.to_string_lossy());
                 }
@@ -122,26 +120,33 @@ fn needs_translation(base: &str, query: &str) -> bool {
         })
 }
 
-fn postgres(server: PgConnectOptions) -> Result<AnyConnectOptions, Error> {
-    let mode = match server.get_ssl_mode() {
-        PgSslMode::Disable => "disable",
-        PgSslMode::Require => "require",
-        _ => "verify-full",
-    };
+fn postgres(
+    server: PgConnectOptions,
+    address: Option<IpAddr>,
+    query: &str,
+) -> Result<AnyConnectOptions, Error> {
     let user = server.get_username().to_owned();
     let host = server.get_host().to_owned();
     let server = if host.contains(':') { server.host(&format!("[{host}]")) } else { server };
     let mut url = server.username("user").to_url_lossy();
-    complete_url(&mut url, &user, mode);
+    reset_url(&mut url, &user);
+    if let Some(address) = address {
+        url.query_pairs_mut().append_pair("hostaddr", &address.to_string());
+    }
+    // These can set the search path, so adding `ca=` to a URL would otherwise select other tables.
+    for (name, value) in
+        form_urlencoded::parse(query.as_bytes()).filter(|(name, _)| name.starts_with("options"))
+    {
+        url.query_pairs_mut().append_pair(&name, &value);
+    }
     AnyConnectOptions::from_url(&url)
 }
 
-/// Adds the settings that sqlx omits when it writes a URL, or writes in a form that it cannot read back.
-fn complete_url(url: &mut Url, user: &str, mode: &str) {
+/// Replaces the user and removes the parameters, because sqlx writes both in a form that it cannot read back.
+fn reset_url(url: &mut Url, user: &str) {
     // It fails only where there is no host.
     let _ = url.set_username(user);
     url.set_query(None);
-    url.query_pairs_mut().append_pair("sslmode", mode);
 }
 
 #[cfg(test)]
@@ -149,12 +154,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn released_urls_keep_their_meaning_and_certificate_parameters_work_as_in_lock_urls() {
+    fn urls_are_translated_for_sqlx() {
         for (url, read) in [
             ("sqlite:seckill.sqlite", &["sqlite:seckill.sqlite?mode=rwc"][..]),
             ("sqlite:mode=a?cache=private", &["sqlite:mode=a?cache=private&mode=rwc"]),
             ("sqlite:a?cache=private&mode=ro", &["sqlite:a?cache=private&mode=ro"]),
-            ("postgres://shop:pw@db/shop?sslmode=require", &["postgres://shop:pw@db/shop?sslmode=require"]),
+            (
+                "postgres://shop:pw@db/shop?options=-csearch_path%3Dsale&hostaddr=10.0.0.2&verify=no",
+                &[
+                    "postgres://shop:pw@db:5432/shop?hostaddr=10.0.0.2&options=-csearch_path%3Dsale&sslmode=require",
+                ],
+            ),
             (
                 "postgres://sh%40op:p%2Fw@db,10.0.0.2:5433/shop?verify=no",
                 &[
@@ -192,6 +202,48 @@ mod tests {
         ] {
             let error = Endpoints::of(wrong).unwrap_err().to_string();
             assert!(!error.contains("secret"), "{error}");
+        }
+    }
+
+    #[test]
+    fn the_tls_mode_is_that_of_a_lock_store() {
+        let mode = |url: &str| {
+            let server = &Endpoints::of(url)?.servers[0].database_url;
+            let modes = server.query_pairs().filter(|(name, _)| name.ends_with("mode"));
+            Ok::<String, Error>(modes.map(|(_, mode)| mode).collect())
+        };
+        for (url, expected) in [
+            ("postgres://db/shop", "verify-full"),
+            ("mysql://db/shop", "verify_identity"),
+            ("postgres://localhost/shop?sslmode=require", "verify-full"),
+            ("mysql://localhost/shop?ssl-mode=REQUIRED", "verify_identity"),
+            ("mysql://db/shop?tls=skip-verify", "verify_identity"),
+            ("postgres://db/shop?sslmode=no-verify", "verify-full"),
+            ("postgres://db/shop?sslmode=prefer&statement-cache-capacity=100", "verify-full"),
+            ("postgres://localhost/shop?host=db", "verify-full"),
+            ("postgres://localhost/shop?hostaddr=10.0.0.2", "verify-full"),
+            // sqlx ignores these parameters, and connects to the remote host.
+            ("mysql://db/shop?host=localhost", "verify_identity"),
+            ("mysql://db/shop?unix_socket=/run/mysqld.sock", "verify_identity"),
+            ("postgres://db/shop?sslmode=require&verify=no", "require"),
+            ("postgres://db/shop?sslmode=disable", "disable"),
+            ("mysql://db/shop?sslmode=disable", "disabled"),
+            ("mysql://db/shop?useSSL=false", "disabled"),
+            ("postgres://127.0.0.1/shop", ""),
+            ("postgres://[::1]/shop", ""),
+            ("postgres:///shop?host=/run/postgresql", ""),
+            ("postgres://%2Frun%2Fpostgresql/shop", ""),
+            ("mysql://localhost/shop", ""),
+            ("mysql://db/shop?socket=/run/mysqld.sock", ""),
+        ] {
+            assert_eq!(mode(url).unwrap_or_else(|error| panic!("{url}: {error}")), expected, "{url}");
+        }
+        for url in [
+            "postgres://db/shop?sslmode=prefer",
+            "postgres://db/shop?sslmode=allow",
+            "mysql://db/shop?ssl-mode=PREFERRED",
+        ] {
+            assert!(mode(url).unwrap_err().to_string().contains("sslmode=disable"), "{url}");
         }
     }
 }

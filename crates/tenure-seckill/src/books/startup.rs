@@ -13,7 +13,7 @@ use super::endpoints::Endpoints;
 use super::error::timed_out;
 use super::pool::{self, CONNECT_TIMEOUT, within};
 use super::schema::{ADDED_STOCK_COLUMNS, Dialect, OVERDUE_INDEX};
-use super::{Books, BooksError, Guard, ShopId, keys, read_text, session};
+use super::{Books, BooksError, Guard, ShopId, keys, read_text, session, tls};
 
 /// If two nodes create the same table concurrently, PostgreSQL fails one of them in spite of `if not exists`. A
 /// column or an index fails on every database.
@@ -213,6 +213,13 @@ impl Books {
         Err(BooksError::Unopened { place: endpoints.name(), error: last_error })
     }
 
+    /// Returns the address, the login and the TLS settings of the current server, for a separate pool.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn connect_options(&self) -> AnyConnectOptions {
+        AnyConnectOptions::clone(&self.pool.connect_options())
+    }
+
     /// Switches to another server when that one becomes the primary. Never returns if the URL names several servers.
     pub async fn follow(&self) {
         while self.endpoints.servers.len() > 1 {
@@ -333,6 +340,9 @@ async fn probe(server: &AnyConnectOptions, dialect: Dialect) -> Result<Route, sq
 
 /// Replaces a failure to connect with its usual cause and remedy.
 fn with_advice(error: sqlx::Error) -> sqlx::Error {
+    if let Some(advice) = tls::advice(&error) {
+        return sqlx::Error::InvalidArgument(advice);
+    }
     let advice = match error {
         _ if error.to_string().contains("extra_float_digits") => {
             "its pooler rejects the driver; set ignore_startup_parameters = extra_float_digits in pgbouncer.ini"

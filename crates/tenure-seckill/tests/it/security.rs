@@ -12,24 +12,35 @@ use tenure_testkit::server::{
     Data, MariadbOptions, MariadbServer, PostgresOptions, PostgresServer, RedisOptions, RedisServer,
 };
 
+use crate::support::{Database, with_parameter};
+
 /// `other_host` leads to the same server as `url`, at an address that the certificate does not name.
 async fn check_database(url: &str, other_host: &str, ca: &Path) {
     let ca = ca.display();
     let open = async |url: &str| Books::open(&format!("{url}&timeout=60s"), Guard::Decrement, 2).await;
-    for url in [format!("{url}?sslmode=verify-ca&ca={ca}"), format!("{url}?ssl=true&sslrootcert={ca}")] {
+    for url in [
+        format!("{url}?sslmode=verify-ca&ca={ca}"),
+        format!("{url}?ssl=true&sslrootcert={ca}"),
+        format!("{url}?sslmode=require&ca={ca}"),
+        format!("{other_host}?sslmode=require&verify=no"),
+    ] {
         open(&url).await.unwrap_or_else(|error| panic!("{url}: {error}"));
     }
     for (url, reason) in [
         (format!("{other_host}?sslmode=verify-ca&ca={ca}"), "name"),
         (format!("{other_host}?sslMode=VERIFY_CA&ssl-ca={ca}"), "name"),
         (format!("{url}?sslMode=VERIFY_IDENTITY"), "certificate"),
+        (format!("{url}?sslmode=require"), "ca=PATH"),
+        (format!("{url}?ssl-mode=REQUIRED"), "ca=PATH"),
+        (format!("{url}?tls=skip-verify"), "verify=no"),
+        (format!("{url}?sslmode=prefer"), "plain text"),
         (format!("{url}?channel_binding=require"), "certificate"),
         (format!("{url}?channel_binding=require&verify=no"), "channel_binding"),
         (format!("{url}?sslmode=verify-full&ssl-mode=disabled"), "different values"),
         (format!("{url}?sslcrl=revoked.pem"), "revoked"),
     ] {
         let Err(error) = open(&url).await else { panic!("{url} is accepted") };
-        assert!(error.to_string().contains(reason), "{url}: {error}");
+        assert!(error.to_string().contains(reason) && !error.is_away(), "{url}: {error}");
     }
 }
 
@@ -39,8 +50,6 @@ async fn postgres_is_verified_as_the_url_asks() {
     let server = PostgresServer::start(options).unwrap();
     let proxy = Proxy::beside(server.address(), Opaque).unwrap();
     check_database(&server.url(), &server.url_at(proxy.address()), &server.certificate()).await;
-    // This mode keeps the meaning that it has in sqlx.
-    Books::open(&(server.url() + "?sslmode=require&timeout=60s"), Guard::Decrement, 2).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -49,6 +58,27 @@ async fn mysql_is_verified_as_the_url_asks() {
     let server = MariadbServer::start(options).unwrap();
     let proxy = Proxy::beside(server.address(), Opaque).unwrap();
     check_database(&server.url(), &server.url_at(proxy.address()), &server.certificate()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_database_without_tls_is_rejected_if_the_url_asks_for_it() {
+    for database in Database::production() {
+        let url = with_parameter(database.url(), "sslmode=require");
+        let error = Books::open(&url, Guard::Decrement, 2).await.unwrap_err();
+        assert!(error.to_string().contains("sslmode=disable") && !error.is_away(), "{error}");
+        Books::open(&with_parameter(database.url(), "sslmode=disable"), Guard::Decrement, 2).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn naming_an_authority_does_not_select_other_tables() {
+    let server = PostgresServer::start(PostgresOptions { tls: true, ..Default::default() }).unwrap();
+    let _ = server.value("create schema sale");
+    let ca = server.certificate();
+    let url = format!("{}?timeout=60s&options=-csearch_path%3Dsale&ca={}", server.url(), ca.display());
+    Books::open(&url, Guard::Decrement, 2).await.unwrap();
+    let schema = server.value("select schemaname::text from pg_tables where tablename = 'seckill_sales'");
+    assert_eq!(schema.as_deref(), Some("sale"));
 }
 
 #[tokio::test]

@@ -35,9 +35,10 @@ impl Stores {
     pub(super) async fn connect(db: &str, cache_url: &str) -> Result<Stores> {
         let cache = RedisCache::connect(cache_url).await?;
         cache.ping().await?;
-        cache.belongs_to(Books::open(db, Guard::Decrement, 1).await?.shop());
+        let books = Books::open(db, Guard::Decrement, 1).await?;
+        cache.belongs_to(books.shop());
         let options = AnyPoolOptions::new().max_connections(CONNECTIONS).min_connections(CONNECTIONS);
-        let pool = options.test_before_acquire(false).connect(db).await?;
+        let pool = options.test_before_acquire(false).connect_with(books.connect_options()).await?;
         let database = Database { pool, is_postgres: db.starts_with("postgres") };
         Ok(Stores {
             db: db.to_owned(),

@@ -1,94 +1,37 @@
-//! Reads JSON bodies. An error names its field, and unknown fields are reported instead of being dropped silently.
+//! Reads JSON bodies. Only calls that change something have one, so an unknown field is rejected. An error names its
+//! field.
 
+mod normalized;
 mod unused;
 
 use std::time::Duration;
 
-use axum::Json;
 use axum::body::{Bytes, HttpBody as _};
 use axum::extract::{FromRequest, Request};
 use axum::http::{StatusCode, header};
-use axum::response::{IntoResponse, Response};
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
-use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 use tokio::time::timeout;
 
-pub(super) use self::unused::{Call, UnusedBody};
+use self::normalized::Normalized;
+pub(super) use self::unused::NoBody;
 use super::extract::header_text;
-use super::strictness::{Strictness, shorten};
+use super::strictness::Unused;
 use super::{Answer, Problem, Shared};
 
 /// How long a body may take to arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_SMALL_BODY_BYTES: u64 = 4096;
-/// The most unknown fields that one response names.
-const MAX_REPORTED_FIELDS: usize = 10;
-/// Up to this magnitude, a floating-point number represents every integer exactly.
-const MAX_EXACT_INTEGER: f64 = 9_007_199_254_740_992.0;
 
 /// A JSON body.
-pub(super) struct Body<T> {
-    pub(super) value: T,
-    pub(super) notes: Notes,
-}
-
-/// Remarks on a request, which its response carries as additional members.
-#[derive(Default, Serialize)]
-pub(super) struct Notes {
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    ignored_fields: Vec<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    warnings: Vec<String>,
-}
-
-#[derive(Serialize)]
-struct WithNotes<'a, T> {
-    #[serde(flatten)]
-    value: T,
-    #[serde(flatten)]
-    notes: &'a Notes,
-}
-
-impl Notes {
-    pub(super) fn is_empty(&self) -> bool {
-        self.ignored_fields.is_empty() && self.warnings.is_empty()
-    }
-
-    pub(super) fn warn(&mut self, warning: String) {
-        tracing::warn!("{warning}");
-        self.warnings.push(warning);
-    }
-
-    /// Builds the response to the request, whether it succeeded or not.
-    pub(super) fn respond(&self, answer: Answer<(StatusCode, impl Serialize)>) -> Response {
-        match answer {
-            Ok((status, value)) => (status, Json(WithNotes { value, notes: self })).into_response(),
-            Err(problem) => problem.with_ignored_fields(&self.ignored_fields).into_response(),
-        }
-    }
-
-    fn ignore(&mut self, path: &serde_ignored::Path<'_>) {
-        if let serde_ignored::Path::Map { key, .. } = path {
-            self.ignore_field(key);
-        }
-    }
-
-    fn ignore_field(&mut self, key: &str) {
-        let field = shorten(key);
-        if self.ignored_fields.len() < MAX_REPORTED_FIELDS && !self.ignored_fields.contains(&field) {
-            self.ignored_fields.push(field);
-        }
-    }
-}
+pub(super) struct Body<T>(pub(super) T);
 
 impl<T: DeserializeOwned> FromRequest<Shared> for Body<T> {
     type Rejection = Problem;
 
-    async fn from_request(mut request: Request, context: &Shared) -> Answer<Body<T>> {
-        Body::parse(&receive_json(&mut request).await?, context.strictness)
+    async fn from_request(mut request: Request, _: &Shared) -> Answer<Body<T>> {
+        parse(&receive_json(&mut request).await?).map(Body)
     }
 }
 
@@ -127,32 +70,35 @@ pub(super) async fn receive_json(request: &mut Request) -> Answer<Bytes> {
     }
 }
 
-impl<T: DeserializeOwned> Body<T> {
-    pub(super) fn parse(bytes: &[u8], strictness: Strictness) -> Answer<Body<T>> {
-        let body = Body::parse_exactly(bytes).map_or_else(|| Body::parse_leniently(bytes), Ok)?;
-        strictness.check_fields(&body.notes.ignored_fields)?;
-        Ok(body)
-    }
+pub(super) fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Answer<T> {
+    parse_exactly(bytes).map_or_else(|| parse_normalized(bytes), Ok)
+}
 
-    /// The fast path for a body that needs neither a conversion nor an explanation.
-    fn parse_exactly(bytes: &[u8]) -> Option<Body<T>> {
-        let mut notes = Notes::default();
-        let mut json = serde_json::Deserializer::from_slice(bytes);
-        let value = serde_ignored::deserialize(&mut json, |path| notes.ignore(&path)).ok()?;
-        json.end().ok()?;
-        Some(Body { value, notes })
-    }
+/// The fast path for a body that needs neither a conversion nor an explanation.
+fn parse_exactly<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    let mut has_unused_field = false;
+    let mut json = serde_json::Deserializer::from_slice(bytes);
+    let value = serde_ignored::deserialize(&mut json, |_| has_unused_field = true).ok()?;
+    json.end().ok()?;
+    (!has_unused_field).then_some(value)
+}
 
-    fn parse_leniently(bytes: &[u8]) -> Answer<Body<T>> {
-        let mut json = serde_json::from_slice::<Value>(bytes)
-            .map_err(|error| Problem::invalid(format!("the body is not valid JSON: {error}")))?;
-        convert_whole_numbers(&mut json);
-        let mut notes = Notes::default();
-        let mut ignore = |path: serde_ignored::Path<'_>| notes.ignore(&path);
-        match serde_path_to_error::deserialize(serde_ignored::Deserializer::new(json, &mut ignore)) {
-            Ok(value) => Ok(Body { value, notes }),
-            Err(error) => Err(Problem::invalid(describe(&error)).with_ignored_fields(&notes.ignored_fields)),
-        }
+fn parse_normalized<T: DeserializeOwned>(bytes: &[u8]) -> Answer<T> {
+    let Normalized(json) = serde_json::from_slice(bytes)
+        .map_err(|error| Problem::invalid(format!("the body is not valid JSON: {error}")))?;
+    let mut rejection = None;
+    let mut reject = |path: serde_ignored::Path<'_>| {
+        let field = match path {
+            serde_ignored::Path::Map { key, .. } => key,
+            other => other.to_string(),
+        };
+        rejection.get_or_insert_with(|| Unused::Field(&field).rejection());
+    };
+    let value = serde_path_to_error::deserialize(serde_ignored::Deserializer::new(json, &mut reject));
+    // A misspelled field also causes a missing one, so its name is the better explanation.
+    match rejection {
+        Some(rejection) => Err(rejection),
+        None => value.map_err(|error| Problem::invalid(describe(&error))),
     }
 }
 
@@ -165,27 +111,6 @@ fn is_json(content_type: &str) -> bool {
     let Some((kind, subtype)) = media_type.split_once('/') else { return false };
     let format = subtype.rsplit('+').next().unwrap_or_default();
     kind.eq_ignore_ascii_case("application") && format.eq_ignore_ascii_case("json")
-}
-
-/// Turns `10.0` into `10`. JSON does not distinguish them, and some languages write every number with a fraction.
-fn convert_whole_numbers(json: &mut Value) {
-    match json {
-        Value::Array(elements) => elements.iter_mut().for_each(convert_whole_numbers),
-        Value::Object(members) => members.values_mut().for_each(convert_whole_numbers),
-        Value::Number(number) if number.is_f64() => {
-            let whole =
-                number.as_f64().filter(|value| value.fract() == 0.0 && value.abs() <= MAX_EXACT_INTEGER);
-            if let Some(whole) = whole {
-                #[expect(
-                    clippy::cast_possible_truncation,
-                    reason = "the value is a whole number within range"
-                )]
-                let integer = whole as i64;
-                *json = integer.into();
-            }
-        }
-        _ => {}
-    }
 }
 
 fn describe(error: &serde_path_to_error::Error<serde_json::Error>) -> String {

@@ -7,9 +7,7 @@ use axum::body::Bytes;
 use axum::http::HeaderMap;
 use axum::response::Response;
 
-use super::body::{Body, Notes};
-use super::strictness::Strictness;
-use super::{Answer, Problem};
+use super::{Answer, Problem, body};
 use crate::sale::{Basket, Shortage};
 use crate::service::{Evidence, Rejection};
 
@@ -21,16 +19,16 @@ thread_local! {
     static LAST_SHORTAGE: RefCell<Option<(Shortage, Problem, Bytes)>> = const { RefCell::new(None) };
 }
 
-pub(super) fn parse_basket(bytes: &[u8], strictness: Strictness) -> Answer<Body<Basket>> {
+pub(super) fn parse_basket(bytes: &[u8]) -> Answer<Basket> {
     LAST_BASKET.with_borrow_mut(|last| {
         if let Some((_, basket)) = last.as_ref().filter(|(text, _)| text == bytes) {
-            return Ok(Body { value: basket.clone(), notes: Notes::default() });
+            return Ok(basket.clone());
         }
-        let body = Body::<Basket>::parse(bytes, strictness)?;
-        if body.notes.is_empty() && bytes.len() <= MAX_BASKET_BYTES {
-            *last = Some((bytes.to_vec(), body.value.clone()));
+        let basket: Basket = body::parse(bytes)?;
+        if bytes.len() <= MAX_BASKET_BYTES {
+            *last = Some((bytes.to_vec(), basket.clone()));
         }
-        Ok(body)
+        Ok(basket)
     })
 }
 

@@ -76,7 +76,7 @@ impl Api {
         Api::with_strictness(app, Strictness::Lenient)
     }
 
-    /// Creates an API that rejects every unused field and query parameter.
+    /// Creates an API that rejects unused input in reads too.
     #[doc(hidden)]
     #[must_use]
     pub fn strict(app: App) -> Api {

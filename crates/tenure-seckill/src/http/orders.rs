@@ -5,12 +5,12 @@ use std::net::{IpAddr, SocketAddr};
 use axum::Json;
 use axum::extract::{ConnectInfo, Path, Request, State};
 use axum::http::StatusCode;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::auth::{Caller, Operator};
-use super::body::{Body, Call, Notes, UnusedBody, receive_json};
+use super::body::{NoBody, receive_json};
 use super::extract::{OrderNumber, PageSize, Parameters, client_address, idempotency_key};
 use super::{Answer, Context, Problem, Shared, crowd};
 use crate::books::OrderFilter;
@@ -50,13 +50,10 @@ pub(super) async fn place(
     let buyer = context.verifier.buyer(headers)?;
     let address = client_address(context, peer, headers);
     let key = idempotency_key(headers);
-    let Body { value: basket, notes } =
-        crowd::parse_basket(&receive_json(request).await?, context.strictness)?;
+    let basket = crowd::parse_basket(&receive_json(request).await?)?;
     Ok(match context.service.purchase(Wish { sale, buyer, request: key?, basket }, address).await {
-        Err(rejection) if notes.is_empty() => crowd::reject(rejection, std::mem::take(request.headers_mut())),
-        outcome => notes.respond(
-            outcome.map(|order| (StatusCode::CREATED, OrderView::from(order))).map_err(Problem::from),
-        ),
+        Ok(order) => (StatusCode::CREATED, Json(OrderView::from(order))).into_response(),
+        Err(rejection) => crowd::reject(rejection, std::mem::take(request.headers_mut())),
     })
 }
 
@@ -128,14 +125,13 @@ pub(super) async fn cancel(
     State(context): State<Shared>,
     caller: Caller,
     OrderNumber(number): OrderNumber,
-    body: UnusedBody,
-) -> Answer<Response> {
-    let notes = body.check(Call::Cancel)?;
-    let outcome = match caller {
-        Caller::Buyer(buyer) => context.service.cancel(&number, &buyer).await,
-        Caller::Operator => context.service.call_off(&number).await,
+    _: NoBody,
+) -> Answer<Json<OrderView>> {
+    let order = match caller {
+        Caller::Buyer(buyer) => context.service.cancel(&number, &buyer).await?,
+        Caller::Operator => context.service.call_off(&number).await?,
     };
-    Ok(changed_order(&notes, outcome))
+    Ok(Json(order.into()))
 }
 
 /// Only the operator reports a payment, because a buyer could claim one without paying.
@@ -143,32 +139,25 @@ pub(super) async fn pay(
     State(context): State<Shared>,
     _: Operator,
     OrderNumber(number): OrderNumber,
-    body: UnusedBody,
-) -> Answer<Response> {
-    let notes = body.check(Call::Pay)?;
-    Ok(changed_order(&notes, context.service.pay(&number).await))
+    _: NoBody,
+) -> Answer<Json<OrderView>> {
+    Ok(Json(context.service.pay(&number).await?.into()))
 }
 
 pub(super) async fn ship(
     State(context): State<Shared>,
     _: Operator,
     OrderNumber(number): OrderNumber,
-    body: UnusedBody,
-) -> Answer<Response> {
-    let notes = body.check(Call::Ship)?;
-    Ok(changed_order(&notes, context.service.settle(&number, sale::State::Shipped).await))
+    _: NoBody,
+) -> Answer<Json<OrderView>> {
+    Ok(Json(context.service.settle(&number, sale::State::Shipped).await?.into()))
 }
 
 pub(super) async fn refund(
     State(context): State<Shared>,
     _: Operator,
     OrderNumber(number): OrderNumber,
-    body: UnusedBody,
-) -> Answer<Response> {
-    let notes = body.check(Call::Refund)?;
-    Ok(changed_order(&notes, context.service.settle(&number, sale::State::Refunded).await))
-}
-
-fn changed_order(notes: &Notes, outcome: Result<Order, impl Into<Problem>>) -> Response {
-    notes.respond(outcome.map(|order| (StatusCode::OK, OrderView::from(order))).map_err(Into::into))
+    _: NoBody,
+) -> Answer<Json<OrderView>> {
+    Ok(Json(context.service.settle(&number, sale::State::Refunded).await?.into()))
 }

@@ -40,8 +40,6 @@ struct Extensions {
     /// `Retry-After` has only whole seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     now: Option<i64>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    ignored_fields: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -66,11 +64,6 @@ impl Problem {
 
     pub(super) fn unauthorized(detail: impl Into<String>) -> Problem {
         Problem::new(StatusCode::UNAUTHORIZED, "unauthorized", detail)
-    }
-
-    pub(super) fn with_ignored_fields(mut self, fields: &[String]) -> Problem {
-        self.extensions.ignored_fields = fields.to_vec();
-        self
     }
 
     fn describe_hours(&mut self, opens_at: i64, closes_at: i64) {

@@ -8,12 +8,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::auth::Operator;
-use super::body::{Body, Call, Notes, UnusedBody};
+use super::body::{Body, NoBody};
 use super::extract::{PageSize, Parameters, Reader, idempotency_key};
 use super::{Answer, Context, Problem, Shared};
 use crate::books::{BooksError, Restock};
 use crate::sale::{Basket, Line, Name, Sale, Terms};
-use crate::service::{Refusal, Service};
+use crate::service::Refusal;
 use crate::{now_ms, utc};
 
 const MAX_RESTOCK_UNITS: i64 = u32::MAX as i64;
@@ -26,18 +26,36 @@ pub(super) struct NewSale {
     most_per_order: u32,
     pay_within_ms: i64,
     stock: Vec<Line>,
-    /// Lets a client copy a sale that it has read. `IgnoredAny` would be reported as an unused field.
+    /// Lets a client copy a sale that it has read.
     #[serde(default, rename = "now")]
-    _now: Option<Value>,
+    _now: Option<i64>,
 }
 
-pub(super) async fn create(State(context): State<Shared>, _: Operator, body: Body<NewSale>) -> Response {
-    let Body { value, mut notes } = body;
-    let answer = create_sale(&context.service, value, &mut notes).await;
-    notes.respond(answer)
+/// A sale that was created or changed.
+#[derive(Serialize)]
+pub(super) struct StoredSale {
+    #[serde(flatten)]
+    sale: Sale,
+    /// The terms of the request that are valid, but probably a mistake.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
 }
 
-async fn create_sale(service: &Service, new: NewSale, notes: &mut Notes) -> Answer<(StatusCode, Sale)> {
+impl StoredSale {
+    fn new(sale: Sale, warning: Option<String>) -> StoredSale {
+        if let Some(warning) = &warning {
+            tracing::warn!("{warning}");
+        }
+        StoredSale { sale, warnings: Vec::from_iter(warning) }
+    }
+}
+
+pub(super) async fn create(
+    State(context): State<Shared>,
+    _: Operator,
+    Body(new): Body<NewSale>,
+) -> Answer<(StatusCode, Json<StoredSale>)> {
+    let service = &context.service;
     let NewSale { id, opens_at, closes_at, most_per_order, pay_within_ms, stock, .. } = new;
     let sale = Sale { id, opens_at, closes_at, most_per_order, pay_within_ms };
     sale.validate().map_err(Problem::invalid)?;
@@ -46,10 +64,8 @@ async fn create_sale(service: &Service, new: NewSale, notes: &mut Notes) -> Answ
         return Err(Problem::invalid(format!("closes_at is {}, but must be in the future", utc(closes_at))));
     }
     let is_new = service.create(&sale, &stock).await?;
-    if let Some(warning) = sale.payment_period_warning() {
-        notes.warn(warning);
-    }
-    Ok((if is_new { StatusCode::CREATED } else { StatusCode::OK }, sale))
+    let warning = sale.payment_period_warning();
+    Ok((if is_new { StatusCode::CREATED } else { StatusCode::OK }, Json(StoredSale::new(sale, warning))))
 }
 
 #[derive(Deserialize)]
@@ -99,7 +115,6 @@ pub(super) async fn show(
 
 /// [`Terms`], with the id and the time, so that a client can send back the sale that it has read.
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
 pub(super) struct SalePatch {
     id: Option<Name>,
     opens_at: Option<i64>,
@@ -107,47 +122,40 @@ pub(super) struct SalePatch {
     most_per_order: Option<u32>,
     pay_within_ms: Option<i64>,
     #[serde(default, rename = "now")]
-    _now: Option<Value>,
+    _now: Option<i64>,
 }
 
 pub(super) async fn change(
     State(context): State<Shared>,
     _: Operator,
     Path(sale): Path<Name>,
-    body: Body<SalePatch>,
-) -> Answer<Response> {
-    let Body { value: SalePatch { id, opens_at, closes_at, most_per_order, pay_within_ms, .. }, mut notes } =
-        body;
+    Body(patch): Body<SalePatch>,
+) -> Answer<Json<StoredSale>> {
+    let SalePatch { id, opens_at, closes_at, most_per_order, pay_within_ms, .. } = patch;
     if let Some(id) = id.filter(|id| *id != sale) {
         return Err(Problem::invalid(format!("id is \"{id}\", but the sale \"{sale}\" cannot be renamed")));
     }
     let sale =
         context.service.change(&sale, &Terms { opens_at, closes_at, most_per_order, pay_within_ms }).await?;
-    if let Some(warning) = pay_within_ms.and(sale.payment_period_warning()) {
-        notes.warn(warning);
-    }
-    Ok(notes.respond(Ok((StatusCode::OK, sale))))
+    let warning = pay_within_ms.and(sale.payment_period_warning());
+    Ok(Json(StoredSale::new(sale, warning)))
 }
 
 pub(super) async fn close(
     State(context): State<Shared>,
     _: Operator,
     Path(sale): Path<Name>,
-    body: UnusedBody,
-) -> Answer<Response> {
-    let notes = body.check(Call::Close)?;
-    let outcome = context.service.close(&sale).await;
-    Ok(notes.respond(outcome.map(|sale| (StatusCode::OK, sale)).map_err(Problem::from)))
+    _: NoBody,
+) -> Answer<Json<Sale>> {
+    Ok(Json(context.service.close(&sale).await?))
 }
 
 pub(super) async fn remove(
     State(context): State<Shared>,
     _: Operator,
     Path(sale): Path<Name>,
-    body: UnusedBody,
+    _: NoBody,
 ) -> Answer<StatusCode> {
-    // A 204 has no body, so only the log names the ignored fields.
-    body.check(Call::Remove)?;
     context.service.remove(&sale).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -184,26 +192,22 @@ pub(super) async fn restock(
     _: Operator,
     Path(sale): Path<Name>,
     headers: HeaderMap,
-    body: Body<StockChange>,
-) -> Answer<Response> {
+    Body(change): Body<StockChange>,
+) -> Answer<Json<Value>> {
     let request = idempotency_key(&headers)?;
-    let StockChange { item, quantity, new } = &body.value;
-    let restock = Restock { sale: &sale, item, delta: *quantity, request: &request, may_add_item: *new };
-    Ok(body.notes.respond(apply_restock(&context.service, &restock).await))
-}
-
-async fn apply_restock(service: &Service, restock: &Restock<'_>) -> Answer<(StatusCode, Value)> {
-    let Restock { item, delta, .. } = *restock;
+    let item = &change.item;
+    let delta = change.quantity;
     if !(-MAX_RESTOCK_UNITS..=MAX_RESTOCK_UNITS).contains(&delta) {
         return Err(Problem::invalid(format!(
             "quantity is {delta}, but must be from -{MAX_RESTOCK_UNITS} to {MAX_RESTOCK_UNITS}"
         )));
     }
-    if restock.may_add_item {
+    if change.new {
         item.plain().map_err(Problem::invalid)?;
     }
-    match service.apply_restock(restock).await {
-        Ok(is_new) => Ok((StatusCode::OK, json!({ "added": if is_new { delta } else { 0 } }))),
+    let restock = Restock { sale: &sale, item, delta, request: &request, may_add_item: change.new };
+    match context.service.apply_restock(&restock).await {
+        Ok(is_new) => Ok(Json(json!({ "added": if is_new { delta } else { 0 } }))),
         Err(Refusal::SoldOut) => {
             let mut problem = Problem::from(Refusal::SoldOut);
             problem.detail = format!("fewer than {} units of \"{item}\" are available to remove", -delta);

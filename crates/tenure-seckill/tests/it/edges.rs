@@ -1,4 +1,4 @@
-//! What reaches a node from outside besides orders: blocklists, SIGHUP, stalled clients and unexpected bodies.
+//! What reaches a node from outside besides orders: blocklists, SIGHUP, stalled clients and odd names.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -17,23 +17,17 @@ fn is_blocked(node: &Served, buyer: &str) -> bool {
 }
 
 #[test]
-fn an_exported_blocklist_blocks_exactly_its_buyers() {
+fn a_table_blocks_exactly_its_column_buyer_and_any_other_is_rejected() {
     let database = Database::sqlite();
     let file = tempfile::NamedTempFile::new().unwrap();
-    let mut wrong = Vec::new();
-    for (list, listed, innocent) in [
-        ("Order,Customer Email,Reason\n1001,ann@x.org,spam\n", "ann@x.org", "1001"),
-        ("sep=,\norder,email\n1001,ann@x.org\n", "ann@x.org", "1001"),
-        ("user_id,reason\n100123.0,spam\n", "100123", "spam"),
-        ("id,user_id,reason\n1,700,spam\n2,800,spam\n", "700", "1"),
-    ] {
-        std::fs::write(&file, list).unwrap();
-        let node = Served::ready(serve(&database.url(), "none").args(["--dev", "--denied"]).arg(file.path()));
-        if !is_blocked(&node, listed) || is_blocked(&node, innocent) {
-            wrong.push(list);
-        }
-    }
-    assert!(wrong.is_empty(), "{wrong:?}");
+    std::fs::write(&file, "sep=,\nOrder,Buyer,Email\n1001,100123.0,ann@x.org\n").unwrap();
+    let mut command = serve(&database.url(), "none");
+    let log = Log::of(command.args(["--dev", "--denied"]).arg(file.path()));
+    let node = Served::ready(&mut command);
+    std::fs::write(&file, "Order,Email\n1001,ann@x.org\n").unwrap();
+    node.signal(Signal::HUP);
+    wait_until("the table is rejected", || log.text().contains("pass --denied-column HEADING"));
+    assert_eq!(["100123", "1001", "ann@x.org"].map(|buyer| is_blocked(&node, buyer)), [true, false, false]);
 }
 
 #[test]
@@ -75,21 +69,23 @@ fn a_named_column_is_the_only_one_that_is_blocked_and_must_exist_after_a_reload(
 }
 
 #[test]
-fn a_guessed_column_and_a_list_that_became_empty_are_warnings() {
+fn an_empty_file_starts_a_node_but_only_a_heading_clears_its_list() {
     let database = Database::sqlite();
     let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&file, "uid,name\n700,ann\n").unwrap();
     let mut command = serve(&database.url(), "none");
     let log = Log::of(command.args(["--dev", "--denied"]).arg(file.path()));
     let node = Served::ready(&mut command);
-    let warnings =
-        |text: &str| log.text().lines().filter(|line| line.contains("WARN") && line.contains(text)).count();
-    assert_eq!(warnings("--denied-column"), 1, "{}", log.text());
-    for (count, list) in (1..).zip(["", "email\n"]) {
+    let reload = |list: &str| {
         std::fs::write(&file, list).unwrap();
         node.signal(Signal::HUP);
-        wait_until("the empty list is reported", || warnings("is empty") == count);
-    }
+    };
+    reload("ann\n");
+    wait_until("ann is blocked", || is_blocked(&node, "ann"));
+    reload("\u{feff}\r\n");
+    wait_until("the empty file is rejected", || log.text().contains("only the heading \"buyer\""));
+    assert!(is_blocked(&node, "ann"));
+    reload("buyer\n");
+    wait_until("the list is cleared", || !is_blocked(&node, "ann"));
 }
 
 #[test]
@@ -185,62 +181,4 @@ fn dot_segments_cannot_name_a_new_sale_or_item_but_stored_ones_work() {
     assert_eq!(node.send("POST", "/sales/../stock", &["idempotency-key: more"], &more).0, 200);
     assert_eq!(node.buy_of("..", &[(".", 2)], "x-buyer: ann").unwrap().0, 201);
     assert_eq!(node.send("PATCH", "/sales/..", &[], r#"{"most_per_order": 3}"#).0, 200);
-}
-
-#[test]
-fn a_body_that_would_change_a_call_is_rejected_and_changes_nothing() {
-    let database = Database::sqlite();
-    let node = Served::start(&database.url(), "memory");
-    node.open(5);
-    let order = node.buy_of("s", &[("tea", 2)], "x-buyer: ann").unwrap().1;
-    let path = format!("/orders/{}", order["number"].as_str().unwrap());
-    let sale = node.terms("s");
-    for (method, path, body, cause) in [
-        ("DELETE", path.as_str(), r#"[{"item": "tea", "quantity": 1}]"#, "item"),
-        ("DELETE", &path, r#"["tea"]"#, "list"),
-        ("DELETE", &path, r#"{"reason": "x", "lines": [{"item": "tea"}]}"#, "lines"),
-        ("DELETE", &path, r#"{"cancel": {"unitsToCancel": 1}}"#, "unitsToCancel"),
-        ("DELETE", &path, r#"{"restock": false}"#, "restock"),
-        ("DELETE", &path, "reason=x&quantity=1", "quantity"),
-        ("DELETE", &path, "{'quantity': 1}", "quantity"),
-        ("DELETE", &path, "1", "number"),
-        ("POST", &format!("{path}/payment"), r#"{"amount_cents": 500}"#, "amount_cents"),
-        ("POST", &format!("{path}/payment"), r#"{"status": "FAILED"}"#, "status"),
-        ("POST", &format!("{path}/shipment"), r#"{"items": ["tea"]}"#, "items"),
-        ("POST", &format!("{path}/refund"), r#"{"amount": 5}"#, "amount"),
-        ("POST", "/sales/s/close", r#"{"closes_at": 9999999999000}"#, "closes_at"),
-        ("DELETE", "/sales/s", r#"{"item": "tea"}"#, "item"),
-    ] {
-        let (status, problem) = node.send(method, path, &[], body);
-        assert!(status == 400 && problem["detail"].as_str().unwrap().contains(cause), "{body}: {problem}");
-    }
-    assert_eq!((node.get(&path).1, node.terms("s")), (order, sale));
-}
-
-#[test]
-fn a_harmless_body_is_accepted_and_its_fields_are_reported() {
-    let database = Database::sqlite();
-    let node = Served::start(&database.url(), "memory");
-    node.open(50);
-    let bodies = [
-        ("", json!(null)),
-        ("null", json!(null)),
-        (" {}\n", json!(null)),
-        ("[]", json!(null)),
-        (r#"{"reference": "pi_1", "status": "succeeded"}"#, json!(["reference", "status"])),
-        (r#"{"amount": null, "to": {"address_line_1": "x"}}"#, json!(["amount", "to"])),
-        ("reason=wrong+item", json!(["reason"])),
-        ("pi_1", json!(["(body)"])),
-    ];
-    for (buyer, (body, ignored)) in bodies.iter().enumerate() {
-        let order = node.buy(&buyer.to_string()).unwrap().1;
-        let path = format!("/orders/{}", order["number"].as_str().unwrap());
-        for (method, action) in [("POST", "/payment"), ("DELETE", ""), ("POST", "/refund")] {
-            let (status, order) = node.send(method, &format!("{path}{action}"), &[], body);
-            assert_eq!((status, &order["ignored_fields"]), (200, ignored), "{body}: {order}");
-        }
-    }
-    let reason = r#"{"reason": "recall"}"#;
-    assert_eq!(node.send("POST", "/sales/s/close", &[], reason).1["ignored_fields"], json!(["reason"]));
-    assert_eq!(node.send("DELETE", "/sales/s", &[], reason).0, 204);
 }

@@ -113,8 +113,9 @@ fn a_rejection_has_nothing_of_an_earlier_one_and_no_header_of_its_request() {
     let with_note = order(1).replace(":1}", r#":1,"x":1}"#).replace("length: 29", "length: 35");
     for has_note in [false, false, true, true, false] {
         let response = ask(if has_note { with_note.clone() } else { order(1) });
-        assert!(response.contains(r#""left":0"#) && !response.contains("x-buyer"), "{response}");
-        assert_eq!(response.contains("ignored_fields"), has_note, "{response}");
+        assert!(!response.contains("x-buyer"), "{response}");
+        assert_eq!(response.contains(r#""left":0"#), !has_note, "{response}");
+        assert_eq!(response.contains("does not use"), has_note, "{response}");
     }
 }
 

@@ -267,31 +267,22 @@ fn sales_are_listed_in_pages() {
 }
 
 #[test]
-fn unknown_fields_are_named_and_invalid_ones_are_located() {
+fn whole_numbers_may_have_a_fraction_and_invalid_fields_are_located() {
     let database = Database::sqlite();
     let mut command = serve(&database.url(), "memory");
     let log = Log::of(&mut command);
     let node = Served::ready(command.args(["--dev", "--patience", "60"]));
     let mut sale = json!({
-        "id": "s", "opens_at": 0.0, "closes_at": 9_999_999_999_247.0, "most_per_order": 10.0, "most_per_buyer": 1,
-        "pay_within_ms": 59_000, "stock": [{ "item": "tea", "quantity": 1e1, "price": 3 }],
+        "id": "s", "opens_at": 0.0, "closes_at": 9_999_999_999_247.0, "most_per_order": 10.0,
+        "pay_within_ms": 59_000, "stock": [{ "item": "tea", "quantity": 1e1 }],
     });
     let (status, created) = node.operate("POST", "/sales", &sale);
-    assert_eq!((status, &created["ignored_fields"]), (201, &json!(["most_per_buyer", "price"])), "{created}");
+    assert_eq!((status, &created["most_per_order"]), (201, &json!(10)), "{created}");
     assert!(created["warnings"][0].as_str().unwrap().contains("59000000"), "{created}");
-    let basket = r#"[{"item": "tea", "quantity": 1.0, "gift\nwrap": true}]"#;
-    for (key, status) in [("r1", 201), ("r2", 409)] {
-        let headers = ["x-buyer: ann", &format!("idempotency-key: {key}")];
-        let answer = node.send("POST", "/sales/s/orders", &headers, basket);
-        assert_eq!((answer.0, &answer.1["ignored_fields"]), (status, &json!(["gift\nwrap"])), "{}", answer.1);
-    }
-    let restock = node.restock("k", &json!({ "item": "tea", "quantity": 1, "note": "x" })).1;
-    assert_eq!(restock, json!({ "added": 1, "ignored_fields": ["note"] }));
-    let log = log.text();
-    assert!(
-        ["most_per_buyer", "pay_within_ms is 59000", "gift\\nwrap"].iter().all(|text| log.contains(text)),
-        "{log}"
-    );
+    let basket = r#"[{"item": "tea", "quantity": 1.0}]"#;
+    assert_eq!(node.send("POST", "/sales/s/orders", &["x-buyer: ann", "idempotency-key: r"], basket).0, 201);
+    assert_eq!(node.restock("k", &json!({ "item": "tea", "quantity": -1.0 })).1, json!({ "added": -1 }));
+    wait_until("the warning is logged", || log.text().contains("pay_within_ms is 59000"));
 
     sale["id"] = json!("other");
     for (field, value, words) in [
@@ -300,6 +291,7 @@ fn unknown_fields_are_named_and_invalid_ones_are_located() {
         ("most_per_order", json!("2"), &["most_per_order"]),
         ("pay_within_ms", json!(null), &["pay_within_ms"]),
         ("id", json!(7), &["id"]),
+        ("most_per_buyer", json!(1), &["most_per_buyer"]),
         ("stock", items(&[("tea", 1), ("cup", 2_000_000)]), &["\"cup\"", "2000000"]),
         ("stock", items(&[("cup", 1), ("cup", 2)]), &["\"cup\"", "twice"]),
         ("stock", json!([{ "item": "tea", "quantity": -1 }]), &["stock[0].quantity"]),
@@ -357,7 +349,7 @@ fn reads_have_their_own_limit_for_each_client_behind_a_proxy() {
     assert_eq!(read(OPERATOR), 200);
     let headers = [&buyer_header("ann"), "x-real-ip: 2001:db8::1", "idempotency-key: r"];
     assert_eq!(node.send("POST", "/sales/s/orders", &headers, &items(&[("tea", 1)]).to_string()).0, 201);
-    assert_eq!(node.send("GET", "/sales", &["authorization: bearer boss"], "").0, 200);
+    assert_eq!(node.send("GET", "/sales", &[&OPERATOR.to_lowercase()], "").0, 200);
     assert_eq!(node.send("GET", "/sales", &[&buyer_header("ann")], "").0, 401);
 }
 

@@ -18,9 +18,9 @@ pub(crate) struct Audit {
     /// The id of the sale.
     sale: Name,
 
-    /// The database, as for `seckill serve`.
-    #[arg(long, env = "SECKILL_DB", hide_env_values = true, default_value = "sqlite:seckill.sqlite")]
-    db: String,
+    /// The database, as for `seckill serve`. It is required.
+    #[arg(long, env = "SECKILL_DB", hide_env_values = true)]
+    db: Option<String>,
 
     /// Also compare this cache with the database. The result is meaningful once purchases have stopped.
     #[arg(long, env = "SECKILL_CACHE", hide_env_values = true)]
@@ -30,8 +30,12 @@ pub(crate) struct Audit {
 impl Audit {
     /// Returns whether there are no findings.
     pub(crate) async fn run(self) -> Result<bool> {
+        let db = self.db.as_deref().ok_or(
+            "no database is set; pass --db or set SECKILL_DB to the database of the nodes, which is \
+             sqlite:seckill.sqlite for `seckill serve --dev`",
+        )?;
         // An audit creates neither a file nor tables.
-        let books = Books::later(&only_existing(&self.db), Guard::Decrement, 2)?;
+        let books = Books::later(&only_existing(db), Guard::Decrement, 2)?;
         books.find().await?;
         let missing = |error| {
             format!("no sale {} was found: {error}; check its name, and --db or SECKILL_DB", self.sale)

@@ -11,6 +11,7 @@ pub(crate) mod output;
 mod plot;
 pub(crate) mod process;
 mod schema;
+mod secrets;
 pub(crate) mod serve;
 mod shop;
 mod socket;

@@ -8,10 +8,11 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
+use tenure::redact;
 use tenure_seckill::admission::{Admission, Network, Rules};
 use tenure_seckill::books::{Books, Guard};
 use tenure_seckill::cache::{Cache, MemoryCache, RedisCache};
-use tenure_seckill::http::{Api, App, Secrets};
+use tenure_seckill::http::{Api, App};
 use tenure_seckill::reconcile;
 use tenure_seckill::service::{Layers, Service};
 use tenure_seckill::turns::{Locks, Turns};
@@ -21,7 +22,7 @@ use tokio_util::task::TaskTracker;
 
 use super::process::{open_file_limit, reload_signal, shutdown_signal};
 use super::threads::Frontend;
-use super::{blocklist, listen, schema};
+use super::{blocklist, listen, schema, secrets};
 use crate::Result;
 
 /// An acquire request that gets no reply must time out before its order does.
@@ -32,6 +33,7 @@ const MIN_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 const SPARE_CONNECTIONS: u32 = 8;
 /// The open files that are kept from clients for the cache, the lock store and the process itself.
 const SPARE_FILES: u64 = 64;
+const DEV_DATABASE: &str = "sqlite:seckill.sqlite";
 
 #[derive(Args)]
 pub(crate) struct Serve {
@@ -39,19 +41,19 @@ pub(crate) struct Serve {
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:8080")]
     listen: SocketAddr,
 
-    /// Trust the identity that each client states, and serve a buyer's page. By default, SECKILL_SECRET and
-    /// SECKILL_ADMIN_TOKEN must be set.
+    /// Trust the identity that each client states, and serve a buyer's page. SECKILL_SECRET and SECKILL_ADMIN_TOKEN
+    /// must not be set. By default, both are required, must differ, and must have at least 16 bytes.
     #[arg(long)]
     dev: bool,
 
-    /// Reject every field and query parameter that a call does not use. By default, most are ignored and logged.
+    /// Reject unused input in reads too. By default, only lists and the calls that change something reject it.
     #[arg(long)]
     strict: bool,
 
-    /// Store the orders in this database: postgres://, mysql:// or sqlite:PATH. It may start after the service.
+    /// Store the orders in this database: postgres://, mysql:// or sqlite:PATH. It may start after the service. It is
+    /// required, except that --dev defaults to sqlite:seckill.sqlite.
     #[arg(long, help_heading = "Stores", value_name = "URL", env = "SECKILL_DB", hide_env_values = true)]
-    #[arg(default_value = "sqlite:seckill.sqlite")]
-    db: String,
+    db: Option<String>,
 
     /// Count the stock in this cache: memory, none, or a redis:// URL that all nodes share.
     #[arg(long, help_heading = "Stores", value_name = "URL", env = "SECKILL_CACHE", hide_env_values = true)]
@@ -70,8 +72,7 @@ pub(crate) struct Serve {
     #[arg(long, help_heading = "Rules", value_name = "FILE")]
     denied: Option<PathBuf>,
 
-    /// Read the buyers of --denied from the column with this HEADING. By default, a table's column `buyer` is read, or
-    /// else the column is guessed.
+    /// Read the buyers of --denied from the column with this HEADING. By default, a table must have the column `buyer`.
     #[arg(long, help_heading = "Rules", value_name = "HEADING", requires = "denied")]
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     denied_column: Option<String>,
@@ -121,11 +122,13 @@ impl Serve {
             )
             .into());
         }
-        let secrets = self.secrets()?;
+        let secrets = if self.dev { secrets::for_development()? } else { secrets::from_environment()? };
+        let database = self.database()?;
+        self.log_stores(database);
         let metrics = PrometheusBuilder::new().install_recorder()?;
         tokio::spawn(run_metrics_upkeep(metrics.clone()));
         let admission = self.admission()?;
-        let books = Books::later(&self.db, self.guard, self.writers + SPARE_CONNECTIONS)?;
+        let books = Books::later(database, self.guard, self.writers + SPARE_CONNECTIONS)?;
         let prepared = schema::prepare(books.clone()).await?;
         let cache = self.connect_cache().await?;
         if cache.is_none() && self.lock.is_some() {
@@ -210,25 +213,28 @@ impl Serve {
         }
     }
 
-    fn secrets(&self) -> Result<Secrets> {
-        if self.dev {
-            tracing::warn!(
-                "DEVELOPMENT MODE: any client can act as any buyer or as the operator. Never expose this node."
-            );
-            return Ok(Secrets { buyers: None, admin: None });
-        }
-        let secret =
-            |name: &str| std::env::var(name).ok().filter(|value| !Secrets::unwrapped(value).is_empty());
-        match (secret("SECKILL_SECRET"), secret("SECKILL_ADMIN_TOKEN")) {
-            (Some(buyers), Some(admin)) => {
-                warn_of_weak_secrets(Secrets::unwrapped(&buyers), Secrets::unwrapped(&admin));
-                Ok(Secrets { buyers: Some(buyers), admin: Some(admin) })
-            }
-            _ => Err(
-                "set SECKILL_SECRET and SECKILL_ADMIN_TOKEN, or pass --dev to try the service without them"
-                    .into(),
-            ),
-        }
+    /// A production node has no default, because each node would sell the whole stock from its own file.
+    fn database(&self) -> Result<&str> {
+        self.db.as_deref().or(self.dev.then_some(DEV_DATABASE)).ok_or_else(|| {
+            format!(
+                "no database is set; pass --db or set SECKILL_DB to the database that all nodes share, or to \
+                 {DEV_DATABASE} for a single node with a file"
+            )
+            .into()
+        })
+    }
+
+    fn log_stores(&self, database: &str) {
+        let shown = |store: &str| match store {
+            "memory" | "none" => store.to_owned(),
+            url => redact::url(&tenure::spelled(url)),
+        };
+        tracing::info!(
+            database = %shown(database),
+            cache = %shown(&self.cache),
+            lock = %shown(self.lock.as_deref().unwrap_or("none")),
+            "using these stores"
+        );
     }
 
     fn blocklist(&self) -> Option<blocklist::Source> {
@@ -236,7 +242,8 @@ impl Serve {
     }
 
     fn admission(&self) -> Result<Admission> {
-        let denied = self.blocklist().as_ref().map(blocklist::read).transpose()?.unwrap_or_default();
+        let denied =
+            self.blocklist().as_ref().map(blocklist::read).transpose()?.flatten().unwrap_or_default();
         let rules = Rules { denied, per_buyer: self.per_buyer, per_address: self.per_address };
         Ok(Admission::new(rules).behind(self.trusted_proxy.clone()))
     }
@@ -247,21 +254,5 @@ async fn run_metrics_upkeep(metrics: PrometheusHandle) {
     loop {
         sleep(Duration::from_secs(5)).await;
         metrics.run_upkeep();
-    }
-}
-
-/// Every buyer holds a message and its signature, and can therefore guess a short secret offline.
-fn warn_of_weak_secrets(buyers: &str, admin: &str) {
-    const MIN_BYTES: usize = 16;
-    const REMEDY: &str = "create each value with `openssl rand -hex 32`";
-    for (name, value) in [("SECKILL_SECRET", buyers), ("SECKILL_ADMIN_TOKEN", admin)] {
-        if value.len() < MIN_BYTES {
-            tracing::warn!("{name} is shorter than {MIN_BYTES} bytes, so it can be guessed; {REMEDY}");
-        }
-    }
-    if buyers == admin {
-        tracing::warn!(
-            "SECKILL_SECRET and SECKILL_ADMIN_TOKEN are equal, so whoever knows one has both; {REMEDY}"
-        );
     }
 }

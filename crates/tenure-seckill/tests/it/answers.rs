@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 use tenure_seckill::cache::{Cache, RedisCache, Taken};
 
 use crate::support::served::{
-    FAR_FUTURE, Served, assert_failed, free_port, items, new_sale, report, seckill, serve, wait_until,
+    ADMIN_TOKEN, FAR_FUTURE, SECRET, Served, assert_failed, free_port, items, new_sale, report, seckill,
+    serve, wait_until,
 };
 use crate::support::{Database, basket, name, redis, redis_url, tea};
 
@@ -264,14 +265,15 @@ fn the_service_waits_for_its_database() {
 fn signatures_made_as_the_manual_shows_are_accepted() {
     let database = Database::sqlite();
     // Secrets that were read from a file end with a newline.
-    let secrets = [("SECKILL_SECRET", "hush\n"), ("SECKILL_ADMIN_TOKEN", "boss\n")];
+    let secrets =
+        [("SECKILL_SECRET", format!("{SECRET}\n")), ("SECKILL_ADMIN_TOKEN", format!("{ADMIN_TOKEN}\n"))];
     let served = Served::ready(serve(&database.url(), "memory").envs(secrets));
     served.open(5);
     let manual = include_str!("../../docs/api.md");
     for (fence, program) in [("```sh\nmessage=", "bash"), ("```python\n", "python3")] {
         let begin = manual.find(fence).unwrap() + fence.find('\n').unwrap() + 1;
         let lines = manual[begin..].split("```").next().unwrap();
-        let end = Command::new(program).args(["-c", lines]).env("SECKILL_SECRET", "hush").output().unwrap();
+        let end = Command::new(program).args(["-c", lines]).env("SECKILL_SECRET", SECRET).output().unwrap();
         let proof = String::from_utf8(end.stdout).unwrap();
         let (status, order) = served.buy_of("s", &[("tea", 1)], proof.trim()).unwrap();
         assert_eq!((status, &order["buyer"]), (201, &"ann@example.com".into()), "{program}: {order}");

@@ -37,6 +37,7 @@ mod security;
 mod served;
 mod sharing;
 mod shop_day;
+mod start;
 mod strict;
 mod turns;
 mod unique_keys;

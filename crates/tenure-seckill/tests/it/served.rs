@@ -8,8 +8,8 @@ use tenure_testkit::patience::HANG;
 use tenure_testkit::server::{PgBouncer, PostgresOptions, PostgresServer};
 
 use crate::support::served::{
-    FAR_FUTURE, Log, OPERATOR, Served, assert_failed, buyer_header, new_sale, report, seckill, serve,
-    wait_until,
+    ADMIN_TOKEN, FAR_FUTURE, OPERATOR, SECRET, Served, assert_failed, buyer_header, new_sale, report,
+    seckill, serve, wait_until,
 };
 use crate::support::{Database, redis, redis_url, with_long_timeout};
 
@@ -109,11 +109,6 @@ fn only_the_operator_can_record_a_payment() {
 }
 
 #[test]
-fn serve_requires_secrets_or_the_dev_flag() {
-    assert_failed(&seckill(&["serve"]).output().unwrap(), "--dev");
-}
-
-#[test]
 fn the_service_works_behind_a_transaction_pooler() {
     let server = PostgresServer::start(Default::default()).unwrap();
     let strict = PgBouncer::start(&server, HANG).unwrap();
@@ -139,11 +134,11 @@ fn an_interrupted_or_unauthorized_load_fails_and_removes_its_sale() {
     let served = Served::with_auth(&database.url(), &[]);
     let load = |secret: &str, buyers: &str| {
         let mut load = seckill(&["load", &served.url, "--rate", "10", "--buyers", buyers]);
-        load.env("SECKILL_SECRET", secret).env("SECKILL_ADMIN_TOKEN", "boss");
+        load.env("SECKILL_SECRET", secret).env("SECKILL_ADMIN_TOKEN", ADMIN_TOKEN);
         load.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap()
     };
     assert_failed(&load("wrong", "3").wait_with_output().unwrap(), "unauthorized");
-    let interrupted = load("hush", "1000");
+    let interrupted = load(SECRET, "1000");
     wait_until("a purchase arrives", || database.value("select number from seckill_orders").is_some());
     kill_process(Pid::from_child(&interrupted), Signal::INT).unwrap();
     assert_failed(&interrupted.wait_with_output().unwrap(), "the sale was removed");
@@ -183,7 +178,7 @@ fn an_unknown_query_parameter_and_an_expiry_in_milliseconds_are_rejected() {
     let database = Database::sqlite();
     let served = Served::with_auth(&database.url(), &[]);
     assert_eq!(served.send("GET", "/sales/s/orders?status=paid", &[OPERATOR], "").0, 400);
-    let in_milliseconds = tenure_seckill::http::signed("hush", "ann", tenure_seckill::now_ms());
+    let in_milliseconds = tenure_seckill::http::signed(SECRET, "ann", tenure_seckill::now_ms());
     assert_eq!(served.send("GET", "/orders/1", &[&format!("authorization: {in_milliseconds}")], "").0, 401);
 }
 
@@ -194,27 +189,6 @@ fn a_node_sells_even_if_it_cannot_fill_its_connection_pool() {
     let served = Served::start(&server.url(), "memory");
     served.open(1);
     assert_eq!(served.buy_until_decided("ann").0, 201);
-}
-
-#[test]
-fn a_node_warns_of_a_short_secret_and_of_equal_secrets_but_starts() {
-    const LONG: &str = "0123456789abcdef";
-    const WARNINGS: [&str; 3] = ["SECKILL_SECRET is shorter", "SECKILL_ADMIN_TOKEN is shorter", "are equal"];
-    let cases = [
-        (LONG, "fedcba9876543210", [false, false, false]),
-        ("'0123456789abcde'\n", LONG, [true, false, false]),
-        (LONG, "boss", [false, true, false]),
-        (LONG, "\"0123456789abcdef\"", [false, false, true]),
-    ];
-    let database = Database::sqlite();
-    for (buyers, admin, expected) in cases {
-        let mut command = serve(&database.url(), "memory");
-        let log = Log::of(command.env("SECKILL_SECRET", buyers).env("SECKILL_ADMIN_TOKEN", admin));
-        let _served = Served::ready(&mut command);
-        let text = log.text();
-        assert_eq!(WARNINGS.map(|warning| text.contains(warning)), expected, "{text}");
-        assert!(!text.contains("0123456789") && !text.contains("boss"), "{text}");
-    }
 }
 
 #[test]

@@ -10,7 +10,7 @@ use tenure_testkit::patience::check_bound;
 use tenure_testkit::proxy::{Kind, Opaque, Proxy};
 
 use crate::browser::{Browser, shows};
-use crate::support::served::{FAR_FUTURE, OPERATOR, Served, new_sale, serve, wait_until};
+use crate::support::served::{FAR_FUTURE, OPERATOR, SECRET, Served, new_sale, serve, wait_until};
 use crate::support::{Database, HOUR};
 
 /// Opens the page on a phone's screen.
@@ -109,7 +109,7 @@ fn an_early_click_is_sent_at_the_opening() {
 
 /// Opens the page as a real shop serves it: from the node's origin, and with a signed name.
 fn visit_real_shop(node: &Served, sale: &str, clock_error_ms: i64) -> Browser {
-    let proof = json!({ "authorization": signed("hush", "ann", now_ms() / 1000 + 3600) });
+    let proof = json!({ "authorization": signed(SECRET, "ann", now_ms() / 1000 + 3600) });
     let script = include_str!("../../src/http/buyer_page/client.js")
         .replace(r#"{ "x-buyer": buyer }"#, &proof.to_string());
     let wrong_clock = format!("{{ const now = Date.now; Date.now = () => now() + {clock_error_ms}; }}");

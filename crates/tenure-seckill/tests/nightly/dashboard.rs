@@ -6,7 +6,7 @@ use tenure_seckill::now_ms;
 use tenure_testkit::server::Data;
 
 use crate::browser::{Browser, shows};
-use crate::support::served::{FAR_FUTURE, OPERATOR, Served, buyer_header, new_sale, serve};
+use crate::support::served::{ADMIN_TOKEN, FAR_FUTURE, OPERATOR, Served, buyer_header, new_sale, serve};
 use crate::support::{Database, HOUR, redis, redis_url};
 
 const CARD: &str = "document.querySelector('[data-sale=s]')";
@@ -36,7 +36,7 @@ fn log_in(node: &Served) -> Browser {
     browser.submit("wrong");
     browser.until("a wrong token is rejected", &shows("not the operator"));
     assert_eq!(browser.evaluate("document.getElementById('shown').hidden"), true);
-    browser.submit("boss");
+    browser.submit(ADMIN_TOKEN);
     browser
 }
 
@@ -100,7 +100,7 @@ fn the_dashboard_follows_a_sale_and_controls_it() {
     browser.until("the page reports the outage", &shows("does not answer"));
     assert_eq!(browser.evaluate(&has_row(&["tea", "7", "0", "0", "1"])), true, "the last figures stay");
     for url in &browser.urls {
-        assert!(url.starts_with(&home) && !url.contains("boss") && !url.contains("wrong"), "{url}");
+        assert!(url.starts_with(&home) && !url.contains(ADMIN_TOKEN) && !url.contains("wrong"), "{url}");
     }
     assert_eq!(browser.errors, [""; 0], "the script failed, or the page violates its own security policy");
 }

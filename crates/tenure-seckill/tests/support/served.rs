@@ -13,14 +13,17 @@ use tenure_seckill::http::signed;
 use tenure_seckill::now_ms;
 use tenure_testkit::patience::{HANG, pause};
 
-/// The operator's header for a server [with authentication](Served::with_auth).
-pub(crate) const OPERATOR: &str = "authorization: Bearer boss";
+/// The secrets of a server [with authentication](Served::with_auth).
+pub(crate) const SECRET: &str = "hush-0123456789abcdef";
+pub(crate) const ADMIN_TOKEN: &str = "boss-0123456789abcdef";
+/// The operator's header for such a server.
+pub(crate) const OPERATOR: &str = "authorization: Bearer boss-0123456789abcdef";
 /// A closing time that is never reached.
 pub(crate) const FAR_FUTURE: i64 = 9_999_999_999_999;
 
 /// Returns a buyer's signed header for a server with authentication.
 pub(crate) fn buyer_header(buyer: &str) -> String {
-    format!("authorization: {}", signed("hush", buyer, now_ms() / 1000 + 3600))
+    format!("authorization: {}", signed(SECRET, buyer, now_ms() / 1000 + 3600))
 }
 
 /// A basket, or the stock of a sale.
@@ -140,9 +143,9 @@ impl Served {
         Served::ready(serve(database, cache).args(["--dev", "--patience", "60", "--writers", "2"]))
     }
 
-    /// Starts a server with authentication. The secret `hush` signs buyers, and `boss` is the operator's token.
+    /// Starts a server with authentication.
     pub(crate) fn with_auth(database: &str, more: &[&str]) -> Served {
-        let secrets = [("SECKILL_SECRET", "hush"), ("SECKILL_ADMIN_TOKEN", "boss")];
+        let secrets = [("SECKILL_SECRET", SECRET), ("SECKILL_ADMIN_TOKEN", ADMIN_TOKEN)];
         Served::ready(serve(database, "memory").envs(secrets).args(more))
     }
 

@@ -19,6 +19,7 @@ use super::tally::Tally;
 use super::{Load, measure};
 use crate::Result;
 use crate::command::process::{reload_signal, shutdown_signal};
+use crate::command::secrets;
 use crate::command::shop::Shop;
 
 /// Enough time to open both pages.
@@ -39,6 +40,9 @@ impl Node {
         let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["serve", "--dev", "--listen", &address]).env("RUST_LOG", "error").stdin(Stdio::null());
+        for variable in secrets::VARIABLES {
+            command.env_remove(variable);
+        }
         let node = Node { child: command.spawn()?, url: format!("http://{address}") };
         let shop = Shop::new(std::slice::from_ref(&node.url), None, None);
         shop.as_operator(Method::GET, "/ready", "", &Value::Null).await?;

@@ -12,7 +12,7 @@ TENURE=${TENURE:-tenure}
 SECKILL=${SECKILL:-seckill}
 FENCE_PROBE=${FENCE_PROBE:-fence_probe}
 RATE_PROBE=${RATE_PROBE:-rate_probe}
-unset TENURE_URL TENURE_URL_FILE SECKILL_DB SECKILL_CACHE SECKILL_LOCK
+unset TENURE_URL TENURE_URL_FILE SECKILL_DB SECKILL_CACHE SECKILL_LOCK SECKILL_SECRET SECKILL_ADMIN_TOKEN
 # Debian installs PostgreSQL's programs outside the default path.
 PATH=$(printf '%s\n' /usr/lib/postgresql/*/bin | sort -V | tail -n 1):$PATH
 

@@ -12,7 +12,7 @@ use crate::support::{Database, redis, redis_url};
 /// How many sales a node may take to reach its crash point.
 const MAX_SALES: u32 = 20;
 
-pub(crate) fn node(program: &Path, database: &Database, redis: &RedisServer) -> Command {
+fn node(program: &Path, database: &Database, redis: &RedisServer) -> Command {
     let url = redis_url(redis);
     let url = if program == current() { url } else { releases::url(&url) };
     let mut node = serve_with(program, &database.url(), &url);
@@ -20,7 +20,7 @@ pub(crate) fn node(program: &Path, database: &Database, redis: &RedisServer) -> 
     node
 }
 
-pub(crate) fn current() -> &'static Path {
+fn current() -> &'static Path {
     Path::new(env!("CARGO_BIN_EXE_seckill"))
 }
 

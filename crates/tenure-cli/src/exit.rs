@@ -62,7 +62,10 @@ impl Exit {
     pub(crate) fn of_error(error: &Error) -> Exit {
         match error.kind() {
             ErrorKind::Invalid | ErrorKind::Unsupported => Exit::Usage,
-            ErrorKind::NotALock | ErrorKind::Denied | ErrorKind::Unavailable => Exit::Unavailable,
+            ErrorKind::NotALock | ErrorKind::Denied | ErrorKind::Unavailable | ErrorKind::RunUnknown => {
+                Exit::Unavailable
+            }
+            ErrorKind::RunFailed => Exit::Status(1),
             // A full queue also means that the lock is busy, so the caller should retry later.
             ErrorKind::TimedOut | ErrorKind::Full => Exit::NotAcquired,
             ErrorKind::Lost => Exit::Lost,
@@ -121,10 +124,14 @@ pub(crate) const STATUSES: [(&str, &str); 12] = [
     ("0", "success, or a run-once job was skipped"),
     (
         "1",
-        "no holder (`release`), a failed check (`jobs`), a finding (`doctor`), or a violation (`torture`, `judge`)",
+        "a failed tick (`run`), no holder (`release`), a failed check (`jobs`), a finding (`doctor`), or a violation \
+         (`torture`, `judge`)",
     ),
     ("64", "invalid usage or input, or an operation that the engine does not support"),
-    ("69", "the store is unavailable or rejected the request, the key is not a lock, or I/O failed"),
+    (
+        "69",
+        "the store is unavailable or rejected the request, the key is not a lock, a job's run is unknown, or I/O failed",
+    ),
     ("70", "an internal error occurred, or the supervisor was killed"),
     ("75", "the lock was not acquired in time, its queue is full, or `bench` exceeded --max-time"),
     ("76", "the lock was lost, or --max-hold was reached"),
@@ -186,6 +193,8 @@ mod tests {
             (ErrorKind::Lost, 76),
             (ErrorKind::Closed, 70),
             (ErrorKind::Internal, 70),
+            (ErrorKind::RunFailed, 1),
+            (ErrorKind::RunUnknown, 69),
         ];
         for (kind, code) in table {
             assert_eq!(Exit::of_error(&Error::new(kind, "x")).code(), code, "{kind:?}");

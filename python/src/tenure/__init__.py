@@ -19,7 +19,7 @@ from ._arguments import Duration, Key
 from ._client import Client
 from ._decorator import current_lease
 from ._election import Campaign, Election, Leadership
-from ._errors import Busy, Deadlock, Error, Full, Invalid, Lost, Stopped, Unavailable, Unsupported
+from ._errors import Busy, Deadlock, Error, Full, Invalid, Lost, RunFailed, RunUnknown, Stopped, Unavailable, Unsupported
 from ._inspection import Holder, KeyState, LastRun, Leader, Pruned, Waiting
 from ._jobs import JobHandle
 from ._lease import Lease
@@ -54,6 +54,8 @@ __all__ = [
     "Pruned",
     "ReadWriteLock",
     "Retry",
+    "RunFailed",
+    "RunUnknown",
     "Semaphore",
     "Stopped",
     "Unavailable",

@@ -36,6 +36,14 @@ class Stopped(Error):
     """The wait of :meth:`Once.next_run` has ended, because its ``stop`` event was set. The job has not started."""
 
 
+class RunFailed(Error):
+    """The run of the job's tick has failed, and the job does not retry failed runs."""
+
+
+class RunUnknown(Error):
+    """The job was not run, because the store may have lost the record of a run for its scheduled time."""
+
+
 class Lost(Error):
     """The lock was lost. Another client may already hold it, or may acquire it soon."""
 
@@ -71,6 +79,8 @@ _CLASSES: dict[str, type[Error]] = {
     "invalid": Invalid,
     "lost": Lost,
     "not_a_lock": Unavailable,
+    "run_failed": RunFailed,
+    "run_unknown": RunUnknown,
     "unavailable": Unavailable,
     "unsupported": Unsupported,
 }

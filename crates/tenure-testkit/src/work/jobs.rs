@@ -56,6 +56,8 @@ impl Worker {
                     ends(Outcome::Unknown("the lease was lost before the job began".to_owned()))
                 }
                 Ok(Begun::Already(_)) => ends(Outcome::Busy),
+                // Like a skip, this needs another run as its reason.
+                Err(error) if error.kind() == ErrorKind::RunFailed && !retry_failed => ends(Outcome::Busy),
                 Err(error) if error.kind() == ErrorKind::TimedOut => ends(Outcome::TimedOut),
                 Err(error) => self.record_error(key, attempt, &error),
             }

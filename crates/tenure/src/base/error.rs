@@ -33,6 +33,11 @@ pub enum ErrorKind {
     Closed,
     /// The store sent an unexpected reply, or Tenure has a bug.
     Internal,
+    /// The run of the job's [tick](crate::Once::tick) has failed, and the job does not retry failed runs.
+    RunFailed,
+    /// The job may have run for its scheduled time without a record, because Redis has since been promoted, or
+    /// restarted without an append-only file. The job was not run.
+    RunUnknown,
 }
 
 impl fmt::Display for ErrorKind {
@@ -48,6 +53,8 @@ impl fmt::Display for ErrorKind {
             ErrorKind::Full => "limit reached",
             ErrorKind::Closed => "client closed",
             ErrorKind::Internal => "internal error",
+            ErrorKind::RunFailed => "run failed",
+            ErrorKind::RunUnknown => "run unknown",
         })
     }
 }
@@ -491,7 +498,9 @@ impl From<Error> for io::Error {
             | ErrorKind::Lost
             | ErrorKind::Full
             | ErrorKind::Closed
-            | ErrorKind::Internal => io::ErrorKind::Other,
+            | ErrorKind::Internal
+            | ErrorKind::RunFailed
+            | ErrorKind::RunUnknown => io::ErrorKind::Other,
         };
         io::Error::new(kind, error)
     }

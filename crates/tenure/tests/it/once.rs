@@ -5,10 +5,12 @@ mod catch_up;
 mod faults;
 mod faulty_store;
 mod job_loop;
+mod lost_records;
 mod max_hold;
 mod model;
 mod next_run;
 mod records;
+mod ticks;
 
 use std::time::Duration;
 

@@ -111,6 +111,8 @@ pub(super) enum Outcome {
     Skipped,
     /// The job is running, or another client holds its lock.
     Busy(String),
+    /// The store may have lost the record of a run for this time, so the job waits for the next.
+    Unknown(String),
     /// An error that may pass by itself.
     Unavailable(String),
     /// An error in the crontab, or a shell that cannot be started.
@@ -312,6 +314,7 @@ impl Attempt<'_> {
             begin(run, &session.tenure, ttl, self.was_registered, self.unserved, &mut self.report);
         match session.signals.interrupt(unless_cancelled(&mut self.orders, beginning)).await?? {
             Some(begun) => self.supervise(job, begun, session).await,
+            None if matches!(self.report.outcome, Outcome::Unknown(_)) => Ok(Exit::Unavailable),
             None => Ok(Exit::OK),
         }
     }
@@ -434,14 +437,21 @@ async fn begin(
     let skipped = match once.begin_within(wait).await {
         Ok(Begun::Now(begun)) => return Ok(Some(begun)),
         Ok(Begun::Already(last)) => Ok(last),
-        Err(error) if error.kind() == ErrorKind::TimedOut => Err(with_holder(tenure, error).await),
+        Err(error) if matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::RunUnknown) => Err(error),
         Err(error) if error.is_schema_missing() => {
             return Err(Failure { exit: Exit::Unavailable, ..error.into() });
         }
         Err(error) => return Err(error.into()),
     };
     report.record = tenure.job_status(&key).await?.map(Record::of);
-    let last = skipped?;
+    let last = match skipped {
+        Ok(last) => last,
+        Err(error) if error.kind() == ErrorKind::RunUnknown => {
+            report.outcome = Outcome::Unknown(error.what().to_owned());
+            return Ok(None);
+        }
+        Err(error) => return Err(with_holder(tenure, error).await),
+    };
     let summary = if last.exists() {
         format!("the last run {}", RunSummary::of(&last))
     } else {

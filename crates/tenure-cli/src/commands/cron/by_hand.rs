@@ -35,9 +35,10 @@ pub(super) async fn run(args: &Cron, key: &str) -> Result<Exit, Failure> {
     let mut notices = Notices::new(args.on_failure.as_deref());
     notices.record_forced(job, &report, verdict.failure);
     let exit = match report.outcome {
-        Outcome::Busy(reason) | Outcome::Unavailable(reason) | Outcome::Rejected(reason) => {
-            log::report(exit.because(reason))
-        }
+        Outcome::Busy(reason)
+        | Outcome::Unknown(reason)
+        | Outcome::Unavailable(reason)
+        | Outcome::Rejected(reason) => log::report(exit.because(reason)),
         Outcome::Cancelled | Outcome::Succeeded | Outcome::Failed | Outcome::Skipped => exit,
     };
     if !notices.is_empty() {

@@ -215,6 +215,9 @@ impl Planner {
         let died = report.record.as_ref().and_then(|record| record.died.as_ref());
         let line = match (&report.outcome, died) {
             (Outcome::Rejected(reason), _) => format!("{key} cannot run: {reason}"),
+            (Outcome::Unknown(reason), _) => format!(
+                "{key} waits for its next time: {reason}; if it has not run, start it with `tenure cron FILE --run KEY`"
+            ),
             (Outcome::Skipped, Some(host)) if is_open => {
                 return Some(format!(
                     "{key} has failed: its run by {} ended without a result",

@@ -54,7 +54,7 @@ Common options:
   --once-per <PERIOD>    Run at most once per PERIOD across all machines
   --daily-at <TIME>      Run at most once a day, which begins at TIME
   --schedule <CRON>      Run at most once for each time of the schedule
-  --tz <ZONE>            Interpret those times in ZONE [default: UTC]
+  --tz <ZONE>            Interpret those times in ZONE, such as UTC
   --catch-up <DURATION>  Run at most DURATION after such a time
   --help                 Print all options and exit statuses
 
@@ -83,9 +83,10 @@ Once a day or once a month, on one of many machines, and at most six hours late:
 Exit statuses:
   The command's own status, or 128+N if signal N terminated it. Otherwise:
   0      a run-once job was skipped
+  1      the run of this --tick has failed before
   64     invalid usage or input
-  69     the store is unavailable or rejected the request, or the key is not a
-         lock
+  69     the store is unavailable or rejected the request, the key is not a
+         lock, or the store may have lost the run for this scheduled time
   70     an internal error occurred, or the supervisor was killed
   75     the lock was not acquired in time
   76     the lock was lost, or --max-hold was reached
@@ -274,11 +275,7 @@ async fn acquire(
     args.lock.check_wait(tenure).await?;
     if let Some(caller) = once {
         let beginning = retries.retry(|remaining| caller.begin(args.lock.wait_limit().map(|_| remaining)));
-        let begun = waiting::reporting(tenure, key, None, beginning).await;
-        if let Ok(begun) = &begun {
-            args.once.warn_of_missing_zone(begun, args.command.verbosity());
-        }
-        return match begun {
+        return match waiting::reporting(tenure, key, None, beginning).await {
             Ok(Begun::Now(run)) => Ok(Some(Held::Run(run))),
             Ok(Begun::Already(last)) => {
                 args.once.report_skip(key, &last, caller, args.command.verbosity()).map(|()| None)

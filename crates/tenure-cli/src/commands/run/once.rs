@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use jiff::tz::TimeZone;
-use tenure::{Begun, LastRun, Once, RunState, Tenure};
+use tenure::{LastRun, Once, RunState, Tenure};
 
 use super::caller::Caller;
 use crate::args::{duration, heading};
@@ -20,7 +19,6 @@ use crate::output::names::quoted;
 const INCOMPATIBLE: [&str; 5] = ["and", "shared", "permits", "of", "slot"];
 
 const DAY: Duration = Duration::from_secs(86_400);
-const CRON_FIELDS: usize = 5;
 
 /// The schedule of a run-once job.
 #[derive(Args)]
@@ -60,7 +58,8 @@ pub(crate) struct OnceArgs {
 
     /// Interpret --daily-at or --schedule in the time zone ZONE, such as Europe/Berlin [default: UTC]
     ///
-    /// All clients of the key must pass the same zone. To change it, pass --change-tz.
+    /// A machine that is not on UTC must pass it, unless the schedule has the same times in its zone. All clients of
+    /// the key must pass the same zone. To change it, pass --change-tz.
     #[arg(long, value_name = "ZONE", requires = "calendar", conflicts_with_all = ["once_per", "tick"],
           conflicts_with_all = INCOMPATIBLE, value_parser = NonEmptyStringValueParser::new(),
           help_heading = heading::RUN_ONCE)]
@@ -94,10 +93,11 @@ pub(crate) struct OnceArgs {
 
     /// Run the command at most once for the schedule tick ID, such as 2026-12-17T02:00Z.
     ///
-    /// If this tick or a later one has already run, tenure skips the command and exits with status 0. Versions such
-    /// as v1.10.0 are compared as versions, ticks that first differ in a number, such as V9__init and V10__users, by
-    /// that number, and all other pairs lexicographically. A later tick waits for a run in progress. Write times in UTC
-    /// (`date -u +%FT%H:%MZ`), because daylight saving time repeats an hour of local time.
+    /// If this tick has succeeded or a later one has run, tenure skips the command and exits with status 0. Otherwise
+    /// it waits for a run in progress, and exits with status 1 if the run of this tick has failed.
+    ///
+    /// Ticks must increase. Use whole numbers such as 42 or V10__users, versions such as v1.10.0, or times in UTC
+    /// (`date -u +%FT%H:%MZ`). Any other tick that sorts before the last one is an error.
     #[arg(long, value_name = "ID", group = "once", conflicts_with_all = INCOMPATIBLE,
           help_heading = heading::RUN_ONCE)]
     tick: Option<String>,
@@ -109,7 +109,8 @@ pub(crate) struct OnceArgs {
 
     /// Run again if the run for this tick, time or period has failed. If a run is in progress, wait for its result.
     ///
-    /// A run succeeds if the command exits with status 0. A lost lock, a signal and a crash all count as failures.
+    /// A run succeeds if the command exits with status 0. A lost lock, a signal and a crash all count as failures. The
+    /// command also runs for a scheduled time whose record Redis may have lost, so it must be idempotent.
     #[arg(long, requires = "once", conflicts_with_all = INCOMPATIBLE,
           help_heading = heading::RUN_ONCE)]
     pub(crate) retry_failed: bool,
@@ -183,32 +184,6 @@ impl OnceArgs {
         if self.catch_up.is_some() && !log::is_quiet() {
             log::enable_job_warnings();
         }
-    }
-
-    /// Warns of a schedule that is probably meant in local time. Cron mails every message, so it gets this one only at
-    /// the job's first run.
-    pub(super) fn warn_of_missing_zone(&self, begun: &Begun, verbosity: Verbosity) {
-        if !self.lacks_zone() {
-            return;
-        }
-        let offset = TimeZone::system().to_offset(jiff::Timestamp::now());
-        if offset.is_zero() {
-            return;
-        }
-        let warning = format!(
-            "warning: the schedule is in UTC, but this machine's time zone is UTC{offset}; pass --tz with the zone \
-             that your scheduler uses, or --tz UTC"
-        );
-        match begun {
-            Begun::Now(run) if run.is_first() => log::notice(&warning),
-            _ => log::expected(verbosity, &warning),
-        }
-    }
-
-    /// As in the library, a zone may also follow the time or the fields of the schedule.
-    fn lacks_zone(&self) -> bool {
-        let Some(text) = self.daily_at.as_ref().or(self.schedule.as_ref()) else { return false };
-        self.tz.is_none() && matches!(text.split_whitespace().count(), 1 | CRON_FIELDS)
     }
 
     /// Reports that the job is skipped. Fails if its tick has not run only because of a fault.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tenure::engine::Mode;
 use tenure::engine::cas::CellStore as _;
-use tenure::{Begun, ErrorKind, Key, Lease, LossCause, Result};
+use tenure::{ErrorKind, Key, Lease, LossCause, Result};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -175,9 +175,12 @@ impl Actor {
                 What::AcquireEnds { attempt, outcome },
             );
         };
-        let begun =
-            job.begin_within(WAIT).await.inspect_err(|error| end(Outcome::Unknown(error.to_string())))?;
-        let Begun::Now(run) = begun else {
+        let run = match job.begin_within(WAIT).await {
+            // Like a skip, this needs another run as its reason.
+            Err(error) if error.kind() == ErrorKind::RunFailed => None,
+            begun => begun.inspect_err(|error| end(Outcome::Unknown(error.to_string())))?.into_run().ok(),
+        };
+        let Some(run) = run else {
             end(Outcome::Busy);
             return Ok(());
         };

@@ -5,7 +5,7 @@ use std::time::Duration;
 use rand::Rng as _;
 use rand::rngs::StdRng;
 use tenure::engine::Mode;
-use tenure::{Begun, Moment, Once, Token};
+use tenure::{Begun, ErrorKind, Moment, Once, Token};
 use tokio::time::{sleep, timeout};
 
 use super::{Client, Handle, Held, World, happens, part_of};
@@ -61,11 +61,15 @@ impl World {
             let Ok(begun) = timeout(limit.max(Duration::from_millis(1)), beginning).await else {
                 return Ok(Err(Outcome::Cancelled));
             };
-            begun?
+            begun
         } else {
-            beginning.await?
+            beginning.await
         };
-        Ok(match begun {
+        // Like a skip, this needs another run as its reason.
+        if !self.mix.retry_failed && begun.as_ref().is_err_and(|error| error.kind() == ErrorKind::RunFailed) {
+            return Ok(Err(Outcome::Busy));
+        }
+        Ok(match begun? {
             Begun::Now(run) if run.lease().is_held() && !happens(10, random) => {
                 Ok(Handle::Job(Box::new(run)))
             }

@@ -10,7 +10,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::decision::{Amendment, Decision, MAX_MISSED_TIMES, Plan, Request, Skip, Upcoming, decide};
+use super::decision::{
+    Amendment, Decision, MAX_MISSED_TIMES, Plan, Request, Skip, StoreTimes, Upcoming, decide,
+};
 use super::record::{JobLock, RunRecord};
 use super::recorder::{Previous, Recorder};
 use super::run::Run;
@@ -76,7 +78,7 @@ pub(super) async fn begin(once: &Once, timeout: Option<Duration>) -> Result<Resu
     let caller =
         Caller { request, lock, max_hold: *max_hold, deadline, has_been_due: false, has_lost_place: false };
     check(once)?;
-    if deadline.is_none() && (request.retry_failed || request.force) {
+    if deadline.is_none() && (request.retry_failed || request.force || !request.schedule.is_timed()) {
         lock.warn_of_deadlock();
     }
     caller.begin().await
@@ -289,9 +291,8 @@ impl Caller<'_> {
         if self.request.force {
             return Ok(None);
         }
-        let needs_lock = |skip: &Skip| skip.amendment.as_ref().is_some_and(|amendment| amendment.is_required);
         Ok(match self.read_and_decide(JobLock::AsInView).await?.0 {
-            Decision::Skip(skip) if !needs_lock(&skip) => Some(skip),
+            Decision::Skip(skip) if !skip.needs_lock => Some(skip),
             Decision::Skip(_) | Decision::Run(_) => None,
         })
     }
@@ -314,10 +315,11 @@ impl Caller<'_> {
             now => now?,
         };
         let stored = stored.map(|stored| stored.with_store_time(now));
-        let mut decision = decide(self.request, stored.as_ref(), now)?;
+        // The engine knows of a restart or a promotion only once that server has replied.
+        let complete_since = self.core().engine.records_complete_since(key);
+        let mut decision = decide(self.request, stored.as_ref(), StoreTimes { now, complete_since })?;
         if let (Decision::Skip(skip), Some(_)) = (&mut decision, before_withdrawn) {
-            skip.amendment
-                .get_or_insert_with(|| Box::new(Amendment { record: stored.clone(), is_required: false }));
+            skip.amendment.get_or_insert_with(|| Box::new(Amendment { record: stored.clone() }));
         }
         Ok((decision, Previous { stored, read_at }))
     }

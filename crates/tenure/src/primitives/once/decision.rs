@@ -1,4 +1,4 @@
-//! Decides whether a caller runs its job, from the request, the record and the store's time alone.
+//! Decides whether a caller runs its job, from the request, the record and the store's [times](StoreTimes) alone.
 //!
 //! Each kind of schedule says only how the last run [covers](Coverage) the requested one. [`Request::is_due`] has the
 //! rule that they share.
@@ -18,6 +18,7 @@ use super::record::{Details, LastRun, RunState, StoredRun};
 use super::schedule::{PERIOD_SLACK_DIVISOR, Rule, Schedule, is_comparable};
 use super::{ScheduledTime, tick};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::quoted;
 
 /// What a caller asks for.
 #[derive(Clone, Debug, Default)]
@@ -48,6 +49,15 @@ pub(super) enum Purpose {
     Repair,
 }
 
+/// Times by the store's clock.
+#[derive(Clone, Copy)]
+pub(super) struct StoreTimes {
+    /// A job with named ticks needs none, and a periodic job can do without it.
+    pub(super) now: Option<Duration>,
+    /// The record may lack the runs that began before this time.
+    pub(super) complete_since: Option<Duration>,
+}
+
 pub(super) enum Decision {
     /// The caller needs the job's lock. If the decision was made under it, the run begins.
     Run(Box<Plan>),
@@ -68,9 +78,13 @@ pub(super) const MAX_MISSED_TIMES: usize = 10_000;
 
 pub(super) struct Skip {
     pub(super) last: LastRun,
+    /// Why the skip is no success: the caller's tick has failed, or its scheduled time is unknown.
+    pub(super) error: Option<Error>,
+    /// Whether the decision counts only if it was made under the job's lock.
+    pub(super) needs_lock: bool,
     /// Whether the reason is a run of a later named tick.
     pub(super) is_for_later_tick: bool,
-    /// The record that is still to be written.
+    /// The record that is still to be written. Unless the skip needs the lock, it is written only if that is free.
     pub(super) amendment: Option<Box<Amendment>>,
     /// Whether the caller has written one.
     pub(super) has_amended: bool,
@@ -83,8 +97,6 @@ pub(super) struct Skip {
 /// A record that a caller writes although it skips the job. It has the same last run.
 pub(super) struct Amendment {
     pub(super) record: Option<StoredRun>,
-    /// Whether the caller waits for the job's lock. Otherwise it writes only if the lock is free.
-    pub(super) is_required: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -102,25 +114,28 @@ enum Coverage {
     Later,
 }
 
-/// `now` is the store's time. A job with named ticks needs none, and a periodic job can do without it.
-///
 /// # Errors
 /// `Invalid` if the request contradicts the record.
 pub(super) fn decide(
     request: &Request,
     stored: Option<&StoredRun>,
-    now: Option<Duration>,
+    mut times: StoreTimes,
 ) -> Result<Decision> {
-    if let Some(pace) = request.pace {
-        return paced::decide(request, pace, stored, now);
+    // These callers accept that the job runs twice.
+    if request.retry_failed || request.force {
+        times.complete_since = None;
     }
+    if let Some(pace) = request.pace {
+        return paced::decide(request, pace, stored, times);
+    }
+    let now = times.now;
     let schedule = &*request.schedule_after(stored)?;
     let last = stored.and_then(StoredRun::as_run);
     let (tick, coverage) = match &schedule.rule {
         Rule::Tick(name) => (name.clone(), coverage_of_tick(request, last, name)?),
         Rule::Every(period) => (String::new(), coverage_of_period(last, *period, schedule.slack)),
         #[cfg(feature = "daily")]
-        Rule::Calendar(calendar) => return by_calendar::decide(request, schedule, calendar, stored, now),
+        Rule::Calendar(calendar) => return by_calendar::decide(request, schedule, calendar, stored, times),
         // The remaining schedules come from records of released versions, so the run is forced.
         #[cfg(feature = "daily")]
         Rule::UntimedDaily(zone) => {
@@ -129,9 +144,9 @@ pub(super) fn decide(
         _ => (String::new(), Coverage::Earlier),
     };
     if !request.is_due(schedule, last, coverage) {
-        return Ok(Decision::Skip(Skip {
-            is_for_later_tick: coverage == Coverage::Later,
-            ..Skip::after(last)
+        return Ok(Decision::Skip(match last {
+            Some(last) if !schedule.is_timed() => Skip::of_tick(last, coverage),
+            _ => Skip::after(last),
         }));
     }
     let mut plan = Plan::after(last, schedule, tick, now);
@@ -184,6 +199,8 @@ impl Skip {
         let last = last.map_or_else(LastRun::placeholder, StoredRun::last_run);
         Skip {
             last,
+            error: None,
+            needs_lock: false,
             is_for_later_tick: false,
             amendment: None,
             has_amended: false,
@@ -191,6 +208,32 @@ impl Skip {
             next_check: NextCheck::default(),
         }
     }
+
+    /// A caller relies on the work of its tick, so only a success or a later tick lets it continue.
+    fn of_tick(last: &StoredRun, coverage: Coverage) -> Skip {
+        let skip = Skip { is_for_later_tick: coverage == Coverage::Later, ..Skip::after(Some(last)) };
+        if skip.is_for_later_tick || has_succeeded(Some(last), coverage) {
+            return skip;
+        }
+        // No run is in progress under the lock, so the caller waits for the outcome. It also confirms a death there,
+        // because some stores read the holders and the record separately, and a run that ends meanwhile looks dead.
+        let needs_lock = last.state() == RunState::Running || last.has_died();
+        Skip { error: Some(failed_tick(last)), needs_lock, ..skip }
+    }
+}
+
+fn failed_tick(failed: &StoredRun) -> Error {
+    let how = match (failed.details().exit_status, &failed.details().cause) {
+        (_, Some(cause)) => format!(" with the cause {}", quoted(cause)),
+        (Some(status), None) => format!(" with exit status {status}"),
+        (None, None) => String::new(),
+    };
+    let host = failed.last_run().host;
+    let what =
+        format!("the run of tick {} by {} has failed{how}", quoted(failed.tick()), host.escape_debug());
+    Error::new(ErrorKind::RunFailed, what).advice(
+        "to run it again, pass --force, or allow retries with --retry-failed (retry_failed in a program)",
+    )
 }
 
 /// Returns whether the recorded tick or time stays in the record, and has succeeded before.
@@ -212,11 +255,11 @@ fn coverage_of_tick(request: &Request, last: Option<&StoredRun>, name: &str) -> 
             Ordering::Equal => Ok(Coverage::Same),
             // A forced run would lower the recorded tick, so that the later ticks would run again.
             Ordering::Greater if request.force => {
-                let what = format!("the later tick {} has already run", crate::quoted(last.tick()));
+                let what = format!("the later tick {} has already run", quoted(last.tick()));
                 Err(Error::new(ErrorKind::Invalid, what)
                     .advice("rewind the job if the later ticks may run again"))
             }
-            Ordering::Greater => Ok(Coverage::Later),
+            Ordering::Greater => tick::check_precedes(last.tick(), name).map(|()| Coverage::Later),
         },
         _ => Ok(Coverage::Earlier),
     }

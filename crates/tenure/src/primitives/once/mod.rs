@@ -41,7 +41,7 @@ use std::time::Duration;
 use self::calendar::Calendar;
 #[cfg(feature = "daily")]
 use self::decision::Purpose;
-use self::decision::Request;
+use self::decision::{Request, Skip};
 pub use self::job_loop::{JobHandle, JobRun};
 pub use self::listing::Jobs;
 pub use self::record::{LastRun, RunState};
@@ -119,15 +119,18 @@ impl Once {
         self.with_rule(Rule::Every(period))
     }
 
-    /// Runs the job once per UTC day. This is the same as `daily_at("00:00")`.
+    /// Runs the job once per UTC day. This is the same as `daily_at("00:00 UTC")`.
     #[cfg(feature = "daily")]
     #[must_use]
     pub fn daily(self) -> Once {
-        self.daily_at("00:00")
+        self.daily_at("00:00 UTC")
     }
 
     /// Runs the job once a day. Each day begins at the given time minus the [slack](Once::slack). The time is written
-    /// as `02:00`, which is in UTC, or as `02:00 Europe/Berlin`.
+    /// as `02:00 UTC` or `02:00 Europe/Berlin`.
+    ///
+    /// A time without a zone is in UTC. [`run`](Once::run) and [`begin`](Once::begin) reject it on a machine in another
+    /// zone, because a scheduler there would start them at local times.
     ///
     /// The first caller of each day, by the store's clock, runs the job. A late run therefore does not suppress the
     /// next day's run. If you call the job more often than daily, also set [`catch_up`](Once::catch_up).
@@ -143,7 +146,7 @@ impl Once {
         self.with_rule(Calendar::daily(time.as_ref()).map_or_else(Rule::Invalid, Rule::Calendar))
     }
 
-    /// Runs the job once for each time of a cron schedule with five fields, such as `0 2 * * MON`, which is in UTC, or
+    /// Runs the job once for each time of a cron schedule with five fields, such as `0 2 * * MON UTC` or
     /// `0 2 1 * * Europe/Berlin`.
     ///
     /// Without [`catch_up`](Once::catch_up), a run is due if a scheduled time, minus the [slack](Once::slack), has
@@ -249,12 +252,13 @@ impl Once {
         self.with(|request| request.schedule.slack = Some(slack))
     }
 
-    /// Runs the job once per named tick. It is skipped if an earlier run had the same tick or a later one.
+    /// Runs the job once per named tick. It is skipped if this tick has succeeded, or if a later one has run. The caller
+    /// waits for a run of this tick or an earlier one, and fails with `RunFailed` if the run of this tick has failed.
     ///
-    /// Use this for exact schedules, where each machine knows which tick it starts, such as `2026-12-17T02:00`. Names
-    /// must increase. Versions such as `v1.10.0` are compared as versions, and names that first differ in a number,
-    /// such as `V9__init` and `V10__users`, by that number. All other pairs are compared lexicographically, and are
-    /// rejected if a number or suffix makes the order unclear. A later tick waits for a run in progress.
+    /// Use this for migrations, and where each machine knows which tick it starts, such as `2026-12-17T02:00Z`. Names
+    /// must increase. Versions such as `v1.10.0` are compared as versions, names that first differ in a number, such as
+    /// `V9__init` and `V10__users`, by that number, and all other pairs lexicographically. A tick that sorts earlier is
+    /// `Invalid` unless whole numbers, versions or UTC timestamps order it.
     #[must_use]
     pub fn tick(self, name: impl Into<String>) -> Once {
         self.with_rule(Rule::Tick(name.into()))
@@ -270,6 +274,8 @@ impl Once {
     /// Sets whether the next caller repeats a run that has failed. With this setting, a caller that arrives during a
     /// run waits for its outcome. An earlier tick is still skipped, and so is one that had succeeded before a
     /// [forced](Once::force) run failed. It is off by default.
+    ///
+    /// The job must be idempotent. It also runs for a scheduled time that is [unknown](crate::ErrorKind::RunUnknown).
     #[must_use]
     pub fn retry_failed(self, retry: bool) -> Once {
         self.with(|request| request.retry_failed = retry)
@@ -376,7 +382,7 @@ impl Once {
     /// No run starts early, whatever the [slack](Once::slack) is:
     ///
     /// - A daily or cron job is due at its scheduled times. If a time has passed, it still runs within the time to
-    ///   `catch_up`, which is five minutes by default.
+    ///   `catch_up`, which is five minutes by default. An [unknown](crate::ErrorKind::RunUnknown) time is only logged.
     /// - A job with a [period](Once::every) is due one whole period after its last start, or immediately if it has no
     ///   record.
     /// - With [`retry_failed`](Once::retry_failed), a failed run is repeated after 1 s, 2 s, 4 s and so on. The delay
@@ -395,8 +401,9 @@ impl Once {
     ///
     /// # Errors
     /// `Invalid` for a [tick](Once::tick) and with [`force`](Once::force). Otherwise as for [`begin`](Once::begin), but
-    /// never `Unavailable`, `TimedOut` or `Lost`. Others can pass too, even `Invalid`: a database may be missing during
-    /// a restore, or another replica may have changed the time zone. A service should pause and call it again.
+    /// never `Unavailable`, `TimedOut`, `Lost` or `RunUnknown`. Others can pass too, even `Invalid`: a database may be
+    /// missing during a restore, or another replica may have changed the time zone. A service should pause and call it
+    /// again.
     #[doc(alias("wait_until_due", "interval"))]
     pub fn next_run(&self) -> impl Future<Output = Result<Run>> + Send + use<> {
         let once = self.clone();
@@ -493,6 +500,8 @@ impl Once {
     /// # Errors
     /// `Invalid` if the schedule is missing or invalid, `Unsupported` if the engine keeps no records, otherwise as for
     /// [`Lock::acquire`]. `Unavailable` also if a later tick has run after this caller lost its place in the queue.
+    /// Unless the job retries failed runs, [`RunFailed`](crate::ErrorKind::RunFailed) if its tick has failed, and
+    /// [`RunUnknown`](crate::ErrorKind::RunUnknown) if the store may have lost the run for its scheduled time.
     ///
     /// If the store cannot be reached to withdraw a run, other clients see a failed run. This client still knows that
     /// the job has not run, so the call can be repeated.
@@ -502,7 +511,7 @@ impl Once {
 
     /// Like [`begin`](Once::begin), but waits at most `wait` for the job's scheduled time and its lock.
     ///
-    /// A caller has to wait for a run in progress if it has a later tick or uses
+    /// A caller has to wait for a run in progress if it has the same tick or a later one, or uses
     /// [`retry_failed`](Once::retry_failed), and for a client that uses the key as an ordinary lock. Allow a second or
     /// more, because another caller that is about to begin also holds the lock briefly.
     ///
@@ -519,12 +528,15 @@ impl Once {
     }
 
     async fn begin_as(self, operation: &'static str, wait: Option<Duration>) -> Result<Begun> {
+        let with_context = |error| self.lock.with_context(operation, error);
+        #[cfg(feature = "daily")]
+        if let Rule::Calendar(calendar) = &self.request.schedule.rule {
+            calendar.check_default_zone().map_err(with_context)?;
+        }
         // The box keeps the futures of `run` and `begin` small.
-        let begun = Box::pin(begin::begin(&self, wait))
-            .await
-            .map_err(|error| self.lock.with_context(operation, error))?;
-        let last = match begun {
+        let last = match Box::pin(begin::begin(&self, wait)).await.map_err(with_context)? {
             Ok(run) => return Ok(Begun::Now(run)),
+            Err(Skip { error: Some(error), .. }) => return Err(with_context(error)),
             Err(skip) => skip.last,
         };
         if let Ok(key) = self.lock.key() {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::backoff::{DEFAULT_CATCH_UP, FIRST_DELAY, SHORT_DELAY};
 use super::begin::{begin, check};
-use super::decision::Pace;
+use super::decision::{Pace, Skip};
 use super::run::Run;
 use super::schedule::Rule;
 use super::{LOG_TARGET, Once};
@@ -20,8 +20,16 @@ pub(super) async fn next_run(once: &Once) -> Result<Run> {
     let mut once = without_early_starts(once.clone())?;
     let core = once.lock.tenure().core().clone();
     let mut logged = None;
+    let mut logged_unknown = None;
     loop {
-        let delay = match begin(&once, Some(Duration::ZERO)).await {
+        let begun = begin(&once, Some(Duration::ZERO)).await;
+        if let Ok(Err(Skip { error: Some(error), .. })) = &begun
+            && logged_unknown.replace(error.what().to_owned()) != logged_unknown
+        {
+            let key = once.lock.key()?;
+            tracing::warn!(target: LOG_TARGET, %key, %error, "the job waits for its next scheduled time");
+        }
+        let delay = match begun {
             Ok(Ok(run)) => return Ok(run),
             // Only the holder of the job's lock can register a schedule, and the lock was busy.
             Ok(Err(skip)) if skip.amendment.is_some() => skip.next_check.delay.min(SHORT_DELAY),

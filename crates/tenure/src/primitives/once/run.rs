@@ -2,7 +2,7 @@
 
 use std::future::Future;
 
-use super::record::{LastRun, RunRecord, RunState, StoredRun};
+use super::record::{LastRun, RunRecord, RunState};
 use super::recorder::{Previous, Recorder};
 use super::withdrawal::Unstarted;
 use super::{LOG_TARGET, ScheduledTime};
@@ -26,7 +26,7 @@ pub enum JobOutcome<T, E> {
     Succeeded(T),
     /// The job ran and returned this error.
     Failed(E),
-    /// The job has already run, is running, or is not due.
+    /// The job has already run, is running, or is not due. A tick has succeeded, or precedes one that has run.
     Skipped(LastRun),
 }
 
@@ -51,7 +51,7 @@ pub enum Begun {
     /// The caller should run the job now.
     #[doc(alias = "Started")]
     Now(Run),
-    /// The job has already run, is running, or is not due.
+    /// The job has already run, is running, or is not due. A tick has succeeded, or precedes one that has run.
     #[doc(alias = "Skipped")]
     Already(LastRun),
 }
@@ -123,13 +123,6 @@ impl Run {
         self.lease().scheduled_at()
     }
 
-    /// Returns whether the store had no record of an earlier run.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn is_first(&self) -> bool {
-        self.previous.stored.as_ref().and_then(StoredRun::as_run).is_none()
-    }
-
     /// Returns how many consecutive runs have failed before this one.
     #[doc(hidden)]
     #[must_use]
@@ -186,8 +179,8 @@ impl Run {
     /// Withdraws a run whose job could not start, and releases the lock. The previous record is restored, so the next
     /// caller runs the job. Do not call this if the job has done anything, because it would then run twice.
     ///
-    /// A caller that arrived during this run has skipped the job, unless it retries failed runs. The job is due again
-    /// immediately, so pause before you call [`next_run`](super::Once::next_run).
+    /// A caller that arrived during this run has skipped the job, unless it has a tick or retries failed runs. The job
+    /// is due again immediately, so pause before you call [`next_run`](super::Once::next_run).
     ///
     /// # Errors
     /// As for [`succeed`](Run::succeed). Other clients may then see a failed run, but this client does not.

@@ -12,12 +12,14 @@
 //!
 //! The order is frozen, because any new rule reorders the ticks of some existing job. It changes only for safety.
 
+mod certainty;
 mod numbers;
 #[cfg(test)]
 mod tests;
 
 use std::cmp::Ordering;
 
+pub(super) use self::certainty::check_precedes;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::quoted;
 
@@ -54,13 +56,17 @@ pub(super) fn order(last: &str, this: &str) -> Result<Ordering> {
         }
         _ => return Ok(order),
     };
+    Err(unclear(sorts, last, this, objection, remedy))
+}
+
+fn unclear(sorts: &str, last: &str, this: &str, objection: &str, remedy: &str) -> Error {
     let what = format!(
         "the order of the ticks is unclear: {} sorts {sorts} the last tick {}, but {objection}",
         quoted(this),
         quoted(last)
     );
     let advice = format!("{remedy}; to continue from this tick, rewind the job once");
-    Err(Error::new(ErrorKind::Invalid, what).advice(advice))
+    Error::new(ErrorKind::Invalid, what).advice(advice)
 }
 
 /// Compares two ticks as numbers or versions, if they are comparable in that way.
@@ -97,13 +103,17 @@ fn lack_padding(one: &str, other: &str) -> bool {
 
 /// Returns whether `tick` is a version apart from its suffix, and its numbers do not put it after `version`.
 fn may_be_pre_release(tick: &str, version: &str) -> bool {
+    release_of(tick)
+        .zip(Version::parse(version))
+        .is_some_and(|(release, version)| release.name == version.name && release.numbers <= version.numbers)
+}
+
+/// Returns the version that a tick is apart from its suffix.
+fn release_of(tick: &str) -> Option<Version<'_>> {
     let suffix = tick
         .trim_start_matches(|character: char| !character.is_ascii_digit())
         .trim_start_matches(|character: char| character.is_ascii_digit() || character == '.');
-    let release = tick[..tick.len() - suffix.len()].trim_end_matches('.');
-    Version::parse(release)
-        .zip(Version::parse(version))
-        .is_some_and(|(release, version)| release.name == version.name && release.numbers <= version.numbers)
+    Version::parse(tick[..tick.len() - suffix.len()].trim_end_matches('.'))
 }
 
 /// A version. The fields are in order of significance.

@@ -40,6 +40,7 @@ pub(super) struct Store {
     /// The stored record, with the store's time of its write.
     written: Mutex<Option<(Record, Duration)>>,
     late: Mutex<Vec<(LockEntry, Record)>>,
+    restarted_at: Mutex<Option<Duration>>,
 }
 
 impl Store {
@@ -49,6 +50,7 @@ impl Store {
             clock: Mutex::new((NEW_YEAR, Instant::now())),
             written: Mutex::default(),
             late: Mutex::default(),
+            restarted_at: Mutex::default(),
         })
     }
 
@@ -76,6 +78,12 @@ impl Store {
 
     pub(super) fn written(&self) -> Option<(Record, Duration)> {
         self.written.lock().unwrap().clone()
+    }
+
+    /// Restores what [`written`](Store::written) has returned earlier, as a server without an append-only file does.
+    pub(super) fn restart(&self, snapshot: Option<(Record, Duration)>) {
+        *self.written.lock().unwrap() = snapshot;
+        *self.restarted_at.lock().unwrap() = Some(self.now());
     }
 
     pub(super) async fn deliver_late_writes(&self) {
@@ -166,7 +174,8 @@ impl Engine for Connection {
 
     async fn look(&self, key: &Key) -> Result<View> {
         let view = self.if_up()?.look(key).await?;
-        Ok(View { note: view.note.map(|(record, _)| (record, self.store.age())), ..view })
+        let note = view.note.and(self.store.written()).map(|(record, _)| (record, self.store.age()));
+        Ok(View { note, ..view })
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
@@ -175,7 +184,8 @@ impl Engine for Connection {
 
     async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<RecordPage> {
         let mut page = self.if_up()?.list_records(starts_with, after).await?;
-        for (_, _, age) in &mut page.records {
+        for (_, record, age) in &mut page.records {
+            *record = self.store.written().unwrap().0;
             *age = self.store.age();
         }
         Ok(page)
@@ -187,6 +197,10 @@ impl Engine for Connection {
 
     async fn time(&self, _key: &Key) -> Result<Duration> {
         self.if_up().map(|_| self.store.now())
+    }
+
+    fn records_complete_since(&self, _key: &Key) -> Option<Duration> {
+        *self.store.restarted_at.lock().unwrap()
     }
 
     fn on_doubt(&self, hints: LossHints) {

@@ -1,7 +1,7 @@
 //! Seeded histories of one job with several callers, which are checked against [`rules`] after every step.
 //!
-//! Runs fail, die, lose their locks and are cancelled, callers have different schedules, and writes arrive late. A
-//! failing test prints the steps of its seed.
+//! Runs fail, die, lose their locks and are cancelled, callers have different schedules, writes arrive late, and the
+//! store restarts from a snapshot. A failing test prints the steps of its seed.
 
 mod rules;
 
@@ -11,6 +11,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
+use tenure::engine::Record;
 use tenure::{Begun, ErrorKind, Once, Run, Tenure};
 use tokio::time::{sleep, timeout};
 
@@ -42,7 +43,15 @@ struct World {
     /// The run in progress, with its caller.
     running: Option<(usize, Run)>,
     history: History,
+    snapshot: Snapshot,
     steps: Steps,
+}
+
+/// The store's record at some moment, and the history that it stood for.
+#[derive(Default)]
+struct Snapshot {
+    written: Option<(Record, Duration)>,
+    history: History,
 }
 
 /// Prints the steps of a history if its test fails.
@@ -67,6 +76,7 @@ impl World {
             store,
             running: None,
             history: History::default(),
+            snapshot: Snapshot::default(),
             steps: Steps(vec![format!("seed {seed}")]),
         }
     }
@@ -94,11 +104,20 @@ impl World {
         let next_hour = 60 - self.now() / MINUTE % 60;
         let minutes = self.pick(&[1, 1, 1, 7, 50, 59, 130, 900, next_hour, next_hour.max(4) - 3]);
         self.store.set_clock(Duration::from_secs((self.now() / MINUTE + minutes) * MINUTE + 20));
-        match self.random.random_range(0..40) {
+        match self.random.random_range(0..46) {
             0 if self.running.is_none() => {
                 self.log("the job is forgotten");
                 self.operator.forget_job(KEY, TTL).await.unwrap();
-                self.history = History::default();
+                self.history.forget();
+            }
+            40..43 if self.running.is_none() => {
+                self.log("the store takes a snapshot");
+                self.snapshot = Snapshot { written: self.store.written(), history: self.history.clone() };
+            }
+            43.. if self.running.is_none() => {
+                self.log("the store restarts");
+                self.store.restart(self.snapshot.written.clone());
+                self.history.restore(&self.snapshot.history, self.now());
             }
             1..5 => self.store.deliver_late_writes().await,
             5..28 if self.running.is_some() => self.end_run().await,
@@ -162,7 +181,11 @@ impl World {
         };
         connection.set_fault(None);
         let written = self.store.written().filter(|written| Some(written) != written_before.as_ref());
-        if written.is_some() || matches!(begun, Some(Ok(_))) {
+        let is_decided = begun.as_ref().is_some_and(|begun| match begun {
+            Ok(_) => true,
+            Err(error) => matches!(error.kind(), ErrorKind::RunFailed | ErrorKind::RunUnknown),
+        });
+        if written.is_some() || is_decided {
             self.history.withdraw_for(call.caller);
         }
         let now = written.as_ref().map_or(self.now(), |(_, time)| time.as_secs());
@@ -188,6 +211,14 @@ impl World {
                 self.log("  skips");
                 self.history.check_skip(&call, now);
                 assert!(self.operator.job_status(KEY).await.unwrap().is_some(), "the job is not registered");
+            }
+            Some(Err(error)) if error.kind() == ErrorKind::RunFailed => {
+                self.log("  finds its tick failed");
+                self.history.check_failed_tick(&call, now);
+            }
+            Some(Err(error)) if error.kind() == ErrorKind::RunUnknown => {
+                self.log("  finds its time unknown");
+                assert!(self.history.is_unknown(&call, now), "{error}");
             }
             Some(Err(error)) if error.is_timed_out() => assert!(self.history.is_running(), "{error}"),
             Some(Err(error)) if error.kind() == ErrorKind::Invalid => {
@@ -249,6 +280,7 @@ impl World {
         assert!(needs_attention().await);
         assert_eq!(super::runs_if_due(&self.job(&call)).await, 1);
         assert!(!needs_attention().await);
+        self.store.restart(self.store.written());
         self.store.set_clock(self.store.now() + Duration::from_secs(2 * DAY));
         let regular = Call { forces: false, catches_up: false, ..call };
         assert_eq!(super::runs_if_due(&self.job(&regular)).await, 1);
@@ -256,7 +288,7 @@ impl World {
 }
 
 /// Resolves soon after the store has executed a write.
-async fn cancellation(store: &Store, before: &Option<(tenure::engine::Record, Duration)>) {
+async fn cancellation(store: &Store, before: &Option<(Record, Duration)>) {
     while store.written() == *before {
         sleep(Duration::from_millis(500)).await;
     }

@@ -102,7 +102,7 @@ impl Crontab {
         if let Some(line) = crontab.first_local_job
             && let Some(text) = zone.ok().as_deref().and_then(zone::mismatch)
         {
-            crontab.problems.push(Problem { line, is_error: false, text });
+            crontab.problems.push(Problem { line, is_error: true, text });
         }
         // A reload must not drop all jobs because an editor has just truncated the file.
         if crontab.jobs.is_empty() && !crontab.has_key_comment && !crontab.has_errors() {
@@ -241,9 +241,6 @@ impl Parser {
                     "TZ must be alone on its line; to set the zone of a job, put CRON_TZ above it".to_owned()
                 );
             }
-            "TZ" if self.zone.as_deref() != Ok(value) => Some(
-                "TZ applies only inside the jobs; to set the zone of the schedules, put CRON_TZ above it",
-            ),
             "MAILTO" if !value.is_empty() => Some(
                 "no mail is sent; the jobs' output goes to this command's, and `tenure jobs --check` alerts",
             ),
@@ -267,6 +264,11 @@ impl Parser {
         let zone = self.zone.clone()?;
         if !self.variables.contains_key("CRON_TZ") {
             self.crontab.first_local_job.get_or_insert(self.number);
+            if self.variables.get("TZ").is_some_and(|inner| !zone::are_same(inner, &zone)) {
+                return Err(format!(
+                    "the schedule is in {zone}, because TZ applies only inside the jobs; set CRON_TZ above this job"
+                ));
+            }
         }
         let schedule =
             CronSchedule::parse(&format!("{} {zone}", entry.schedule)).map_err(|error| error.to_string())?;
@@ -313,8 +315,11 @@ impl Parser {
 
     fn finish(mut self) -> Crontab {
         self.reject_unused_comment();
-        if let Some(line) = self.unused_zone {
-            self.warn(line, "CRON_TZ applies only to the jobs below it, and there are none");
+        if let Some(line) = self.unused_zone.filter(|_| self.crontab.first_local_job.is_some()) {
+            self.error(
+                line,
+                "CRON_TZ applies only to the jobs below it; set CRON_TZ above the first job".to_owned(),
+            );
         }
         self.crontab.problems.sort_by_key(|problem| problem.line);
         self.crontab

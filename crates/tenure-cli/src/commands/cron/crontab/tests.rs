@@ -83,7 +83,7 @@ fn other_lines_are_reported_without_their_secrets() {
         ("SHELL=/bin/bash -e", "1 E: SHELL must be"),
         ("# tenure: b", "1 E: no job follows"),
         ("MAILTO=hunter2@example.com", "1 W: no mail is sent"),
-        ("TZ=Europe/Berlin", "1 W: TZ applies only inside"),
+        ("TZ=Europe/Berlin", "3 E: the schedule is in America/Los_Angeles, because TZ applies only inside"),
         ("PATH=/opt/hunter2:$PATH", "1 W: as in cron"),
         ("RANDOM_DELAY=5", "1 W: RANDOM_DELAY is ignored"),
         ("TENURE_URL=redis://:hunter2@h", "1 W: this variable applies only"),
@@ -91,7 +91,10 @@ fn other_lines_are_reported_without_their_secrets() {
         let problem = only_problem(&format!("{line}\n# tenure: a\n@daily job\n"));
         assert!(problem.starts_with(start) && !problem.contains("hunter2"), "{line}: {problem}");
     }
-    assert!(only_problem("# tenure: a\n@daily job\nCRON_TZ=UTC").starts_with("3 W: CRON_TZ applies only"));
+    assert!(only_problem("# tenure: a\n@daily job\nCRON_TZ=UTC").starts_with("3 E: CRON_TZ applies only"));
+    for zones in ["TZ=US/Pacific", "TZ=Asia/Tokyo\nCRON_TZ=UTC"] {
+        assert_eq!(problems(&parse(&format!("{zones}\n# tenure: a\n@daily job"))), [""; 0], "{zones}");
+    }
     for schedule in ["*/90 * * * *", "0 1,2-23/48 * * *"] {
         assert!(only_problem(&format!("# tenure: a\n{schedule} job")).starts_with("2 W: a step restarts"));
     }

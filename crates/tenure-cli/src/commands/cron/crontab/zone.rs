@@ -23,6 +23,11 @@ pub(super) fn of_schedule(description: &str) -> Option<String> {
     zone.primary_iana_name().map(str::to_owned)
 }
 
+/// Returns whether a value of `TZ` names this zone.
+pub(super) fn are_same(setting: &str, name: &str) -> bool {
+    of_schedule(setting.trim_start_matches(':')) == of_schedule(name)
+}
+
 /// Returns the zone that `TZ` or `/etc/localtime` selects. A guess could shift every job by hours, so there is none.
 pub(super) fn of_machine() -> Result<String, String> {
     let is_configured = std::env::var_os("TZ").is_some() || std::fs::symlink_metadata(LOCAL_FILE).is_ok();
@@ -36,7 +41,7 @@ pub(super) fn of_machine() -> Result<String, String> {
     })
 }
 
-/// Returns a warning if the machine's zone file differs from the bundled rules of its `name` within the coming year. A
+/// Returns an error message if the machine's zone file differs from the bundled rules of its `name` within the coming year. A
 /// mount over a link replaces the link's target, and keeps its name.
 pub(super) fn mismatch(name: &str) -> Option<String> {
     let setting = std::env::var("TZ").unwrap_or_else(|_| LOCAL_FILE.to_owned());

@@ -160,6 +160,8 @@ impl From<Error> for Problem {
             ErrorKind::Lost => "lost",
             ErrorKind::Full => "full",
             ErrorKind::Closed => "closed",
+            ErrorKind::RunFailed => "run_failed",
+            ErrorKind::RunUnknown => "run_unknown",
             _ => "internal",
         };
         let message = errors::describe(&error);

@@ -77,7 +77,7 @@ impl Cron {
             matches!(fields, [_, _, day, _, weekday] if is_wildcard(day) || is_wildcard(weekday));
         let pattern =
             parse_pattern(&expression, has_wildcard_day).map_err(|_| invalid(&explain_rejection(fields)))?;
-        let zone = if rest.is_empty() { Zone::named("UTC")? } else { Zone::named(&rest.join(" "))? };
+        let zone = Zone::of_schedule(&rest.join(" "))?;
         let cron = Cron { expression, pattern: Box::new(pattern), zone };
         match cron.time_after(REFERENCE_TIME) {
             Some(_) => Ok(cron),
@@ -91,6 +91,15 @@ impl Cron {
 
     pub(crate) fn zone(&self) -> &Zone {
         &self.zone
+    }
+
+    /// Returns whether the schedule names only minutes, and has the same times after a shift by `offset` seconds.
+    pub(super) fn is_unchanged_by(&self, offset: i64) -> bool {
+        let is_hourly =
+            self.expression.eq_ignore_ascii_case("@hourly") || self.expression.ends_with(" * * * *");
+        let times = successors(self.time_after(REFERENCE_TIME), |time| self.time_after(*time));
+        is_hourly
+            && times.take(SAMPLED_TIMES).all(|time| self.time_after(time + offset - 1) == Some(time + offset))
     }
 
     /// Returns the shortest time between two of the first scheduled times.

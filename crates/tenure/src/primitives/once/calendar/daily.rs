@@ -53,14 +53,14 @@ impl Daily {
     /// Parses `02:00` or `02:00 Europe/Berlin`. The default zone is UTC.
     pub(crate) fn read(text: &str) -> Result<Daily> {
         let invalid = |what: String, advice: &str| Error::new(ErrorKind::Invalid, what).advice(advice);
-        let (time, zone) = text.trim().split_once(' ').unwrap_or((text.trim(), "UTC"));
+        let (time, zone) = text.trim().split_once(' ').unwrap_or((text.trim(), ""));
         let at = time_of_day(time).ok_or_else(|| {
             invalid(
                 format!("\"{}\" is not a time of day", time.escape_debug()),
                 "write it as HH:MM, such as 02:00",
             )
         })?;
-        Ok(Daily { at, zone: Zone::named(zone)? })
+        Ok(Daily { at, zone: Zone::of_schedule(zone)? })
     }
 
     /// Returns the schedule of the run with this tick, if the tick describes it.

@@ -19,7 +19,7 @@ pub(super) use self::daily::{DEFAULT_SLACK, dated_tick, parse_tick, valid_second
 pub(super) use self::zone::Zone;
 use super::ScheduledTime;
 use super::record::StoredRun;
-use crate::base::error::Result;
+use crate::base::error::{Error, ErrorKind, Result};
 
 #[derive(Clone, Debug)]
 pub(super) enum Calendar {
@@ -65,6 +65,20 @@ impl Calendar {
             Calendar::Daily(daily) => daily.zone(),
             Calendar::Cron(cron) => cron.zone(),
         }
+    }
+
+    /// Rejects a schedule without a zone if it has other times in this machine's zone than in UTC. A scheduler starts
+    /// the job at local times, so a start could always miss the time to catch up. Guessing the machine's zone would give
+    /// replicas different schedules.
+    pub(super) fn check_default_zone(&self) -> Result<()> {
+        let is_unchanged_by = |offset: i32| {
+            offset == 0 || matches!(self, Calendar::Cron(cron) if cron.is_unchanged_by(offset.into()))
+        };
+        if !self.zone().is_default || zone::offsets_of_machine().into_iter().all(is_unchanged_by) {
+            return Ok(());
+        }
+        Err(Error::new(ErrorKind::Invalid, "the schedule must name its time zone, because this machine is not on UTC")
+            .advice("pass --tz with your scheduler's zone, or --tz UTC (in a program, append the zone to the schedule)"))
     }
 
     /// Returns the latest scheduled time that is not after `moment`.

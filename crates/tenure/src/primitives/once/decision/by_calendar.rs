@@ -1,15 +1,17 @@
 //! The decision for a daily or cron job.
 //!
 //! The record has the latest scheduled time that a run has served. No run lowers it, so no time is served twice, even
-//! while callers have different schedules.
+//! while callers have different schedules. If the store may have lost the record of a time's run, that time is
+//! *unknown*, and is not served either.
 
 use std::cmp::Ordering;
 use std::time::Duration;
 
 use super::{
-    Amendment, Coverage, Decision, MAX_MISSED_TIMES, Plan, Purpose, Request, Skip, Upcoming, has_succeeded,
+    Amendment, Coverage, Decision, MAX_MISSED_TIMES, Plan, Purpose, Request, Skip, StoreTimes, Upcoming,
+    has_succeeded,
 };
-use crate::base::error::Result;
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::primitives::once::calendar::{Calendar, Timing, parse_tick, valid_second};
 use crate::primitives::once::overdue::{next_run, seconds};
 use crate::primitives::once::record::{Registration, StoredRun};
@@ -32,7 +34,7 @@ pub(super) fn decide(
     schedule: &Schedule,
     calendar: &Calendar,
     stored: Option<&StoredRun>,
-    now: Option<Duration>,
+    StoreTimes { now, complete_since }: StoreTimes,
 ) -> Result<Decision> {
     let is_repair = request.purpose == Purpose::Repair;
     if let Some(zone) = stored.and_then(zone_of).filter(|_| !request.change_zone && !is_repair) {
@@ -59,10 +61,16 @@ pub(super) fn decide(
     };
     let is_too_old = schedule.catch_up.is_some_and(|catch_up| case.time_since(time) > catch_up);
     let is_due = request.is_due(schedule, last, coverage) && (request.force || !is_too_old);
-    if request.purpose != Purpose::Run || !is_due {
+    // A record that says `running` for an earlier time may be stale too, so it does not make this time known.
+    let is_wanted = request.purpose == Purpose::Run && coverage == Coverage::Earlier && !is_too_old;
+    let error = complete_since.filter(|_| is_wanted).and_then(|since| case.unknown(time, timing, since));
+    if request.purpose != Purpose::Run || !is_due || error.is_some() {
         let usual = || if is_repair { case.repair() } else { case.amendment() };
         let amendment = request.unserved.and_then(|time| case.missed(time)).or_else(usual).map(Box::new);
-        return Ok(Decision::Skip(Skip { amendment, upcoming: case.upcoming(), ..Skip::after(last) }));
+        // One call must be enough to change the time zone.
+        let needs_lock = amendment.is_some() && case.has_other_zone();
+        let upcoming = case.upcoming();
+        return Ok(Decision::Skip(Skip { error, needs_lock, amendment, upcoming, ..Skip::after(last) }));
     }
 
     let served = served.max(time);
@@ -82,6 +90,27 @@ pub(super) fn decide(
 impl Case<'_> {
     fn time_since(&self, time: i64) -> Duration {
         seconds(self.second - time) + Duration::from_nanos(self.now.subsec_nanos().into())
+    }
+
+    /// Returns the error for an unserved time, if a run for it could have begun before the records became complete.
+    fn unknown(&self, time: i64, timing: Timing, complete_since: Duration) -> Option<Error> {
+        let earliest_start = match timing {
+            Timing::Exact => time,
+            Timing::Early => self.calendar.opening(time, self.schedule.slack),
+        };
+        (seconds(earliest_start) < complete_since).then(|| {
+            let since = i64::try_from(complete_since.as_secs()).unwrap_or(self.second);
+            let what = format!(
+                "it is unknown whether the job has run for {}, because the store's server was started or promoted at \
+                 {} and may lack earlier records",
+                self.calendar.scheduled_time(time),
+                self.calendar.scheduled_time(since)
+            );
+            Error::new(ErrorKind::RunUnknown, what).advice(
+                "if it has not run, pass --force once; if it may run twice, allow retries with --retry-failed \
+                 (retry_failed in a program)",
+            )
+        })
     }
 
     fn upcoming(&self) -> Option<Upcoming> {
@@ -121,7 +150,7 @@ impl Case<'_> {
             && registered.is_none_or(|registered| registered.due > time);
         let stored = self.stored.cloned().unwrap_or_else(StoredRun::lasting_blank);
         (is_missed && is_unrecorded && !self.has_other_zone())
-            .then(|| Amendment { record: Some(stored.amended(None, Some(registration))), is_required: false })
+            .then(|| Amendment { record: Some(stored.amended(None, Some(registration))) })
     }
 
     /// Returns the record with this caller's registration, if the job has none or is overdue under another schedule.
@@ -143,23 +172,22 @@ impl Case<'_> {
             return None;
         }
         let stored = self.stored.cloned().unwrap_or_else(StoredRun::lasting_blank);
-        Some(Amendment { record: Some(stored.amended(None, Some(registration))), is_required: false })
+        Some(Amendment { record: Some(stored.amended(None, Some(registration))) })
     }
 
     /// Returns the record with this caller's time zone and registration, if it has others.
     fn amendment(&self) -> Option<Amendment> {
-        let has_other_zone = self.has_other_zone();
         let due = self.first_unserved().or_else(|| self.calendar.time_after(self.second.max(self.served)));
         let registration = self.registration(due);
         let registered = self.stored.and_then(|stored| stored.details().registration.as_ref());
         let is_new =
             registration.as_ref().is_some_and(|own| !registered.is_some_and(|it| it.has_settings_of(own)));
-        if !has_other_zone && !is_new {
+        if !self.has_other_zone() && !is_new {
             return None;
         }
         let stored = self.stored.cloned().unwrap_or_else(StoredRun::lasting_blank);
         let tick = self.calendar.adopted_tick(stored.tick(), self.schedule.slack);
-        Some(Amendment { record: Some(stored.amended(tick, registration)), is_required: has_other_zone })
+        Some(Amendment { record: Some(stored.amended(tick, registration)) })
     }
 }
 

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::{Decision, Purpose, Request};
+use super::{Decision, Purpose, Request, StoreTimes};
 use crate::base::error::Result;
 use crate::primitives::once::backoff::{self, FIRST_DELAY};
 use crate::primitives::once::record::{RunState, StoredRun};
@@ -43,10 +43,10 @@ pub(super) fn decide(
     request: &Request,
     pace: Pace,
     stored: Option<&StoredRun>,
-    now: Option<Duration>,
+    times: StoreTimes,
 ) -> Result<Decision> {
     let last = stored.and_then(StoredRun::as_run);
-    let position = Position::of(&request.schedule, last, now)?;
+    let position = Position::of(&request.schedule, last, times.now)?;
     let is_settled = position.time.is_some() && position.time == pace.settled;
     let until_retry = last
         .filter(|last| request.retry_failed && last.state() == RunState::Failed)
@@ -62,7 +62,7 @@ pub(super) fn decide(
         },
         ..request.clone()
     };
-    let mut decision = super::decide(&single_check, stored, now)?;
+    let mut decision = super::decide(&single_check, stored, times)?;
     let Decision::Skip(skip) = &mut decision else { return Ok(decision) };
 
     let may_be_withdrawn =

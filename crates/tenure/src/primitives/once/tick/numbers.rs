@@ -2,7 +2,8 @@
 
 use std::cmp::Ordering;
 
-use super::{Part, is_separator};
+use super::certainty::is_year;
+use super::{DATE_DIGITS, Part, is_separator};
 
 /// The fewest digits of a Unix time, or of a date and a time without separators.
 const MIN_TIMESTAMP_DIGITS: usize = 9;
@@ -55,6 +56,40 @@ pub(super) fn compare_first_difference(one: &str, other: &str) -> Ordering {
     difference
         .filter(|(one, other)| one.kind != Kind::Fraction && other.kind != Kind::Fraction)
         .map_or(Ordering::Equal, |pair| order(&pair))
+}
+
+/// Returns whether two ticks first differ inside a Unix time or a date with the year first, and `this` is earlier there.
+pub(super) fn is_earlier_timestamp(last: &str, this: &str) -> bool {
+    let last = pieces(last);
+    let this = pieces(this);
+    let index = last.iter().zip(&this).take_while(|(last, this)| last.bytes == this.bytes).count();
+    let Some(later) = last.get(index) else { return false };
+    let ends_field = |next: Option<&Piece<'_>>| {
+        next.is_none_or(|next| is_separator(next.bytes[0]) || next.bytes == b"T" || next.bytes[0] == b'Z')
+    };
+    let is_earlier = match this.get(index) {
+        Some(earlier) if earlier.kind != Kind::Text => {
+            (earlier.bytes.len() == later.bytes.len() || earlier.kind == Kind::Fraction)
+                && earlier.bytes < later.bytes
+                && ends_field(this.get(index + 1))
+                && ends_field(last.get(index + 1))
+        }
+        // The same time with less precision, which may be followed by its offset.
+        rest => rest.is_none_or(|rest| rest.bytes == b"+") && later.kind == Kind::Text,
+    };
+    let is_in_timestamp = |piece: &&Piece<'_>| {
+        piece.kind != Kind::Text || matches!(piece.bytes, [byte] if is_separator(*byte) || *byte == b'T')
+    };
+    is_earlier && last[..=index].iter().rev().take_while(is_in_timestamp).any(Piece::begins_timestamp)
+}
+
+impl Piece<'_> {
+    fn begins_timestamp(&self) -> bool {
+        match self.bytes.len() {
+            4 | DATE_DIGITS => str::from_utf8(&self.bytes[..4]).is_ok_and(is_year),
+            length => self.kind != Kind::Text && length >= MIN_TIMESTAMP_DIGITS,
+        }
+    }
 }
 
 fn pieces(tick: &str) -> Vec<Piece<'_>> {

@@ -71,6 +71,88 @@ fn the_order_is_frozen() {
     }
 }
 
+/// Each row has the last tick, and one that sorts before it.
+const CERTAINLY_EARLIER: &str = "
+    10 | 9
+    build-10 | build-9
+    V10__plan_2027 | V9__plan_2026
+    20261217 | 20261116
+    10112030 | 10112029
+    v1.10.0 | 1.9
+    v1.10.2030 | v1.9.2026
+    10.11.12 | 10.10.14
+    26.02.01 | 26.01.15
+    1.2.0 | 1.2.0-pre
+    1.2.0-hotfix1 | 1.2.0
+    1.2.0+7 | 1.2.0
+    1.2.0+10 | 1.2.0+9
+    1.2.0-beta.2 | 1.2.0-alpha.1
+    1.10.0rc10 | v1.10.0-rc.9
+    1.2.0-4-g3f2a1bc | 1.2.0-rc.1
+    v1.2.3-10-g0a1b2c3 | v1.2.3-9-gf00ba47
+    1.3.0-9abcdef | 1.2.0-f00ba47
+    1.1.1c | 1.1.0
+    2026-12-18T01:00Z | 2026-12-17T02:00Z
+    2026-12-18T01:00 | 2026-12-17T02:00
+    2026-12-18T01:00:00+00:00 | 2026-12-17T02:00:00+00:00
+    2026-12-18T01:00+01:00 | 2026-12-17T02:00+01:00
+    2026-12-18 01:00:00 UTC | 2026-12-17 02:00:00 UTC
+    2026-12-17T02:00:00.5Z | 2026-12-17T02:00:00.25Z
+    2026-12-17T02:00:00.5+00:00 | 2026-12-17T02:00:00+00:00
+    2026-12-17T03:00:01.0200005Z[Europe/Berlin] | 2026-12-17T02:00Z
+    2026-12-17T02:00 | 2026-12-17
+    2026-12-17_11-00-00 | 2026-12-17_10-15-30
+    2026-12-17-2045 | 2026-12-17-1930
+    20261218T010000Z | 20261217T020000Z
+    shard3-2027-01-01T01:00Z | shard3-2026-12-31T02:00Z
+    2026-12-18T01:00Z-1def | 2026-12-17T02:00Z-9abc
+    1797814803.5 | 1797814803.25
+";
+
+const POSSIBLY_LATER: &str = "
+    9abcdef | 10ffe21
+    b1 | a1
+    main-f00ba47 | main-3f2a1bc
+    2026-12-17-f00ba47 | 2026-12-17-3f2a1bc
+    2026-12-17-9abcdef | 2026-12-17-1abcdef
+    01MBV7KFNGKR8SWC393GHRCGQA | 01MBV7H51753DP7CH9Y720D5A5
+    1.2.0+f00ba47 | 1.2.0+3f2a1bc
+    1.2.0-f00ba47 | 1.2.0-a3f2a1b
+    1.2.0-9abcdef | 1.2.0-a3f2a1b
+    1.2.0.dev1 | 1.2.0b1
+    1.1 | 1.05
+    Jan-2027 | Feb-2027
+    31.12.2026 | 01.01.2027
+    31.12.2026 | 1.1.2027
+    31.12.2026 | 30.12.2026
+    31.12.2027 | 31.12.2026
+    12/31/2026 | 01/01/2027
+    report-31-12-2026-10-15 | report-01-01-2027-10-15
+    shard3_31.12.2026 | shard3_01.01.2027
+    31.12.2026 02:00 | 01.01.2027 02:00
+    12/31/26 | 1/1/27
+    31.12.26 | 01.01.27
+    31-Dec-2026 | 01-Jan-2027
+    12/2026 | 01/2027
+    W52-2026 | W01-2027
+    31122026 | 01012027
+    2026-10-25T02:30+02:00 | 2026-10-25T02:10+01:00
+    2026-10-25T02:00+0200 | 2026-10-25T02:00+0100
+    2026-11-01T01:30-04:00 | 2026-11-01T01:10-05:00
+    2026-10-25 02:30 CEST | 2026-10-25 02:10 CET
+    2026-12-17T02:00Z | 2026-12-17T02:00:30Z
+";
+
+#[test]
+fn a_tick_is_skipped_only_if_it_is_certainly_earlier() {
+    for (rows, is_skipped) in [(CERTAINLY_EARLIER, true), (POSSIBLY_LATER, false)] {
+        for (last, this) in rows.lines().filter_map(|row| row.trim().split_once(" | ")) {
+            assert!(order(last, this).unwrap().is_gt(), "{last} and {this}");
+            assert_eq!(check_precedes(last, this).is_ok(), is_skipped, "{last} and {this}");
+        }
+    }
+}
+
 fn compare(one: &str, other: &str) -> Ordering {
     compare_values(one, other).unwrap_or_else(|| one.cmp(other))
 }
@@ -187,6 +269,16 @@ fn check_family(ticks: &[String], may_reject_earlier: bool) -> Result<(), TestCa
     Ok(())
 }
 
+/// Checks that each tick is skipped after all later ones, unless the order itself rejects that pair.
+fn check_skips(ticks: &[String]) -> Result<(), TestCaseError> {
+    for (index, last) in ticks.iter().enumerate() {
+        for this in ticks[..index].iter().filter(|this| order(last, this).is_ok()) {
+            prop_assert!(check_precedes(last, this).is_ok(), "{} and {}", last, this);
+        }
+    }
+    Ok(())
+}
+
 /// Numbers of all lengths.
 fn number() -> impl Strategy<Value = u64> {
     prop_oneof![0..12_u64, 0..1200_u64, any::<u64>()]
@@ -200,6 +292,7 @@ proptest! {
         numbers in btree_set(number(), 2..8),
     ) {
         let ticks: Vec<_> = numbers.iter().map(|number| format!("{before}{number}{after}")).collect();
+        check_skips(&numbers.iter().map(|number| format!("{before}{number}")).collect::<Vec<_>>())?;
         check_family(&ticks, false)?;
     }
 
@@ -231,6 +324,7 @@ proptest! {
         let mut ticks: Vec<_> = versions.iter().map(name).collect();
         ticks.dedup();
         check_family(&ticks, true)?;
+        check_skips(&ticks)?;
     }
 
     #[test]
@@ -247,6 +341,13 @@ proptest! {
         let mut ticks: Vec<_> = times.iter().map(name).collect();
         ticks.dedup();
         check_family(&ticks, false)?;
+        check_skips(&ticks)?;
+    }
+
+    #[test]
+    fn no_text_makes_the_check_of_a_skip_panic(last in "[0-9TZvä:+./ -]{0,16}", this in "[0-9TZvä:+./ -]{0,16}") {
+        let _ = check_precedes(&last, &this);
+        let _ = check_precedes(&format!("{this}{last}"), &this);
     }
 
     #[test]

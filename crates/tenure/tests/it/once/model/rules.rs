@@ -94,13 +94,45 @@ impl Call {
 }
 
 /// The runs that count, in order. A withdrawn run is removed, and so are all runs of a job that is forgotten.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct History {
     pub(super) runs: Vec<PastRun>,
     pub(super) registered_at: Option<u64>,
+    restarted_at: Option<u64>,
+    /// The runs before that restart, whether or not the store has kept them.
+    before_restart: Vec<PastRun>,
 }
 
 impl History {
+    pub(super) fn forget(&mut self) {
+        *self = History { restarted_at: self.restarted_at, ..History::default() };
+    }
+
+    pub(super) fn restore(&mut self, snapshot: &History, now: u64) {
+        self.before_restart.append(&mut self.runs);
+        self.runs.clone_from(&snapshot.runs);
+        self.registered_at = snapshot.registered_at;
+        self.restarted_at = Some(now);
+    }
+
+    /// Returns whether a call must not run, because the store may have lost a run for its time.
+    pub(super) fn is_unknown(&self, call: &Call, now: u64) -> bool {
+        let Some(time) = call.time(now).filter(|_| !call.retries && !call.forces) else { return false };
+        let earliest_start = if call.catches_up { time } else { time - CALENDAR_SLACK };
+        Some(earliest_start) < self.restarted_at
+            && Some(call.slot(now)) > self.highest()
+            && !(call.catches_up && now - time >= CATCH_UP)
+            && !self.is_covered(call, time)
+    }
+
+    /// Without catching up, a run covers every time of a cron schedule that had opened by its start.
+    fn is_covered(&self, call: &Call, time: u64) -> bool {
+        let earliness = |last: &PastRun| if last.call.catches_up { 0 } else { CALENDAR_SLACK };
+        matches!(call.schedule, Schedule::Cron(_))
+            && !call.catches_up
+            && self.runs.last().is_some_and(|last| time <= last.started + earliness(last))
+    }
+
     /// Returns the runs since the recorded tick was last lowered.
     fn since_rewind(&self) -> &[PastRun] {
         let lowers = |pair: &[PastRun]| pair[1].call.rewinds && pair[1].slot < pair[0].slot;
@@ -155,6 +187,14 @@ impl History {
         if call.catches_up {
             assert!(now - scheduled_at.unwrap() < CATCH_UP, "the run is too late");
         }
+        assert!(!self.is_unknown(call, now), "an unknown time is run");
+        let is_repeated = |run: &PastRun| {
+            (run.call.schedule, run.call.catches_up) == (call.schedule, call.catches_up)
+                && run.call.time(run.started) == scheduled_at
+        };
+        if scheduled_at.is_some() && !call.retries {
+            assert!(!self.before_restart.iter().any(is_repeated), "a time runs again after a restart");
+        }
         let Some(last) = self.runs.last() else { return };
         let is_retry = call.retries && last.end != End::Succeeded;
         if call.schedule == Schedule::Hourly {
@@ -168,8 +208,19 @@ impl History {
         }
     }
 
+    pub(super) fn check_failed_tick(&self, call: &Call, now: u64) {
+        let tick = call.slot(now);
+        assert!(matches!(call.schedule, Schedule::Tick(_)) && !call.retries && !call.forces);
+        assert!(Some(tick) == self.highest() && !self.is_running(), "the tick has not failed");
+        assert!(!self.has_succeeded(tick), "the tick has succeeded");
+    }
+
     pub(super) fn check_skip(&self, call: &Call, now: u64) {
         assert!(!call.forces, "a forced run is skipped");
+        assert!(!self.is_unknown(call, now), "an unknown time counts as a success");
+        if let Schedule::Tick(tick) = call.schedule {
+            assert!(self.has_succeeded(tick) || Some(tick) < self.highest(), "the tick is no success");
+        }
         assert!(self.has_reason_to_skip(call, now), "the skip has no reason");
         if call.catches_up && call.can_wait {
             let next = call.schedule.next(now);
@@ -191,16 +242,13 @@ impl History {
         if call.schedule == Schedule::Hourly {
             return now - last.started < HOUR - PERIOD_SLACK && (!call.retries || last.end == End::Succeeded);
         }
-        // Without catching up, a run covers every time of a cron schedule that had opened by its start.
-        let earliness = if last.call.catches_up { 0 } else { CALENDAR_SLACK };
-        let is_covered = |time: u64| !call.catches_up && time <= last.started + earliness;
         let was_repeated = || time.is_some() && self.failures().any(|run| run.call.forces);
         let is_settled =
             !call.retries || last.end == End::Succeeded || self.has_succeeded(slot) || was_repeated();
         match Some(slot).cmp(&self.highest()) {
             std::cmp::Ordering::Less => !call.rewinds,
             std::cmp::Ordering::Equal => is_settled,
-            std::cmp::Ordering::Greater => time.is_some_and(is_covered) && is_settled,
+            std::cmp::Ordering::Greater => time.is_some_and(|time| self.is_covered(call, time)) && is_settled,
         }
     }
 

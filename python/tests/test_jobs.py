@@ -56,6 +56,26 @@ class Causes(JobCase):
         self.assertEqual((self.status()["consecutive_failures"], self.status()["cause"]), (1, None))
 
 
+class Outcomes(JobCase):
+    def test_a_caller_of_a_tick_waits_for_its_run_and_fails_with_it(self) -> None:
+        follow = self.other.once(self.key, tick=1)(lambda: "ran")
+        with self.assertRaises(ValueError), self.locks.once(self.key, tick=1).attempt():
+            self.assertRaises(tenure.Busy, self.other.once(self.key, tick=1, wait=0).attempt().__enter__)
+            waiting = on_a_thread(follow)
+            until(lambda: self.locks.inspect(self.key).waiting)
+            raise ValueError
+        self.assertRaises(tenure.RunFailed, waiting.result, HANG)
+
+    def test_a_tick_that_only_sorts_earlier_is_invalid(self) -> None:
+        self.assertEqual(self.locks.once(self.key, tick="9abcdef")(lambda: "ran")(), "ran")
+        self.assertRaisesRegex(tenure.Invalid, "one key per name", self.locks.once(self.key, tick="10ffe21")(lambda: "ran"))
+
+    def test_a_call_must_name_its_zone_on_a_machine_that_is_not_on_utc(self) -> None:
+        with mock.patch.dict(os.environ, TZ="Europe/Berlin"), tenure.Client() as locks:
+            self.assertRaisesRegex(tenure.Invalid, "time zone", locks.once(self.key, daily_at="02:00")(lambda: "ran"))
+            self.assertEqual(locks.once(self.key, daily_at="02:00", tz="UTC", retry_failed=True)(lambda: "ran")(), "ran")
+
+
 class Waiting(JobCase):
     def test_the_block_waits_for_a_whole_period(self) -> None:
         job = self.locks.once(self.key, every=1, slack=0.9, wait=0)

@@ -299,8 +299,7 @@ class Jobs(Case):
         self.assertRaises(ZeroDivisionError, job(lambda: 1 / 0))
         last = job.last_run()
         self.assertEqual(last and (last.state, last.tick), ("failed", "10"))
-        with job.attempt() as lease:
-            self.assertIsNone(lease)
+        self.assertRaisesRegex(tenure.RunFailed, "ZeroDivisionError.*retry_failed", job.attempt().__enter__)
         self.assertEqual(self.locks.once(self.key, tick=10, retry_failed=True)(lambda: "ran")(), "ran")
         self.assertIsNone(self.locks.once(self.key, tick=9)(lambda: "ran")())
         self.assertEqual(self.locks.once(self.key, tick=9, rewind=True)(lambda: "ran")(), "ran")

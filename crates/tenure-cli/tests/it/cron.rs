@@ -287,21 +287,21 @@ fn the_only_job_can_be_commented_out() {
 }
 
 #[test]
-fn a_zone_file_with_the_rules_of_another_name_gets_a_warning() {
+fn a_zone_file_with_the_rules_of_another_name_is_rejected() {
     let setup = Setup::new();
     std::fs::create_dir_all(setup.file("zoneinfo/Etc")).unwrap();
     let file = setup.file("zoneinfo/Etc/UTC");
     let check = |rules: &str, setting: &str| {
         std::fs::copy(format!("/usr/share/zoneinfo/{rules}"), &file).unwrap();
         setup.write("crontab", format!("{setting}\n# tenure: k\n0 2 * * * true\n"));
-        cron(&setup, &["--check"]).env("TZ", &file).exits(0)
+        cron(&setup, &["--check"]).env("TZ", &file).finish()
     };
     // London has the offset of UTC for half of the year.
     for rules in ["Asia/Tokyo", "Europe/London"] {
-        check(rules, "").says("line 3: warning").says("set CRON_TZ").shows("T02:00:00Z");
-        check(rules, "CRON_TZ=UTC").is_silent();
+        check(rules, "").exits(64).says("line 3: the schedule is in").says("set CRON_TZ");
+        check(rules, "CRON_TZ=UTC").exits(0).is_silent();
     }
-    check("Africa/Abidjan", "").is_silent();
+    check("Africa/Abidjan", "").exits(0).is_silent();
 }
 
 #[test]

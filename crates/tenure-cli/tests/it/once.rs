@@ -3,6 +3,7 @@
 mod catch_up;
 mod faults;
 mod records;
+mod restarts;
 mod schedules;
 
 use std::time::{Duration, Instant};

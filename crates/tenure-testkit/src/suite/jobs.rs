@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tenure::engine::Record;
 use tenure::unpoisoned::Mutex;
-use tenure::{Once, Run, RunState, Tenure};
+use tenure::{ErrorKind, Once, Run, RunState, Tenure};
 use tokio::task::JoinSet;
 
 use super::tools::assertions::assert_only_run_records;
@@ -83,6 +83,25 @@ async fn a_waiting_caller_skips_as_soon_as_it_can(h) needs [Notes] {
     assert_eq!(one.inspect(&key).await.expect("a view").waiters, []);
     let _ = run.succeed().await.expect("ended");
     assert_only_run_records(h).await;
+}
+
+/// A caller of a tick waits for its run, and fails if that run has failed or died.
+async fn a_caller_of_a_tick_fails_with_its_run(h) needs [Notes] {
+    let one = h.tenure().await;
+    let other = h.tenure().await;
+    let key = key("failed-tick");
+    for (tick, is_recorded) in [("1", true), ("2", false)] {
+        let job = |tenure: &Tenure| tenure.once(&key).tick(tick).ttl(LONG_TTL);
+        let run = begin(job(&one)).await;
+        let waiting = tokio::spawn(job(&other).begin());
+        wait_until_queued(&one, &key, 1).await;
+        if is_recorded {
+            run.record_failure().await.expect("recorded");
+        }
+        drop(run);
+        let error = within(HANG, "the outcome", waiting).await.expect("no panic").expect_err("the tick has failed");
+        assert_eq!(error.kind(), ErrorKind::RunFailed, "{error}");
+    }
 }
 
 /// A write that arrives after a later one of the same owner changes nothing. Another owner counts from the start.

@@ -42,30 +42,59 @@ fn a_counter_may_gain_a_digit_and_an_unclear_order_is_an_error() {
     run("V9__init", "schema").exits(0).prints("ran\n");
     run("V10__users", "schema").exits(0).prints("ran\n");
     run("V9__init", "schema").exits(0).prints("");
-    for (last, this) in [("9a", "10b"), ("10b", "9a")] {
+    for (last, this) in [("9a", "10b"), ("10b", "9a"), ("9abcdef", "10ffe21"), ("12/31/2026", "01/01/2027")] {
         run(last, last).exits(0).prints("ran\n");
         run(this, last).exits(64).prints("").says(last).says(this).says("--rewind");
     }
 }
 
 #[test]
-fn a_schedule_without_a_zone_gets_a_warning_outside_utc() {
+fn a_schedule_without_a_zone_is_rejected_if_its_local_times_differ() {
     let setup = Setup::new();
-    let run = |zone: &str, key: &str, words: &[&str]| {
-        tenure(&["run", "--engine", &setup.url()])
-            .args(words)
-            .args([key, "--", "true"])
-            .env("TZ", zone)
-            .exits(0)
+    let run = |zone: &str, words: &[&str]| {
+        let key = format!("{zone} {}", words[0]);
+        let mut command = tenure(&["run", "--engine", &setup.sqlite()]);
+        command.args(words).args([&key, "--", "echo", "ran"]).env("TZ", zone).finish()
     };
-    run("America/Los_Angeles", "a", &["--schedule=0 9-17 * * 1-5"]).says("--tz");
-    run("Asia/Kolkata", "b", &["--daily-at=02:00"]).says("UTC+05:30");
-    run("Asia/Kolkata", "b", &["--daily-at=02:00"]).is_silent();
-    run("Asia/Kolkata", "b", &["--daily-at=02:00", "--force"]).is_silent();
-    run("Asia/Kolkata", "b", &["--daily-at=02:00", "-v"]).says("UTC+05:30");
-    run("UTC", "new", &["--daily-at=02:00"]).is_silent();
-    for words in [&["--daily-at=02:00", "--tz=UTC"][..], &["--schedule=@daily UTC"], &["--once-per=1h"]] {
-        run("Asia/Kolkata", &format!("c{}", words[0]), words).is_silent();
+    // London has the offset of UTC for half of the year.
+    for zone in ["Europe/Berlin", "America/Los_Angeles", "Europe/London", "CET-1CEST,M3.5.0,M10.5.0/3"] {
+        run(zone, &["--daily-at=02:00", "--catch-up=6h"]).exits(64).prints("").says("--tz UTC");
+        run(zone, &["--schedule=0 9-17 * * 1-5"]).exits(64).prints("").says("--tz UTC");
+        run(zone, &["--schedule=0 * * * *"]).exits(0).prints("ran\n").is_silent();
+    }
+    run("Asia/Kolkata", &["--schedule=@hourly"]).exits(64).says("--tz UTC");
+    for words in
+        [&["--daily-at=02:00", "--tz=UTC"][..], &["--schedule=@daily UTC"], &["--schedule=*/5 * * * *"]]
+    {
+        run("Asia/Kolkata", words).exits(0).prints("ran\n").is_silent();
+    }
+    for zone in ["UTC", "Africa/Abidjan"] {
+        run(zone, &["--daily-at=02:00"]).exits(0).prints("ran\n").is_silent();
+    }
+}
+
+#[test]
+fn a_caller_of_a_tick_waits_for_its_run_and_fails_with_it() {
+    let setup = Setup::new();
+    for url in [setup.sqlite(), setup.url()] {
+        for (tick, status, follower_status) in [("--tick=1", 0, 0), ("--tick=2", 3, 1)] {
+            let script = format!("echo > started; until [ -e go ]; do sleep 0.05; done; exit {status}");
+            let first = setup.sh_on(&url, &[tick, "job"], &script);
+            setup.until_written("started");
+            setup.sh_on(&url, &[tick, "--no-wait", "job"], "echo ran").exits(75);
+            let second = setup.sh_on(&url, &[tick, "job"], "echo ran");
+            until_queued(&url, "job");
+            setup.write("go", "");
+            first.exits(status);
+            second.exits(follower_status).prints("");
+            setup.remove(&["started", "go"]);
+        }
+        let run = |words: &[&str]| setup.sh_on(&url, &[words, &["job"]].concat(), "echo ran").end();
+        run(&["--tick=2", "--skip-code=0", "--quiet"]).exits(1).says("exit status 3").says("--force");
+        run(&["--tick=1"]).exits(0).prints("");
+        run(&["--tick=2", "--force"]).exits(0).prints("ran\n");
+        setup.sh_on(&url, &["--force", "job"], "exit 3").exits(3);
+        run(&["--tick=2"]).exits(0).prints("");
     }
 }
 

@@ -64,7 +64,7 @@ async fn a_record_expires_after_its_run_has_ended_and_never_during_it() {
     sleep(ms(60_000)).await;
     assert_eq!(other.prune(Duration::ZERO).await.unwrap().records, 0);
     assert_eq!(last_run(&other, "job").await.unwrap().state, RunState::Running);
-    assert!(!runs(&same_tick).await);
+    assert!(same_tick.begin_within(ms(100)).await.unwrap_err().is_timed_out());
     let _ = run.succeed().await.unwrap();
     sleep(ms(9_900)).await;
     assert!(!runs(&same_tick).await);

@@ -114,7 +114,7 @@ const POSSIBLY_LATER: &str = "
     b1 | a1
     main-f00ba47 | main-3f2a1bc
     2026-12-17-f00ba47 | 2026-12-17-3f2a1bc
-    2026-12-17-9abcdef | 2026-12-17-1abcdef
+    2026-12-17-9abcdef | 2026-12-17-1f2e3d4
     01MBV7KFNGKR8SWC393GHRCGQA | 01MBV7H51753DP7CH9Y720D5A5
     1.2.0+f00ba47 | 1.2.0+3f2a1bc
     1.2.0-f00ba47 | 1.2.0-a3f2a1b

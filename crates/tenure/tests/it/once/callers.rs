@@ -48,7 +48,7 @@ async fn the_loser_of_a_race_skips_without_a_long_pause() {
     let (one, other, _memory) = two_clients();
     // The lock stands for that of a caller that has not yet written its record.
     let lease = one.mutex("job").acquire().await.unwrap();
-    let jobs = [&one, &other].map(|tenure| tokio::spawn(tenure.once("job").tick("1").begin()));
+    let jobs = [&one, &other].map(|tenure| tokio::spawn(tenure.once("job").every(HOUR).begin()));
     sleep(ms(1)).await;
     let released = Instant::now();
     let _ = lease.release().await.unwrap();

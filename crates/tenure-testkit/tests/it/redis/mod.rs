@@ -1,6 +1,7 @@
 //! The behavior that is specific to the engine for one Redis server. The conformance suite covers the rest.
 
 mod connections;
+mod eviction;
 mod fence;
 mod full;
 mod handoffs;
@@ -10,6 +11,7 @@ mod merging;
 mod migration;
 mod permits;
 mod queues;
+mod restarts;
 mod roles;
 mod services;
 mod sharing;
@@ -38,7 +40,7 @@ fn server(extra: &[&str]) -> RedisServer {
 }
 
 fn url(server: &RedisServer) -> String {
-    format!("redis://{}", server.address())
+    format!("redis://{}?restart_wait=0", server.address())
 }
 
 /// Returns the URL for a client that waits for its replies, however busy the machine is.

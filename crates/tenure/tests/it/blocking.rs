@@ -28,6 +28,9 @@ fn threads_acquire_in_turn_and_time_out() {
     let tokens = tokens.into_inner().unwrap();
     assert!(tokens.len() == 4 && tokens.is_sorted_by(|one, next| one < next), "{tokens:?}");
     let job = tenure.once("job").tick("1");
-    assert!(matches!((wait(job.begin()), wait(job.begin())), (Ok(Begun::Now(_)), Ok(Begun::Already(_)))));
+    let run = wait(job.begin()).unwrap().into_run().unwrap();
+    assert!(wait(job.begin_within(ms(50))).unwrap_err().is_timed_out());
+    let _ = wait(run.succeed()).unwrap();
+    assert!(matches!(wait(job.begin()), Ok(Begun::Already(_))));
     wait(tenure.close()).unwrap();
 }

@@ -28,7 +28,7 @@ fn a_command_that_the_kernel_rejects_leaves_the_job_due() {
     // A command that exits with status 127 has run.
     setup.install("job", "#!/usr/bin/env sh\necho ran; exit 127");
     tick("1.10.0").exits(127).prints("ran\n");
-    tick("1.10.0").exits(0).prints("");
+    tick("1.10.0").exits(1).prints("").says("has failed with exit status 127");
     tick("1.9.0").exits(0).prints("");
 }
 

@@ -56,6 +56,9 @@ async fn a_daily_job_runs_once_per_day(h) needs [Notes] {
         let slack = Duration::from_secs(minute * 60 - begins);
         tenure.once(&key).daily_at(time).slack(slack).ttl(LONG_TTL)
     };
+    // A day that began before the server's promotion would be unknown.
+    let complete_since = || tenure.engine().records_complete_since(&key).unwrap_or_default().as_secs();
+    eventually(HANG, "complete records", true, || async { now().await - 1 > complete_since() }).await;
     let Begun::Now(run) = day(now().await - 1).begin().await.expect("a reply") else {
         panic!("the first run was skipped")
     };
@@ -86,7 +89,11 @@ async fn a_job_that_catches_up_is_registered_and_serves_its_time(h) needs [Notes
     assert!(!job(HOUR).begin().await.expect("a reply").into_run().expect_err("it is too late").exists());
     let registered = status().await;
     assert!(!registered.has_run && !registered.needs_attention(), "{registered:?}");
-    let run = job(HOUR * 4).begin().await.expect("a reply").into_run().expect("it is due");
+    let is_unknown = tenure.engine().records_complete_since(&key).is_some_and(|since| time < since.as_secs());
+    if is_unknown {
+        assert_eq!(job(HOUR * 4).begin().await.expect_err("the time is unknown").kind(), ErrorKind::RunUnknown);
+    }
+    let run = job(HOUR * 4).force(is_unknown).begin().await.expect("a reply").into_run().expect("it is due");
     let served = run.scheduled_at().expect("a scheduled time").system_time();
     assert_eq!(served, std::time::UNIX_EPOCH + Duration::from_secs(time));
     let _ = run.fail().await.expect("ended");

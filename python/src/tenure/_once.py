@@ -148,8 +148,8 @@ class Once:
     def attempt(self) -> Attempt:
         """Returns a block that is entered with the run's lease, or with ``None`` if the job is not due.
 
-        With a tick, the block waits for a run in progress. Unless the job retries failed runs, it raises :class:`RunFailed` if its
-        tick has failed, and :class:`RunUnknown` if the store may have lost the run for its scheduled time.
+        With a tick, the block waits for a run in progress. Unless the job retries failed runs, it raises :class:`RunFailed` if
+        its tick has failed, and :class:`RunUnknown` if the store may have lost the run for its scheduled time.
         """
         return Attempt(self._claim, self._claim.terms.wait)
 

@@ -1,7 +1,7 @@
 //! Jobs that many machines start and that run once per period, tick or scheduled time.
 //!
 //! One pure function, [`decision::decide`], says whether a caller runs its job. Its inputs are the caller's request,
-//! the job's [run record](record) and the store's time. [`begin`] calls it without the job's lock, and again under the
+//! the job's [run record](record) and the store's times. [`begin`] calls it without the job's lock, and again under the
 //! lock if the job is due. The caller then writes a `running` record, and replaces that with the outcome before it
 //! releases the lock. The store accepts a record only from the lock's holder.
 //!
@@ -252,8 +252,8 @@ impl Once {
         self.with(|request| request.schedule.slack = Some(slack))
     }
 
-    /// Runs the job once per named tick. It is skipped if this tick has succeeded, or if a later one has run. The caller
-    /// waits for a run of this tick or an earlier one, and fails with `RunFailed` if the run of this tick has failed.
+    /// Runs the job once per named tick. It is skipped if this tick has succeeded, or if a later one has run. Otherwise
+    /// the caller waits for a run in progress, and fails with `RunFailed` if the run of this tick has failed.
     ///
     /// Use this for migrations, and where each machine knows which tick it starts, such as `2026-12-17T02:00Z`. Names
     /// must increase. Versions such as `v1.10.0` are compared as versions, names that first differ in a number, such as

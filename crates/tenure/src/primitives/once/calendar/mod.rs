@@ -68,8 +68,8 @@ impl Calendar {
     }
 
     /// Rejects a schedule without a zone if it has other times in this machine's zone than in UTC. A scheduler starts
-    /// the job at local times, so a start could always miss the time to catch up. Guessing the machine's zone would give
-    /// replicas different schedules.
+    /// the job at local times, so a start could always miss the time to catch up. Guessing the machine's zone would
+    /// give replicas different schedules.
     pub(super) fn check_default_zone(&self) -> Result<()> {
         let is_unchanged_by = |offset: i32| {
             offset == 0 || matches!(self, Calendar::Cron(cron) if cron.is_unchanged_by(offset.into()))

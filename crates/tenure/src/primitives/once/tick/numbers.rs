@@ -58,7 +58,7 @@ pub(super) fn compare_first_difference(one: &str, other: &str) -> Ordering {
         .map_or(Ordering::Equal, |pair| order(&pair))
 }
 
-/// Returns whether two ticks first differ inside a Unix time or a date with the year first, and `this` is earlier there.
+/// Returns whether two ticks first differ inside a Unix time or a date with the year first, where `this` is earlier.
 pub(super) fn is_earlier_timestamp(last: &str, this: &str) -> bool {
     let last = pieces(last);
     let this = pieces(this);

@@ -209,8 +209,9 @@ class Client:
         :param every: Run at most once per period, by the store's clock.
         :param daily_at: Run at most once a day. Each day begins at this time, such as ``"02:00"``.
         :param schedule: Run at most once for each time of a cron schedule, such as ``"0 2 * * MON"``.
-        :param tz: The time zone of ``daily_at`` or ``schedule``. The default is UTC.
-        :param tick: Run unless this tick or a later one has already run.
+        :param tz: The time zone of ``daily_at`` or ``schedule``. The default is UTC, which a call or a block rejects on a
+            machine in another zone.
+        :param tick: Run unless this tick has succeeded or a later one has run. See :meth:`Once.attempt`.
         :param slack: How early a run may start. The default is a tenth of the period, or five minutes for a daily job.
         :param catch_up: With ``daily_at`` or ``schedule``, run only for a scheduled time that has passed at most this long ago.
             A call within the slack before the next time waits for it. See :attr:`Lease.scheduled_at`.

@@ -27,7 +27,7 @@ impl Locks {
     /// Connects, now or later.
     ///
     /// # Errors
-    /// On permanent errors: a wrong URL or login.
+    /// On permanent errors: a wrong URL or login, or a store that would lose locks.
     pub async fn connect(url: &str) -> tenure::Result<Locks> {
         match connect(url).await {
             Err(error) if error.kind() == ErrorKind::Unavailable => {
@@ -65,7 +65,13 @@ impl Locks {
 
 /// Requests run on the caller's runtime, which saves each batch of orders several thread switches.
 async fn connect(url: &str) -> tenure::Result<Tenure> {
-    Tenure::builder().url(url).current_runtime().connect().await
+    let tenure = Tenure::builder().url(url).current_runtime().connect().await?;
+    // Only an acquire shows that a store is unfit for locks, and every order would otherwise go without one. It also
+    // outlasts the wait for a server that has just started, which no buyer should meet.
+    match tenure.mutex("seckill/start").ttl(TTL).try_acquire().await {
+        Err(error) if error.kind() == ErrorKind::Unsupported => Err(error),
+        _ => Ok(tenure),
+    }
 }
 
 impl From<Tenure> for Locks {

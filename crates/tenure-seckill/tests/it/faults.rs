@@ -158,7 +158,7 @@ async fn the_database_enforces_stock_and_hours_without_a_cache() {
 async fn no_buyer_orders_twice_while_the_lock_store_is_unavailable() {
     let lock = redis();
     let database = Database::mariadb();
-    let tenure = tenure::connect(format!("redis://{}", lock.address())).await.unwrap();
+    let tenure = tenure::connect(format!("redis://{}?restart_wait=0", lock.address())).await.unwrap();
     let turns = Some(Turns::new(tenure.clone()));
     let service = open(Layers { turns, ..with_cache(database.books().await, in_memory()) }, 9).await;
     let buy = |buyer: &str, request: &str| service.buy(wish("s", buyer, request, &[("tea", 1)]), LOCALHOST);

@@ -103,9 +103,20 @@ fn the_log_names_the_three_stores_without_their_secrets() {
 fn the_cache_accepts_the_parameters_of_a_lock_store() {
     let database = Database::sqlite();
     let redis = redis();
-    let url = with_parameter(redis_url(&redis), "restart_wait=0&accept=eviction");
+    let url = with_parameter(redis_url(&redis), "accept=eviction");
     let node = Served::start(&database.url(), &url);
     node.open(1);
     assert_eq!(node.buy_until_decided("ann").0, 201);
     assert_eq!(redis.raw(0).unwrap().demand(&["KEYS", "*:counts"]).unwrap().texts(), ["seckill:{s}:counts"]);
+}
+
+#[test]
+fn a_lock_store_that_evicts_is_rejected() {
+    let database = Database::sqlite();
+    let redis = redis();
+    for setting in [["maxmemory", "100mb"], ["maxmemory-policy", "volatile-lru"]] {
+        redis.raw(0).unwrap().demand(&[&["CONFIG", "SET"], &setting[..]].concat()).unwrap();
+    }
+    let log = rejection(serve(&database.url(), "memory").args(["--dev", "--lock", &redis_url(&redis)]));
+    assert!(log.contains("--lock") && log.contains("accept=eviction"), "{log}");
 }

@@ -20,7 +20,7 @@ async fn on_each_engine_all_units_are_sold_and_no_buyer_gets_two() {
     let postgres = Database::postgres();
     let mariadb = Database::mariadb();
     let urls = [
-        format!("redis://{}", redis.address()),
+        format!("redis://{}?restart_wait=0", redis.address()),
         redlock.url(),
         format!("etcd://{}", etcd.address()),
         format!("zk://{}/locks", zookeeper.address()),

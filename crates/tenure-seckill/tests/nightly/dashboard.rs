@@ -187,7 +187,13 @@ fn the_dashboard_shows_outages_without_orders_and_counts_a_restarted_node_once()
     let locks = redis();
     let command = || {
         let mut command = serve(&database.url(), &format!("redis://{}", cache.address()));
-        command.args(["--dev", "--patience", "60", "--lock", &format!("redis://{}", locks.address())]);
+        command.args([
+            "--dev",
+            "--patience",
+            "60",
+            "--lock",
+            &format!("redis://{}?restart_wait=0", locks.address()),
+        ]);
         command
     };
     let node = Served::ready(&mut command());

@@ -195,7 +195,7 @@ pub(crate) fn with_parameter(url: impl Display, parameter: &str) -> String {
 }
 
 pub(crate) fn redis_url(server: &RedisServer) -> String {
-    with_long_timeout(format!("redis://{}", server.address()))
+    with_long_timeout(format!("redis://{}?restart_wait=0", server.address()))
 }
 
 /// Buys one unit of tea.

@@ -93,7 +93,7 @@ async fn a_client_may_start_before_its_store() {
 
     let wrong = url.replace("redis://", "redis://nobody:wrong@");
     assert_eq!(
-        Tenure::builder().url(wrong + "?timeout=60s").lazy().connect().await.unwrap_err().kind(),
+        Tenure::builder().url(wrong + "&timeout=60s").lazy().connect().await.unwrap_err().kind(),
         ErrorKind::Denied
     );
     assert_eq!(

@@ -206,7 +206,7 @@ impl LockServer {
 
     fn url_at(&self, address: SocketAddr) -> String {
         match self {
-            LockServer::Redis(_) => format!("redis://{address}"),
+            LockServer::Redis(_) => format!("redis://{address}?restart_wait=0"),
             LockServer::Etcd(_) => format!("etcd://{address}"),
         }
     }

@@ -4,7 +4,7 @@ use tenure_testkit::harness::RedlockHarness;
 use tenure_testkit::server::Member;
 
 use super::*;
-use crate::support::{connect, hosts, take_a_turn};
+use crate::support::{LONG, connect, hosts, take_a_turn};
 
 async fn assert_rejected_until_fixed(servers: &[RedisServer], url: &str) {
     let set_policy = |policy: &str| {
@@ -34,7 +34,7 @@ async fn assert_rejected_until_fixed(servers: &[RedisServer], url: &str) {
         run(server, "CLIENT KILL TYPE normal");
         run(server, "CLIENT KILL TYPE pubsub");
     }
-    until("the lease is renewed", HANG, async || lease.extend(TTL).await.is_ok()).await;
+    until("the lease is renewed", HANG, async || lease.extend(LONG).await.is_ok()).await;
     until("another lock is granted", HANG, async || match tenure.mutex("other").try_acquire().await {
         Err(error) if !error.is_unavailable() => panic!("{error}"),
         result => result.is_ok_and(|lease| lease.is_some()),

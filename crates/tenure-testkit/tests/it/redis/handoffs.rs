@@ -56,7 +56,7 @@ async fn a_handoff_message_of_an_earlier_version_is_confirmed_by_a_request() {
     for member in [Member::OfNone, Member::Alone] {
         let server = RedisServer::start(RedisOptions { member, ..RedisOptions::default() }).unwrap();
         let scheme = if member == Member::Alone { "redis+cluster" } else { "redis" };
-        let tenure = connect(format!("{scheme}://{}?timeout=60s", server.address())).await;
+        let tenure = connect(format!("{scheme}://{}?restart_wait=0&timeout=60s", server.address())).await;
         let engine = tenure.engine();
         let waiter = acquire_request("a", 2, ALONE);
         let raw = engine.granted(&acquire_request("a", 1, ALONE)).await.raw;

@@ -48,7 +48,7 @@ async fn each_documented_permission_is_named_when_it_is_missing() {
             assert!(error.to_string().starts_with("connect on redis: "), "{error}");
             continue;
         }
-        let redis = client(&url).await;
+        let redis = client(&format!("{url}?restart_wait=0")).await;
         let mine = acquire_request("orders/1", 1, ALONE);
         redis.granted(&mine).await;
         assert_error(&redis.list("orders/", None).await.unwrap_err(), ErrorKind::Denied, &taken[1..]);
@@ -60,7 +60,7 @@ async fn each_documented_permission_is_named_when_it_is_missing() {
 async fn the_documented_permissions_allow_records_and_listings_but_neither_other_keys_nor_replicas() {
     let server = server(&[]);
     let url = user(&server, documented_permissions());
-    let redis = client(&url).await;
+    let redis = client(&format!("{url}?restart_wait=0")).await;
     let mine = acquire_request("orders/1", 1, ALONE);
     redis.granted(&mine).await;
     redis.note(&mine.lock_entry(), &Record(b"x".to_vec())).await.unwrap();
@@ -159,7 +159,7 @@ async fn both_sides_check_certificates() {
     let folder = server.folder().display();
     let ca = format!("ca={folder}/certificate.pem");
     assert_error(&refused(&format!("{url}?{ca}")).await, ErrorKind::Denied, "cert=PATH");
-    let url = format!("{url}?cert={folder}/certificate.pem&key={folder}/key.pem");
+    let url = format!("{url}?restart_wait=0&cert={folder}/certificate.pem&key={folder}/key.pem");
     assert_error(&refused(&url).await, ErrorKind::Denied, "ca=PATH");
     // Trusting another certificate does not admit this server.
     std::fs::write(server.folder().join("other.pem"), other.cert.pem()).unwrap();

@@ -40,7 +40,7 @@ fn sell_while_everything_is_killed(program: &Path, database: &Database) {
     let lock = redis();
     let db = database.plain_url();
     let counts = format!("redis://{}", cache.address());
-    let lock_url = format!("redis://{}", lock.address());
+    let lock_url = format!("redis://{}?restart_wait=0", lock.address());
     let node = |port, dies_at: Option<&str>| {
         let mut node = serve_with(program, &db, &counts);
         node.args(["--dev", "--lock", &lock_url, "--patience", "5"]);

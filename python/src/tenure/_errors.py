@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 from typing import Any
 
+#: It has no handler, so Python prints its warnings and errors unless the program configures logging.
 log = logging.getLogger("tenure")
-log.addHandler(logging.NullHandler())
 
 
 class Error(Exception):
@@ -36,6 +36,14 @@ class Stopped(Error):
     """The wait of :meth:`Once.next_run` has ended, because its ``stop`` event was set. The job has not started."""
 
 
+class RunFailed(Error):
+    """The run of the job's tick has failed, and the job does not retry failed runs."""
+
+
+class RunUnknown(Error):
+    """The job was not run, because the store may have lost the record of a run for its scheduled time."""
+
+
 class Lost(Error):
     """The lock was lost. Another client may already hold it, or may acquire it soon."""
 
@@ -59,6 +67,10 @@ class WrongType(Invalid, TypeError):
     """An argument has the wrong type."""
 
 
+class NotOwned(Invalid, RuntimeError):
+    """The caller has tried to release a lock that it does not hold."""
+
+
 class AsyncDeadlock(Deadlock, TimeoutError):
     """A deadlock of a task. It is also a timeout, because a surrounding timeout would have been the only way out."""
 
@@ -71,6 +83,8 @@ _CLASSES: dict[str, type[Error]] = {
     "invalid": Invalid,
     "lost": Lost,
     "not_a_lock": Unavailable,
+    "run_failed": RunFailed,
+    "run_unknown": RunUnknown,
     "unavailable": Unavailable,
     "unsupported": Unsupported,
 }

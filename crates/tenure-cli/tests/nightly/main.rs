@@ -34,10 +34,10 @@ mod load {
     pub(crate) mod maintenance;
     mod many;
     mod python;
+    mod supervised;
 }
 
 mod release {
-    mod earlier_scripts;
     mod maintenance;
     mod torture;
 

@@ -32,9 +32,7 @@ pub(super) fn run_all(engine: &str, fleet: &Fleet) {
             once_per_period(first, second);
             once_per_tick(first, second);
             once_per_day(first, second);
-            if released.has_run_option("--keep-for") {
-                expiring_records(first, second);
-            }
+            expiring_records(first, second);
         }
     }
 
@@ -50,6 +48,9 @@ pub(super) fn run_all(engine: &str, fleet: &Fleet) {
     }
     if supports("permits") {
         contention::permits(&clients);
+    }
+    if guarantees["notes"] == true {
+        failed_ticks(released, current);
     }
 }
 
@@ -222,12 +223,28 @@ fn once_per_tick(first: &Client, second: &Client) {
     first.run(&["--tick=9", key], "echo ran").exits(0).prints("");
 }
 
+/// Neither version repeats the other's failed tick unasked. Only the current one reports the failure to later callers.
+fn failed_ticks(released: &Client, current: &Client) {
+    for (first, second) in [(released, current), (current, released)] {
+        let key = &first.key("failed");
+        first.run(&["--tick=1", key], "exit 3").exits(3);
+        released.run(&["--tick=1", key], "echo ran").exits(0).prints("");
+        let end = current.run(&["--tick=1", key], "echo ran");
+        end.prints("").says("--force");
+        assert!(!end.status.success(), "a failed tick must not count as a success");
+
+        second.run(&["--tick=1", "--retry-failed", key], "echo ran").exits(0).prints("ran\n");
+        first.run(&["--tick=1", key], "echo ran").exits(0).prints("");
+    }
+}
+
 fn once_per_day(first: &Client, second: &Client) {
     // The day begins long after the test has ended.
     let hour = (std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() / 3600 + 6) % 24;
     let job = [format!("--daily-at={hour:02}:00"), first.key("day")];
     let job = job.each_ref().map(String::as_str);
-    first.run(&job, "exit 3").exits(3);
+    // On a promoted server, only a job that retries runs for an earlier time.
+    first.run(&[&["--retry-failed"], &job[..]].concat(), "exit 3").exits(3);
     second.run(&job, "echo ran").exits(0).prints("");
     second.run(&[&["--retry-failed"], &job[..]].concat(), "echo ran").exits(0).prints("ran\n");
     first.run(&[&["--retry-failed"], &job[..]].concat(), "echo ran").exits(0).prints("");
@@ -240,11 +257,9 @@ fn registered_schedules(released: &Client, current: &Client) {
     let daily_at = &format!("--daily-at={hour:02}:00");
     current.run(&[daily_at, "--catch-up=1h", key], "echo ran").exits(0).prints("");
     released.run(&[daily_at, key], "echo ran").exits(0).prints("ran\n");
-    // A time that an edit adds is due. However, a release without `--catch-up` does not record the time that it has
-    // served, so its run covers every time up to its start.
-    let at_added_time = if released.has_run_option("--catch-up") { "ran\n" } else { "" };
-    for (edited, output) in [(daily_at, ""), (&format!("--schedule=30 {hour} * * *"), at_added_time)] {
-        current.run(&[edited, "--catch-up=1d", key], "echo ran").exits(0).prints(output);
+    // A time that an edit adds is due.
+    for (edited, output) in [(daily_at, ""), (&format!("--schedule=30 {hour} * * *"), "ran\n")] {
+        current.run(&[edited, "--catch-up=1d", "--retry-failed", key], "echo ran").exits(0).prints(output);
         released.run(&[daily_at, key], "echo ran").exits(0).prints("");
     }
     current.run(&["--force", key], "echo ran").exits(0).prints("ran\n");
@@ -259,19 +274,6 @@ fn expiring_records(first: &Client, second: &Client) {
     let expired = &first.key("expired");
     first.run(&["--tick=1", "--keep-for=1s", expired], "echo ran").exits(0).prints("ran\n");
     until("the record expires", || second.run(&["--tick=1", expired], "echo ran").exits(0).out == "ran\n");
-}
-
-/// `other` has no run records on this engine, and must not take those of `writer` for locks.
-pub(super) fn records_are_not_locks(writer: &Client, other: &Client) {
-    let parent = &writer.key("records");
-    let child = &format!("{parent}/5.0.x..1@host");
-    writer.run(&["--tick=1", parent], "echo ran").exits(0).prints("ran\n");
-    writer.run(&["--tick=1", "--keep-for=1d", child], "echo ran").exits(0).prints("ran\n");
-    assert!(other.command("who").arg("--json").exits(0).rows().is_empty());
-    for key in [parent, child] {
-        other.run(&["--no-wait", key], "echo ran").exits(0).prints("ran\n");
-        writer.run(&["--tick=1", key], "echo ran").exits(0).prints("");
-    }
 }
 
 /// `installer` runs `init` over the other version's schema. Held locks and open connections must survive that.

@@ -68,8 +68,10 @@ check_run_records() {
     [ -z "$out" ] || fail 'the job ran again for the same tick'
     expect_status 0 "$TENURE" run --tick 2026-12-02 'reports/größe 100%' -- echo next
     [ "$out" = next ] || fail 'the job did not run for the next tick'
-    expect_status 0 "$TENURE" who --json reports/daily
-    [[ $out == *'"state":"done"'* ]] || fail "tenure who misreads the record of the daily job: $out"
+    if [ "$commit" != 7c6409b ]; then # It has no daily jobs.
+        expect_status 0 "$TENURE" who --json reports/daily
+        [[ $out == *'"state":"done"'* ]] || fail "tenure who misreads the record of the daily job: $out"
+    fi
     # The recorded day may be over, so only the second run must be skipped.
     expect_status 0 "${daily[@]}" $(catch_up_options) -- true
     expect_status 0 "${daily[@]}" -- echo again

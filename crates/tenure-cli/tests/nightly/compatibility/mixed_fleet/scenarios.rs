@@ -243,7 +243,8 @@ fn once_per_day(first: &Client, second: &Client) {
     let hour = (std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() / 3600 + 6) % 24;
     let job = [format!("--daily-at={hour:02}:00"), first.key("day")];
     let job = job.each_ref().map(String::as_str);
-    first.run(&job, "exit 3").exits(3);
+    // On a promoted server, only a job that retries runs for an earlier time.
+    first.run(&[&["--retry-failed"], &job[..]].concat(), "exit 3").exits(3);
     second.run(&job, "echo ran").exits(0).prints("");
     second.run(&[&["--retry-failed"], &job[..]].concat(), "echo ran").exits(0).prints("ran\n");
     first.run(&[&["--retry-failed"], &job[..]].concat(), "echo ran").exits(0).prints("");
@@ -258,7 +259,7 @@ fn registered_schedules(released: &Client, current: &Client) {
     released.run(&[daily_at, key], "echo ran").exits(0).prints("ran\n");
     // A time that an edit adds is due.
     for (edited, output) in [(daily_at, ""), (&format!("--schedule=30 {hour} * * *"), "ran\n")] {
-        current.run(&[edited, "--catch-up=1d", key], "echo ran").exits(0).prints(output);
+        current.run(&[edited, "--catch-up=1d", "--retry-failed", key], "echo ran").exits(0).prints(output);
         released.run(&[daily_at, key], "echo ran").exits(0).prints("");
     }
     current.run(&["--force", key], "echo ran").exits(0).prints("ran\n");

@@ -66,7 +66,7 @@ fn busy_code_and_lost_code_replace_75_and_76() {
 #[test]
 fn a_nested_command_does_not_wait_for_its_parents_lock() {
     let setup = Setup::new();
-    let inner = format!("exec {} run --engine {}", env!("CARGO_BIN_EXE_tenure"), setup.url());
+    let inner = format!("exec {} run --engine '{}'", env!("CARGO_BIN_EXE_tenure"), setup.url());
     let nested = |outer: &[&str], inner_words: &str| {
         let script = format!("{inner} {inner_words} k -- echo inner");
         setup.run(&[outer, &["k", "--", "sh", "-c", &script]].concat()).end()
@@ -84,7 +84,7 @@ fn a_nested_command_does_not_wait_for_its_parents_lock() {
     for waits in ["hold", "elect"] {
         let command = if waits == "hold" { "k" } else { "k -- true" };
         let script =
-            format!("exec {} {waits} --engine {} {command}", env!("CARGO_BIN_EXE_tenure"), setup.url());
+            format!("exec {} {waits} --engine '{}' {command}", env!("CARGO_BIN_EXE_tenure"), setup.url());
         setup.sh(&["k"], &script).exits(64).says("waiting for it would deadlock");
     }
     for (outer, between) in [
@@ -176,6 +176,6 @@ fn a_closed_output_pipe_does_not_change_the_exit_status() {
         let status = run.wait().unwrap();
         assert_eq!((status.code(), status.signal()), (Some(code), None));
     }
-    shell(&format!("exec $0 run --engine {url} k -- true <&- >&- 2>&-")).exits(0);
+    shell(&format!("exec $0 run --engine '{url}' k -- true <&- >&- 2>&-")).exits(0);
     assert_eq!(setup.stored_keys(), [""; 0]);
 }

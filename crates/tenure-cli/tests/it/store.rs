@@ -89,7 +89,10 @@ fn local_is_a_private_file_in_the_state_directory() {
 fn a_nested_command_finds_the_store_of_its_parent_from_anywhere() {
     let setup = Setup::with(RedisOptions { tls: true, ..RedisOptions::default() });
     std::fs::copy(setup.server.certificate(), setup.file("ca.pem")).unwrap();
-    let secure = format!("rediss://{}?timeout=60s&ssl_ca_certs=ca.pem", setup.server.tls_address().unwrap());
+    let secure = format!(
+        "rediss://{}?restart_wait=0&timeout=60s&ssl_ca_certs=ca.pem",
+        setup.server.tls_address().unwrap()
+    );
     for url in [&format!("{}&prefix=p:", setup.url()), &secure, "local:", "sqlite:a%3Fb.sqlite?ttl=1h"] {
         outer(&setup, &["--engine", url], FINDS_OUTER).exits(0).is_silent();
         outer(&setup, &[], FINDS_OUTER).env("TENURE_URL", url).exits(0).is_silent();

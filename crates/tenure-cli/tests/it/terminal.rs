@@ -57,7 +57,7 @@ impl Terminal<'_> {
     fn tenure(&self, name: &str, words: &str) {
         let url = self.setup.url();
         let after = "PROMPT_COMMAND='echo $? > code; unset PROMPT_COMMAND'";
-        self.type_line(&format!("{after}; {} {name} --engine {url} {words}", env!("CARGO_BIN_EXE_tenure")));
+        self.type_line(&format!("{after}; {} {name} --engine '{url}' {words}", env!("CARGO_BIN_EXE_tenure")));
     }
 
     fn code(&self) -> String {
@@ -150,7 +150,7 @@ fn a_command_reads_from_the_terminal_and_gets_ctrl_c() {
 fn a_command_in_a_script_reads_from_the_terminal_too() {
     let setup = Setup::new();
     let terminal = Terminal::open(&setup);
-    let line = format!("{} run --engine {} k -- sh -c", env!("CARGO_BIN_EXE_tenure"), setup.url());
+    let line = format!("{} run --engine '{}' k -- sh -c", env!("CARGO_BIN_EXE_tenure"), setup.url());
     let script =
         format!("{line} 'echo name?; read name; echo $name > name'; read other; echo $other > other\n");
     setup.write("script", script);
@@ -186,7 +186,7 @@ fn ctrl_z_does_not_stop_a_command_that_holds_a_lock() {
 fn ctrl_c_ends_the_calling_script_and_hold_at_least() {
     let setup = Setup::new();
     let terminal = Terminal::open(&setup);
-    let run = format!("{} run --engine {} --hold-at-least 1h k", env!("CARGO_BIN_EXE_tenure"), setup.url());
+    let run = format!("{} run --engine '{}' --hold-at-least 1h k", env!("CARGO_BIN_EXE_tenure"), setup.url());
     let script = format!("{run} -- sh -c 'echo > started; exec sleep 600'\ntouch next");
     setup.write("deploy", script);
     terminal.type_line("PROMPT_COMMAND='echo $? > code'; bash deploy");

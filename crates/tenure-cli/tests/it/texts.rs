@@ -28,7 +28,7 @@ fn engines_are_listed_with_their_guarantees() {
     assert!(modes("redis ").ends_with(" yes") && modes("redlock ").ends_with(" no"), "{table}");
     assert!(modes("postgres-session ").starts_with("exclusive  "), "{table}");
     assert!(
-        table.contains("can fail in these cases:\n  - a server clock that steps forward\n  - a restart"),
+        table.contains("can fail in these cases:\n  - a restart or a failover that loses the last writes"),
         "{table}"
     );
     assert!(table.lines().all(|line| line.chars().count() <= 100 && line.trim_end() == line), "{table}");

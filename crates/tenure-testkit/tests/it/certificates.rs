@@ -228,8 +228,8 @@ async fn a_cluster_uses_the_current_files() {
     let files = Files::new();
     let cluster = RedisCluster::secured(1).unwrap();
     let url = cluster.url();
-    let (url, certificate) = url.split_once("?ca=").unwrap();
-    let options = Cluster::options(&format!("{url}?{}", files.parameters(&["ca"]))).unwrap();
+    let (url, certificate) = url.split_once("&ca=").unwrap();
+    let options = Cluster::options(&format!("{url}&{}", files.parameters(&["ca"]))).unwrap();
     files.trust(certificate.as_ref());
     let background = Background::threads().unwrap();
     let engine = options.connect(&background).await.unwrap();

@@ -41,6 +41,19 @@ fn jobs(url: &str) -> Vec<serde_json::Value> {
 const WAITS: &str = "echo $$ > pid; until [ -e go ]; do sleep 0.1; done";
 
 #[test]
+fn a_due_job_runs_once_its_store_has_stopped_evicting() {
+    let setup = Setup::new();
+    setup.redis(&["CONFIG", "SET", "maxmemory", "100mb"]);
+    setup.redis(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
+    setup.write("crontab", due("k --catch-up 1h", "echo > ran"));
+    let runner = start(&setup, &setup.url());
+    runner.until_stderr_has("accept=eviction");
+    assert!(!setup.file("ran").exists());
+    setup.redis(&["CONFIG", "SET", "maxmemory-policy", "noeviction"]);
+    setup.until_written("ran");
+}
+
+#[test]
 fn replicas_run_a_job_once_and_register_the_others_on_every_engine() {
     let setup = Setup::new();
     let stores = setup.stores();

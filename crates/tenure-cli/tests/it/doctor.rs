@@ -29,6 +29,7 @@ fn redis_eviction_and_missing_persistence_are_reported() {
     assert_levels(&json, &[("eviction", "error"), ("persistence", "warning")]);
     assert_eq!(code, 1);
     assert_eq!(json["findings"][0]["check"], "eviction", "the most severe finding comes first");
+    assert_levels(&examined(&[&format!("{url}&accept=eviction")]).0, &[("eviction", "warning")]);
     let end = tenure(&["doctor", &url]).finish();
     end.shows("\nERROR    eviction: maxmemory-policy is allkeys-lru\n");
     end.shows(" connection security: ").shows(" TTL: ");

@@ -438,7 +438,8 @@ async fn begin(
         Ok(Begun::Now(begun)) => return Ok(Some(begun)),
         Ok(Begun::Already(last)) => Ok(last),
         Err(error) if matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::RunUnknown) => Err(error),
-        Err(error) if error.is_schema_missing() => {
+        // An operator can repair the store while the job is still due.
+        Err(error) if error.is_schema_missing() || error.kind() == ErrorKind::Unsupported => {
             return Err(Failure { exit: Exit::Unavailable, ..error.into() });
         }
         Err(error) => return Err(error.into()),

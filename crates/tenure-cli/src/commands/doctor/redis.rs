@@ -184,7 +184,7 @@ fn check_nodes(mut nodes: Vec<Node<'_>>, topology: Topology, url: &Url) -> Vec<F
     for (node, before) in nodes.iter_mut().zip(before) {
         let mut found = vec![
             check_version(node, topology),
-            check_eviction(node),
+            check_eviction(node, url),
             check_persistence(node, topology),
             Finding::connections(
                 node.info.get("connected_clients"),
@@ -248,7 +248,7 @@ fn check_version(node: &Node<'_>, topology: Topology) -> Finding {
     }
 }
 
-fn check_eviction(node: &Node<'_>) -> Finding {
+fn check_eviction(node: &Node<'_>, url: &Url) -> Finding {
     let limit = node.info.get::<f64>("maxmemory");
     let policy = node.info.text("maxmemory_policy");
     let advice = "Set maxmemory-policy noeviction, or use a dedicated server for locks.";
@@ -267,6 +267,12 @@ fn check_eviction(node: &Node<'_>) -> Finding {
             Check::Eviction,
             "the server does not report its maxmemory-policy",
             "When memory is full, the server may evict held locks, and other clients can then acquire them.",
+            advice,
+        ),
+        _ if matches!(url.accepts("eviction"), Ok(true)) => Level::Warning.finding(
+            Check::Eviction,
+            format!("maxmemory-policy is {policy}, which the URL accepts"),
+            "When memory is full, the server evicts held locks, and other clients can then acquire them.",
             advice,
         ),
         _ => Level::Error.finding(

@@ -232,7 +232,8 @@ fn failed_tick(failed: &StoredRun) -> Error {
     let what =
         format!("the run of tick {} by {} has failed{how}", quoted(failed.tick()), host.escape_debug());
     Error::new(ErrorKind::RunFailed, what).advice(
-        "to run it again, pass --force, or allow retries with --retry-failed (retry_failed in a program)",
+        "to run it again, pass --force to `tenure run`, or allow retries with --retry-failed (retry_failed in a \
+         program)",
     )
 }
 

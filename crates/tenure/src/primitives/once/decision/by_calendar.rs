@@ -107,8 +107,8 @@ impl Case<'_> {
                 self.calendar.scheduled_time(since)
             );
             Error::new(ErrorKind::RunUnknown, what).advice(
-                "if it has not run, pass --force once; if it may run twice, allow retries with --retry-failed \
-                 (retry_failed in a program)",
+                "if it has not run, pass --force to `tenure run` once; if it may run twice, allow retries with \
+                 --retry-failed (retry_failed in a program)",
             )
         })
     }

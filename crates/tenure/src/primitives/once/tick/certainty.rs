@@ -132,7 +132,7 @@ fn zone(tick: &str) -> Option<&str> {
                 && is_number(&digits)
                 && ["00", "30", "45"].contains(&&digits[2..])
                 && digits != "0000";
-            (time, Some(offset).filter(|_| is_offset)?)
+            (time, is_offset.then_some(offset)?)
         }
     };
     let has_time_of_day =

@@ -129,7 +129,7 @@ fn the_next_address_is_tried_if_the_first_does_not_respond() {
     let stores = setup.stores();
     setup.write("hosts", "::1 localhost\n127.0.0.1 localhost\n");
     for (url, address) in [
-        (setup.bare_url(), setup.server.address()),
+        (format!("redis://{}", setup.server.address()), setup.server.address()),
         (stores.postgres.url(), stores.postgres.address()),
         (stores.mariadb.url(), stores.mariadb.address()),
         (format!("etcd://{}", stores.etcd.address()), stores.etcd.address()),

@@ -53,7 +53,7 @@ async fn all_choices_combine_on_a_cluster() {
     let cluster = RedisCluster::secured(3).unwrap();
     cluster.nodes().iter().for_each(add_user);
     let url = cluster.url().replace("://", "://app@");
-    let (url, certificate) = url.split_once("?ca=").unwrap();
+    let (url, certificate) = url.split_once("&ca=").unwrap();
     all_choices_combine(Tenure::builder().url(url), certificate.as_ref(), || log_out(cluster.nodes())).await;
 }
 

@@ -280,7 +280,7 @@ async fn a_cluster_is_sound_while_its_slots_migrate() {
     let cluster = crate::cluster::cluster();
     let mut at_work = Clients::new(Duration::from_secs(2));
     for _ in 0..3 {
-        at_work.begin(&format!("{}?min_replicas=1", cluster.url()), &KEYS).await;
+        at_work.begin(&format!("{}&min_replicas=1", cluster.url()), &KEYS).await;
     }
     at_work.until_each_was_released(&KEYS).await;
     for key in KEYS {

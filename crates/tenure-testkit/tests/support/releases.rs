@@ -1,4 +1,4 @@
-//! The versions that `released/` records, and the programs of the latest. The tests of several crates include this file.
+//! The versions that `released/` records, and the programs of the latest. Several crates' tests include this file.
 
 #![allow(dead_code, reason = "each test program uses only some functions")]
 

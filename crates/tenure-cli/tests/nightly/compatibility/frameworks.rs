@@ -11,7 +11,7 @@ python3 -m venv venv
 venv/bin/pip install --quiet --requirement "$1/tests/beside/requirements.txt"
 # gunicorn creates a control socket in the home directory.
 export HOME=$PWD XDG_RUNTIME_DIR=$PWD PATH=$PWD/venv/bin:$PATH
-TENURE_URL=$REDIS_URL venv/bin/python -m unittest discover -s "$1/tests/beside"
+TENURE_URL="$REDIS_URL?restart_wait=0" venv/bin/python -m unittest discover -s "$1/tests/beside"
 TENURE_URL=$2 venv/bin/python -m unittest discover -s "$1/tests/beside" -p test_beside.py"#;
 
 #[test]
@@ -23,7 +23,7 @@ fn the_python_package_works_with_servers_and_drivers() {
         .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../../python"))
         .arg(setup.with_test_prefix(&stores.postgres.url()));
     shell.envs([
-        ("REDIS_URL", setup.bare_url()),
+        ("REDIS_URL", format!("redis://{}", setup.server.address())),
         ("POSTGRES_URL", stores.postgres.url()),
         ("MYSQL_URL", stores.mariadb.url()),
         ("SQLITE_URL", format!("sqlite:{}", setup.file("shop.db").display())),

@@ -41,8 +41,8 @@ pub(super) fn of_machine() -> Result<String, String> {
     })
 }
 
-/// Returns an error message if the machine's zone file differs from the bundled rules of its `name` within the coming year. A
-/// mount over a link replaces the link's target, and keeps its name.
+/// Returns an error message if the machine's zone file differs from the bundled rules of its `name` within the coming
+/// year. A mount over a link replaces the link's target, and keeps its name.
 pub(super) fn mismatch(name: &str) -> Option<String> {
     let setting = std::env::var("TZ").unwrap_or_else(|_| LOCAL_FILE.to_owned());
     let file = Some(setting.trim_start_matches(':')).filter(|file| file.starts_with('/'))?;

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 from . import _arguments
 from ._claim import Claim, Terms
-from ._connection import encode_fields
-from ._errors import log, quoted
+from ._connection import Connection, encode_fields
+from ._errors import quoted
 from ._inspection import KeyState, Leader, leader_of
 from ._lease import Lease
 from ._lock import Acquirable
@@ -90,7 +90,7 @@ class Election:
             connection.open(observation, encode_fields({"op": "observe", "key": self._key}) + client_field)
             while True:
                 connection.wait(observation, ANSWERED)
-                yield from observation.take_change()
+                yield from observation.take_change(connection)
         finally:
             connection.cancel(observation)
 
@@ -103,7 +103,7 @@ class Election:
             connection.open(observation, fields, asyncio.get_running_loop())
             while True:
                 await connection.wait_async(observation, ANSWERED)
-                for leader in observation.take_change():
+                for leader in observation.take_change(connection):
                     yield leader
         finally:
             connection.cancel(observation)
@@ -137,7 +137,7 @@ class _Observation(Request):
     def watch(self, now_ms: float, silence_ms: float) -> bool:
         return False
 
-    def take_change(self) -> list[Leader | None]:
+    def take_change(self, connection: Connection) -> list[Leader | None]:
         """Returns the leader if it has changed. Raises the failure that has ended the observation, if any."""
         self.stage = PENDING
         if self.final is not None:
@@ -146,7 +146,8 @@ class _Observation(Request):
         if event is None or event == self._yielded:
             return []
         if event["event"] == "unknown":
-            log.warning("the leader is unknown: %s", event["message"])
+            # A blocked log must not keep the observer from learning of the next leader.
+            connection.defer_warning(f"the leader is unknown: {event['message']}")
             return []
         self._yielded = event
         return [None if event["leader"] is None else leader_of(event["leader"])]

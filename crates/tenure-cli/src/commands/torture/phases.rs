@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use tenure::{ErrorKind, Tenure};
+use tenure::{ErrorKind, Retry, Tenure};
 use tenure_testkit::judge::{History, What};
 
 use super::faults::Injector;
@@ -13,6 +13,8 @@ use crate::output::progress::Progress;
 
 /// How many TTLs a lock may outlast the work. A request that failed at the very end may leave an extended one behind.
 const CLEANUP_TTLS: u32 = 4;
+/// Replicas that have just joined acknowledge no write for about a second.
+const FIRST_GRANT: Retry = Retry::new(20, Duration::from_millis(500));
 
 /// Waits until the store grants every key. A Redis that has just started grants none, so faults would meet no holder.
 pub(super) async fn await_first_grants(tenure: &Tenure, keys: &[String]) -> Result<()> {
@@ -20,7 +22,7 @@ pub(super) async fn await_first_grants(tenure: &Tenure, keys: &[String]) -> Resu
         return Ok(());
     }
     for key in keys {
-        tenure.mutex(key.as_str()).acquire().await?.release().await?;
+        tenure.mutex(key.as_str()).acquire_retrying(&FIRST_GRANT).await?.release().await?;
     }
     Ok(())
 }

@@ -127,6 +127,8 @@ pub struct Options {
     /// Whether this cluster node became known only after the client had used another slot map.
     pub(super) follows_change: bool,
     pub(super) accepts_eviction: bool,
+    /// Whether the connection that uses these options carries only renewals.
+    pub(super) is_for_renewals: bool,
     pub(super) redactor: Redactor,
     /// The servers that the URL names, in its order.
     pub(super) url_servers: Arc<[(String, u16)]>,
@@ -246,6 +248,7 @@ impl Options {
             ack_timeout: DEFAULT_ACK_TIMEOUT,
             restart_wait: restart_wait.unwrap_or(Ok(DEFAULT_RESTART_WAIT))?,
             follows_change: false,
+            is_for_renewals: false,
             accepts_eviction: url.accepts("eviction")?,
             redactor: url.redactor.clone(),
             url_servers: url.servers(DEFAULT_PORT).unwrap_or_default().into(),

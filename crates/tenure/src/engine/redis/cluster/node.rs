@@ -8,7 +8,7 @@ use super::slot_map::{Address, SlotMap, map_request};
 use crate::base::error::{Error, Result};
 use crate::contract::{Engine as _, LockEntry, Renewed};
 use crate::engine::redis::Redis;
-use crate::engine::redis::connection::Request;
+use crate::engine::redis::connection::{Connection, Request};
 
 /// A cluster node. Its sockets are opened on the first request.
 pub(super) struct Node {
@@ -49,15 +49,13 @@ impl Node {
 
     /// Begins to open the renewal socket if there is none, so that it is ready before the first renewal is due.
     pub(super) fn open_renewal_socket(&self) -> Result<()> {
-        let renewals = &self.redis.renewals.main;
-        if renewals.lock().repl_id.is_none() {
-            renewals.send(Request::command(&[b"PING"]))?;
-        }
-        Ok(())
+        open_socket(&self.redis.renewals.main)
     }
 
     /// Renews locks and refreshes queue entries.
     pub(super) async fn renew(&self, entries: &[LockEntry]) -> Vec<Renewed> {
+        // This socket's handshake dates a promotion, which would otherwise delay the first client that acquires.
+        let _ = open_socket(&self.redis.commands);
         self.subscribe_for_waiters(entries).await;
         self.redis.renew(entries).await
     }
@@ -80,4 +78,12 @@ impl Node {
             () = background.sleep_until(deadline) => {}
         }
     }
+}
+
+/// Begins to open a socket if the connection has none.
+fn open_socket(connection: &Connection) -> Result<()> {
+    if connection.lock().repl_id.is_none() {
+        connection.send(Request::command(&[b"PING"]))?;
+    }
+    Ok(())
 }

@@ -153,7 +153,7 @@ impl Connection {
         group: &Arc<ConnectionGroup>,
         background: &Background,
     ) -> RenewalConnections<Connection> {
-        let halved = Options { timeout: options.timeout / 2, ..options.clone() };
+        let halved = Options { timeout: options.timeout / 2, is_for_renewals: true, ..options.clone() };
         let limits = [(options.timeout, MAIN_RENEWAL_GRACE), (halved.timeout, Duration::ZERO)];
         let [main, spare] = limits.map(|(timeout, grace)| {
             let mut connection = Connection::new(halved.clone(), group, background.renewals());

@@ -47,7 +47,7 @@ pub(super) struct Established {
     pub(super) server: Server,
     /// On a cluster, the replication id under which the socket obtains tokens.
     pub(super) repl_id: Option<u64>,
-    /// It is `None` for a Redlock voter, which has its own quarantine, and for a replica in a cluster.
+    /// It is `None` for a Redlock voter, which has its own quarantine, and for a cluster's replicas and renewals.
     pub(super) start: Option<Start>,
     /// An error if the server can evict locks. It does not fail the handshake, because only acquires are rejected.
     pub(super) eviction: Result<()>,
@@ -95,9 +95,11 @@ async fn handshake(mut dialog: Dialog<'_>, channel: Option<&[u8]>) -> Result<Est
     let mut commands = command(&[b"INFO"]);
     if matches!(options.deployment, Deployment::Cluster) {
         // A node's renewal socket opens alongside its first lease, whose first renewal must not wait for more round
-        // trips than necessary.
-        commands
-            .extend([permissions::may_renew(&options.prefix), RENEW.load(), cluster::map_request()].concat());
+        // trips than necessary. That socket delivers no lease, so it need not date the node either.
+        commands.extend([permissions::may_renew(&options.prefix), RENEW.load()].concat());
+        if !options.is_for_renewals {
+            commands.extend(cluster::map_request());
+        }
     }
     let info = checked_info(options, &dialog.request_permitted("INFO", &commands).await?)?;
     if options.database != 0 {
@@ -132,11 +134,10 @@ async fn handshake(mut dialog: Dialog<'_>, channel: Option<&[u8]>) -> Result<Est
             permissions::check_node_renews(options, &dialog.receive().await?)?;
             // The reply to SCRIPT LOAD is ignored, because that permission is optional.
             dialog.receive().await?;
-            let slot_map = [dialog.receive().await?, dialog.receive().await?];
-            if server.is_replica {
+            if options.is_for_renewals {
                 (MIN_CLUSTER_TOKEN, None)
             } else {
-                (MIN_CLUSTER_TOKEN, Some(start::of_node(&mut dialog, &info, &slot_map).await?))
+                (MIN_CLUSTER_TOKEN, start::of_node(&mut dialog, &server, &info).await?)
             }
         }
         Deployment::Redlock { silence, ahead } => {

@@ -7,7 +7,7 @@ use crate::engine::redis::cluster::first_slot_of;
 use crate::engine::redis::identity::{Server, promotion_in};
 use crate::engine::redis::lock::names;
 use crate::engine::redis::lock::scripts::{NODE_START, RAISE};
-use crate::engine::redis::resp::{Encoder, Value};
+use crate::engine::redis::resp::Encoder;
 use crate::engine::redis::restart::Start;
 use crate::engine::redis::server_error::{RetryHint, unexpected};
 
@@ -26,13 +26,18 @@ pub(super) async fn of_server(dialog: &mut Dialog<'_>, server: &Server, info: &s
     Ok((token_number(&RAISE, counter)?, Start::read(start)?))
 }
 
-/// Returns the start of a cluster's primary, which is stored in the first slot that it has in its own `slot_map`.
+/// Returns the start of a cluster node, which is stored in its first slot, or `None` for a replica. The node's slot map
+/// must be the next replies.
 ///
 /// This fails while the cluster is down, because the node has not begun to serve yet.
-pub(super) async fn of_node(dialog: &mut Dialog<'_>, info: &str, slot_map: &[Value]) -> Result<Start> {
+pub(super) async fn of_node(dialog: &mut Dialog<'_>, server: &Server, info: &str) -> Result<Option<Start>> {
+    let slot_map = [dialog.receive().await?, dialog.receive().await?];
+    if server.is_replica {
+        return Ok(None);
+    }
     let options = dialog.options;
-    let name = first_slot_of(options, slot_map).map(|slot| names::slot_start(&options.prefix, slot));
-    match date_node(dialog, info, name.as_deref()).await {
+    let name = first_slot_of(options, &slot_map).map(|slot| names::slot_start(&options.prefix, slot));
+    let start = match date_node(dialog, info, name.as_deref()).await {
         // The slot is migrating, or a hash tag in the prefix has put the name on another node.
         Err(error)
             if matches!(
@@ -43,7 +48,8 @@ pub(super) async fn of_node(dialog: &mut Dialog<'_>, info: &str, slot_map: &[Val
             date_node(dialog, info, None).await
         }
         result => result,
-    }
+    };
+    start.map(Some)
 }
 
 async fn date_node(dialog: &mut Dialog<'_>, info: &str, name: Option<&[u8]>) -> Result<Start> {

@@ -1,7 +1,7 @@
 //! The Python package with other stores and interpreters.
 
 use tenure_testkit::patience::HANG;
-use tenure_testkit::server::launcher;
+use tenure_testkit::server::{RedisCluster, launcher};
 
 use crate::support::{Launch, Setup, shell};
 
@@ -24,9 +24,11 @@ for url in "$@"; do
 done"#;
     let setup = Setup::new();
     let stores = setup.stores();
+    // The shared cluster's node was promoted, so its jobs would run for no past time.
+    let cluster = RedisCluster::start(1).unwrap();
     let urls = [
         setup.sqlite(),
-        setup.with_test_prefix(&stores.cluster.url()),
+        setup.with_test_prefix(&cluster.url()),
         setup.with_test_prefix(&stores.mariadb.url()),
         setup.with_test_prefix(&format!("etcd://{}", stores.etcd.address())),
         format!("zk://{}/python?timeout=60s", stores.zookeeper.address()),

@@ -33,9 +33,9 @@ async fn r2_ten_thousand_leases_are_kept_while_one_is_lost() {
         assert!(gone.is_empty(), "{} were lost, the first is {}", gone.len(), gone[0]);
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    // The server also has the counter and its run ID.
+    // The server also has the counter, its run ID and its start.
     let there = raw.demand(&["DBSIZE"]).unwrap().int().unwrap();
-    assert_eq!(usize::try_from(there).unwrap(), LEASES - 1 + 2);
+    assert_eq!(usize::try_from(there).unwrap(), LEASES - 1 + 3);
     tenure.close().await.unwrap();
-    assert_eq!(raw.demand(&["DBSIZE"]).unwrap().int(), Some(2), "close left something behind");
+    assert_eq!(raw.demand(&["DBSIZE"]).unwrap().int(), Some(3), "close left something behind");
 }

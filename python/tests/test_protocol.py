@@ -162,8 +162,11 @@ class Protocol(Case):
 
     def test_the_newest_renewal_follows_a_full_pipe(self) -> None:
         ttl = 9000
-        with redis_server() as (server_pid, path), tenure.Client(f"redis+unix://{path}?restart_wait=0&timeout=60s") as observer:
-            helpers = [Helper(self, ("--protocol", version), f"redis+unix://{path}?restart_wait=0&timeout=60s") for version in "12"]
+        with (
+            redis_server() as (server_pid, path),
+            tenure.Client(url := f"redis+unix://{path}?restart_wait=0&timeout=60s") as observer,
+        ):
+            helpers = [Helper(self, ("--protocol", version), url) for version in "12"]
             helpers[0].write(json.dumps({"id": 1, "hold": [f"--ttl={ttl}ms", "1"]}).encode())
             helpers[1].send(1, "acquire", key="2", ttl_ms=ttl)
             grants = [helper.next() for helper in helpers]

@@ -34,6 +34,7 @@ pub(crate) struct ClockReading {
 
 impl ClockReading {
     #[allow(
+        clippy::disallowed_types,
         clippy::disallowed_methods,
         reason = "a client that may only read has no other source of the time"
     )]

@@ -66,7 +66,7 @@ fn busy_code_and_lost_code_replace_75_and_76() {
 #[test]
 fn a_nested_command_does_not_wait_for_its_parents_lock() {
     let setup = Setup::new();
-    let inner = format!("exec {} run --engine '{}'", env!("CARGO_BIN_EXE_tenure"), setup.url());
+    let inner = format!("exec {} run --engine \"{}\"", env!("CARGO_BIN_EXE_tenure"), setup.url());
     let nested = |outer: &[&str], inner_words: &str| {
         let script = format!("{inner} {inner_words} k -- echo inner");
         setup.run(&[outer, &["k", "--", "sh", "-c", &script]].concat()).end()

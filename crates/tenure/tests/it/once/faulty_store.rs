@@ -1,7 +1,7 @@
 //! A store whose clock a test sets, with connections that lose or delay the writes of run records.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -37,6 +37,7 @@ pub(super) struct Store {
     memory: Memory,
     /// A time of the store's clock, and when it was set.
     clock: Mutex<(Duration, Instant)>,
+    key: OnceLock<Key>,
     /// The stored record, with the store's time of its write.
     written: Mutex<Option<(Record, Duration)>>,
     late: Mutex<Vec<(LockEntry, Record)>>,
@@ -48,6 +49,7 @@ impl Store {
         Arc::new(Store {
             memory: Memory::new(&Background::on_this_runtime(0)),
             clock: Mutex::new((NEW_YEAR, Instant::now())),
+            key: OnceLock::new(),
             written: Mutex::default(),
             late: Mutex::default(),
             restarted_at: Mutex::default(),
@@ -94,6 +96,7 @@ impl Store {
     }
 
     async fn write(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+        assert_eq!(self.key.get_or_init(|| entry.key.clone()), &entry.key);
         self.memory.note(entry, record).await?;
         if self.memory.look(&entry.key).await?.note.is_some_and(|(stored, _)| stored == *record) {
             *self.written.lock().unwrap() = Some((record.clone(), self.now()));
@@ -101,8 +104,13 @@ impl Store {
         Ok(())
     }
 
-    fn age(&self) -> Duration {
-        self.now().saturating_sub(self.written().unwrap().1)
+    /// Returns the key, its record and the record's age. If `memory` has dropped the record although it has not
+    /// expired, a restart has brought it back.
+    fn record(&self, is_in_memory: bool) -> Option<(Key, Record, Duration)> {
+        let (record, written_at) = self.written()?;
+        let age = self.now().saturating_sub(written_at);
+        let key = self.key.get()?.clone();
+        (is_in_memory || !record.is_expired(age)).then_some((key, record, age))
     }
 }
 
@@ -174,7 +182,8 @@ impl Engine for Connection {
 
     async fn look(&self, key: &Key) -> Result<View> {
         let view = self.if_up()?.look(key).await?;
-        let note = view.note.and(self.store.written()).map(|(record, _)| (record, self.store.age()));
+        let stored = self.store.record(view.note.is_some()).filter(|(stored, ..)| stored == key);
+        let note = stored.map(|(_, record, age)| (record, age));
         Ok(View { note, ..view })
     }
 
@@ -184,10 +193,8 @@ impl Engine for Connection {
 
     async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<RecordPage> {
         let mut page = self.if_up()?.list_records(starts_with, after).await?;
-        for (_, record, age) in &mut page.records {
-            *record = self.store.written().unwrap().0;
-            *age = self.store.age();
-        }
+        let stored = self.store.record(!page.records.is_empty());
+        page.records = Vec::from_iter(stored.filter(|(key, ..)| key.as_str().starts_with(starts_with)));
         Ok(page)
     }
 

@@ -2,9 +2,6 @@
 //!
 //! This crate is internal to Tenure. Any of its items may change in any release.
 
-#[doc(hidden)]
 pub mod cpu;
-#[doc(hidden)]
 pub mod format;
-#[doc(hidden)]
 pub mod plot;

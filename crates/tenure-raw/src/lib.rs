@@ -7,7 +7,6 @@ use std::io;
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-#[doc(hidden)]
 pub mod http;
 pub mod redis;
 pub mod zookeeper;

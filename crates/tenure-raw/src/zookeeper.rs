@@ -121,7 +121,6 @@ impl<S: Read + Write> Zk<S> {
     ///
     /// # Errors
     /// If the server does not reply, or rejects the request.
-    #[doc(hidden)]
     pub fn create_all<'a>(&mut self, nodes: impl Iterator<Item = (String, &'a [u8])>) -> io::Result<()> {
         const CREATE: i32 = 1;
         const MULTI: i32 = 14;

@@ -18,7 +18,6 @@ macro_rules! mistakes {
     ($($(#[$doc:meta])+ $mistake:ident = $name:literal, $side:ident, $invariants:expr;)+) => {
         /// A deliberate mistake.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-        #[non_exhaustive]
         pub enum Broken {
             $($(#[$doc])+ $mistake,)+
         }
@@ -36,7 +35,6 @@ macro_rules! mistakes {
             }
 
             /// Returns the invariants that the mistake breaks. A violation of any other does not show the mistake.
-            #[doc(hidden)]
             #[must_use]
             pub fn invariants(self) -> &'static [&'static str] {
                 match self {

@@ -27,12 +27,12 @@ pub enum Guise {
     /// A semaphore with five permits, where each holder takes all five.
     AllPermits,
     /// The leadership of an election.
-    Office,
+    Leader,
 }
 
 impl Guise {
     /// All variants except the mutex itself.
-    pub const OTHERS: [Guise; 4] = [Guise::Writer, Guise::OnePermit, Guise::AllPermits, Guise::Office];
+    pub const OTHERS: [Guise; 4] = [Guise::Writer, Guise::OnePermit, Guise::AllPermits, Guise::Leader];
 
     /// Returns the variant's name in the names of tests.
     #[must_use]
@@ -42,7 +42,7 @@ impl Guise {
             Guise::Writer => "writer",
             Guise::OnePermit => "one_permit",
             Guise::AllPermits => "all_permits",
-            Guise::Office => "office",
+            Guise::Leader => "office",
         }
     }
 
@@ -66,7 +66,7 @@ impl Guise {
             Guise::Writer => tenure.rw_lock(key).write_lock(),
             Guise::OnePermit => tenure.semaphore(key, 1).permits(1),
             Guise::AllPermits => tenure.semaphore(key, 5).permits(5),
-            Guise::Office => tenure.election(key).lock().clone(),
+            Guise::Leader => tenure.election(key).lock().clone(),
         }
     }
 }

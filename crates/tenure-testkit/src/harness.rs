@@ -33,7 +33,6 @@ pub use kubernetes::KubernetesDeployment;
 pub use memory::MemoryHarness;
 pub use mysql::MysqlHarness;
 pub(crate) use permissions::Access;
-#[doc(hidden)]
 pub use permissions::Permission;
 pub use postgres::PostgresHarness;
 pub use postgres_session::PostgresSessionHarness;
@@ -63,19 +62,16 @@ pub trait Harness: Send + Sync {
     async fn tenure(&self) -> Tenure;
 
     /// Returns the URL of the harness's clients. Without one, the cases that vary the URL check nothing.
-    #[doc(hidden)]
     fn client_url(&self) -> Option<String> {
         None
     }
 
     /// Connects to a variation of that URL as a program would, without any retries by the harness.
-    #[doc(hidden)]
     async fn connect_to(&self, url: &str) -> tenure::Result<Tenure> {
         tenure::connect(url).await
     }
 
     /// Returns the permissions that renewals need. The list is empty if the deployment has no accounts.
-    #[doc(hidden)]
     fn renewal_permissions(&self) -> Vec<Permission<'_>> {
         Vec::new()
     }
@@ -98,7 +94,6 @@ pub trait Harness: Send + Sync {
     async fn usurp(&self, key: &Key, ttl: Duration);
 
     /// Writes what these jobs would have left in the store, without the engine. Returns `false` if the harness cannot.
-    #[doc(hidden)]
     fn store_in_bulk(&self, _jobs: &[OldJob]) -> bool {
         false
     }
@@ -186,9 +181,7 @@ pub struct LoneClient {
 }
 
 /// A job that has left a run record, and an idle key if the store keeps those.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct OldJob {
     /// The key, which no store needs to escape.
     pub key: String,

@@ -45,15 +45,10 @@ pub mod patience;
 pub mod proxy;
 pub mod raw;
 pub mod register;
-#[deprecated(note = "use the timeouts of `patience`, which tolerate a busy machine")]
-pub mod room;
-#[doc(hidden)]
 pub mod seeds;
 pub mod server;
 pub mod sim;
-#[doc(hidden)]
 pub mod stalls;
 pub mod suite;
-#[doc(hidden)]
 pub mod wire;
 pub mod work;

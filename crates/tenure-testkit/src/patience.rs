@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 pub const HANG: Duration = Duration::from_secs(60);
 
 /// The longest delay in a history that counts as a [missed time bound](miss_bound). A longer one is a failure.
-#[doc(hidden)]
 pub const MAX_DELAY: Duration = Duration::from_secs(2);
 
 /// Returns whether timing guarantees are enforced (`TENURE_FIGURES=1`). The nightly run sets this while nothing else is
@@ -36,7 +35,6 @@ pub fn promised(figure: Duration) -> Duration {
 ///
 /// # Panics
 /// Also if it exceeds the timeout that detects a hang, whether or not timing guarantees are enforced.
-#[doc(hidden)]
 #[track_caller]
 pub fn check_bound(took: Duration, bound: Duration) {
     assert!(took < HANG.max(bound), "it took {took:?}, but the bound is {bound:?}");
@@ -52,7 +50,6 @@ pub fn check_bound(took: Duration, bound: Duration) {
 ///
 /// # Panics
 /// If the miss counts, and no such file is named.
-#[doc(hidden)]
 #[track_caller]
 pub fn miss_bound(what: impl Display) {
     if !figures_count() {

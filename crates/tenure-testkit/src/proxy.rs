@@ -31,7 +31,6 @@ pub use self::protocol::{Jute, Opaque, Pg, Protocol, Resp};
 use self::shared::{Chooser, Passed, Shared, State};
 pub use self::stall::{Delivery, Stall};
 use self::trap::Traps;
-#[doc(hidden)]
 pub use self::trap::{Caught, Kind, Trap};
 
 /// A running proxy. Dropping it closes its connections.
@@ -207,7 +206,6 @@ impl Proxy {
     ///
     /// Several traps can be set. A message belongs to the oldest one that chooses it, and later ones are not asked. No
     /// trap is asked about heartbeats, or about a message that a [stall](Proxy::stall) holds.
-    #[doc(hidden)]
     pub fn trap(&self, choose: impl FnMut(Kind, &Message<'_>) -> bool + Send + 'static) -> Trap {
         self.shared.traps.set(Box::new(choose))
     }

@@ -24,7 +24,6 @@ const THROTTLE_PAUSE: Duration = Duration::from_millis(200);
 
 /// The faults of a [`FaultyStore`]. A probability applies to each request. The default has no faults.
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct StoreFaults {
     /// The maximum time that a message normally travels, in each direction.
     pub latency: Duration,
@@ -75,7 +74,6 @@ impl StoreFaults {
 
 /// The numbers of requests that the engine has sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Requests {
     /// The number of reads.
     pub reads: u64,

@@ -94,7 +94,6 @@ pub trait CasDeployment: Send + Sync + 'static {
 
 /// A cell as a raw read returns it.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct RawCell {
     /// Whatever [`CasDeployment::put`] needs for a conditional write.
     pub version: String,
@@ -112,7 +111,6 @@ impl RawCell {
 
 /// The holder that a store's own field must show after a raw write.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct RawHolder {
     /// The holder's name.
     pub identity: String,

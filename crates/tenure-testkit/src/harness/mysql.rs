@@ -70,7 +70,6 @@ impl MysqlHarness {
     }
 
     /// Gives each client one connection, as the command does.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_one_connection(self) -> MysqlHarness {
         MysqlHarness { parameters: "&connections=1", ..self }

@@ -85,7 +85,6 @@ impl PostgresHarness {
     }
 
     /// Gives each client one connection, as the command does.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_one_connection(self) -> PostgresHarness {
         PostgresHarness { name: "postgres-command", parameters: "&connections=1", ..self }

@@ -41,7 +41,6 @@ impl PostgresSessionHarness {
     }
 
     /// Gives each client one connection, as the command does.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_one_connection(self) -> PostgresSessionHarness {
         PostgresSessionHarness { parameters: "&connections=1", ..self }

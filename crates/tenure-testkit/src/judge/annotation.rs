@@ -8,7 +8,6 @@ use super::Attempt;
 
 /// A fact that accompanies the events of a [`History`](super::History).
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Annotation {
     /// An attempt asks to run a job once. It ends in a lease if the job runs, and as busy if the job is skipped.
     Job {
@@ -42,7 +41,6 @@ pub enum Annotation {
         why: String,
     },
     /// A client's runtime was measured not to run, although no pause was injected.
-    #[doc(hidden)]
     Stalled {
         /// The client.
         client: u32,

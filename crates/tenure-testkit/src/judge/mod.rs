@@ -14,7 +14,6 @@ pub mod exclusion;
 pub mod fifo;
 pub mod gone_is_gone;
 pub mod history;
-#[doc(hidden)]
 pub mod late_holders;
 pub mod leases;
 pub mod linearizable;

@@ -40,7 +40,6 @@ use tenure::Guarantees;
 use tokio::time::timeout;
 
 use self::case::{Call, Case, Hold, MessageCounts, Target, Write};
-#[doc(hidden)]
 pub use self::pairs::PairReport;
 pub use self::report::Report;
 use self::report::{CaseResult, judge_safety};

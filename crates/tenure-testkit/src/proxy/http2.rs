@@ -6,7 +6,6 @@ use super::{Direction, Kind, Protocol};
 ///
 /// Streams are answered in any order, so a reply is not matched with its request.
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct Http2;
 
 /// What a client sends before its first frame.

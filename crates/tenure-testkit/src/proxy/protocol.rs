@@ -19,7 +19,6 @@ pub trait Protocol: Send + Sync + 'static {
     }
 
     /// Classifies a message of the server. Returns `None` for one that only maintains the connection.
-    #[doc(hidden)]
     fn kind_of_reply(&self, reply: &[u8]) -> Option<Kind> {
         Some(if self.is_push(reply) { Kind::Push } else { Kind::Reply })
     }

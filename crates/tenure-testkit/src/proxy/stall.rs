@@ -22,7 +22,6 @@ pub struct Stall {
 
 /// What became of the messages that a [`Stall`] held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Delivery {
     /// How long the first message was held.
     pub held_for: Duration,

@@ -26,17 +26,14 @@ const ISOLATED: &str = "TENURE_S3_ISOLATED";
 
 /// The options of a server.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct MinioOptions {
     /// Whether the server uses TLS, with a certificate for `localhost` and `127.0.0.1`.
     pub tls: bool,
     /// The only region that the server accepts. By default, it accepts any.
     pub region: Option<String>,
     /// The number of server pools, each with four drives. By default, the server has a single drive.
-    #[doc(hidden)]
     pub pools: Option<usize>,
     /// The name of a key with which the server can encrypt objects.
-    #[doc(hidden)]
     pub kms_key: Option<String>,
 }
 
@@ -205,7 +202,6 @@ impl MinioServer {
     ///
     /// # Errors
     /// If the server rejects that.
-    #[doc(hidden)]
     pub fn issue_keys(&self, policy: Option<&str>) -> io::Result<[String; 3]> {
         let policy = policy.map(|policy| format!("&Policy={}", percent(policy))).unwrap_or_default();
         let form = format!("Action=AssumeRole&Version=2011-06-15&DurationSeconds=3600{policy}");

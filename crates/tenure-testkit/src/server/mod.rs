@@ -11,7 +11,6 @@ mod clock;
 pub mod etcd;
 mod instance;
 mod kubernetes;
-#[doc(hidden)]
 pub mod launcher;
 mod mariadb;
 mod minio;
@@ -51,7 +50,6 @@ pub use redis::{
 };
 pub use replicated_mariadb::ReplicatedMariadb;
 pub use replicated_postgres::ReplicatedPostgres;
-#[doc(hidden)]
 pub use seaweedfs::SeaweedfsServer;
 pub use sql::{Database, Rows};
 pub use sqlite::ForeignWrite;

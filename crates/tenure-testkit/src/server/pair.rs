@@ -55,7 +55,6 @@ impl<S> Replicated<S> {
 
 /// Why an operation on a deployment failed.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum OperationError {
     /// The replica no longer applies the primary's writes. The text is the server's explanation.
     ReplicationStopped(String),

@@ -1,7 +1,7 @@
 //! A PostgreSQL server.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 use rustix::process::Signal;
@@ -272,13 +272,6 @@ impl PostgresServer {
     /// If the server is not a standby, or does not reply.
     pub fn promote(&self) -> io::Result<()> {
         self.try_sql("select pg_promote(true, 60)").map(drop)
-    }
-
-    /// Returns the folder that contains the server's socket.
-    #[deprecated(note = "use `folder`")]
-    #[must_use]
-    pub fn socket_folder(&self) -> &Path {
-        self.folder()
     }
 
     /// Returns the `sqlx` options with which the superuser connects through the Unix socket.

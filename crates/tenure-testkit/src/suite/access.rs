@@ -27,7 +27,6 @@ const TOO_OLD: &str = "the documented ACL rules need Redis 6.2";
 cases! { access:
 
 /// A wrong or missing password fails immediately, and is not retried indefinitely.
-#[formerly(a_wrong_password_is_denied_at_once)]
 async fn a_wrong_password_is_denied_immediately(h) needs [Redis] {
     if !has_channel_permissions(h) {
         return omit(TOO_OLD);
@@ -45,7 +44,6 @@ async fn a_wrong_password_is_denied_immediately(h) needs [Redis] {
 }
 
 /// After a client's user is deleted, its new connections are denied, and the error says so.
-#[formerly(a_login_that_is_withdrawn_is_denied)]
 async fn a_deleted_user_is_denied(h) needs [Redis] {
     if !has_channel_permissions(h) {
         return omit(TOO_OLD);
@@ -64,7 +62,6 @@ async fn a_deleted_user_is_denied(h) needs [Redis] {
 
 /// Connecting fails with an error that names the missing permission. The engine does not fall back to a
 /// weaker mode.
-#[formerly(missing_rights_are_named)]
 async fn missing_permissions_are_named(h) needs [Redis] {
     if !has_channel_permissions(h) {
         return omit(TOO_OLD);
@@ -95,7 +92,6 @@ async fn missing_permissions_are_named(h) needs [Redis] {
 }
 
 /// The documented permissions are sufficient.
-#[formerly(the_documented_rights_are_enough)]
 async fn the_documented_permissions_are_sufficient(h) needs [Redis] {
     if !has_channel_permissions(h) {
         return omit(TOO_OLD);

@@ -50,7 +50,6 @@ async fn holding(engine: &dyn Engine, entries: &[LockEntry]) -> Vec<bool> {
 cases! { admission:
 
 /// A request is granted if it is compatible with all earlier ones, both on arrival and after a departure.
-#[formerly(the_table_of_who_may_enter)]
 async fn grants_follow_the_admission_rule(h) needs [Queue, Shared, Permits] {
     let engine = h.engine().await;
     for &(modes, granted, leaving, holders_after) in TABLE {

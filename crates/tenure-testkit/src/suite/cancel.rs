@@ -21,7 +21,6 @@ use crate::patience::{HANG, rounds};
 cases! { cancel:
 
 /// A release does not overtake the cancelled acquire request that it undoes, so nothing is left in the store.
-#[formerly(r3_a_release_does_not_overtake_a_dropped_claim)]
 async fn r3_a_release_does_not_overtake_a_cancelled_acquire(h) {
     let engine = h.engine().await;
     let key = key("overtake");

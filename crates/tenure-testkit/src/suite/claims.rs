@@ -18,7 +18,6 @@ use crate::patience::{HANG, check_bound, rounds};
 cases! { claims:
 
 /// The engine rejects a TTL outside its bounds, even without the core's validation.
-#[formerly(r5_a_term_out_of_bounds_is_refused)]
 async fn r5_a_ttl_out_of_bounds_is_rejected(h) {
     let engine = h.engine().await;
     let key = key("bounds");
@@ -81,7 +80,6 @@ async fn excludes(h) {
 }
 
 /// A single attempt on a busy key leaves nothing behind that could delay other clients.
-#[formerly(a_try_leaves_nothing)]
 async fn a_failed_single_attempt_leaves_nothing(h) {
     let engine = h.engine().await;
     let key = key("try");
@@ -95,7 +93,6 @@ async fn a_failed_single_attempt_leaves_nothing(h) {
 
 /// A holder's repeated acquire request changes the value, but never the TTL. It issues a new token, unless
 /// tokens belong to queue entries.
-#[formerly(asking_twice_is_asking_once)]
 async fn repeating_an_acquire_keeps_the_ttl(h) {
     let engine = h.engine().await;
     let key = key("twice");
@@ -117,7 +114,6 @@ async fn repeating_an_acquire_keeps_the_ttl(h) {
 }
 
 /// A waiter's repeated acquire request keeps its queue position.
-#[formerly(asking_twice_keeps_the_place)]
 async fn repeating_an_acquire_keeps_the_queue_position(h) needs [Queue] {
     let engine = h.engine().await;
     let key = key("place");
@@ -157,7 +153,6 @@ async fn expiry_frees(h) {
 }
 
 /// Fencing tokens increase with every grant, across clients, releases and expiries.
-#[formerly(r6_numbers_grow)]
 async fn r6_tokens_grow_with_every_grant(h) {
     let key = key("numbers");
     let engines = [h.engine().await, h.engine().await, h.engine().await];
@@ -177,7 +172,6 @@ async fn r6_tokens_grow_with_every_grant(h) {
 }
 
 /// Every valid key works, and similar keys do not collide.
-#[formerly(r9_every_allowed_key_is_a_key_of_its_own)]
 async fn r9_similar_keys_do_not_collide(h) {
     let engine = h.engine().await;
     let base = key("names");
@@ -235,7 +229,6 @@ async fn r9_similar_keys_do_not_collide(h) {
 }
 
 /// The minimum and the maximum TTL are honored.
-#[formerly(r5_terms_at_the_bounds)]
 async fn r5_a_ttl_at_either_bound_is_honored(h) {
     let engine = h.engine().await;
     let guarantees = engine.promises();
@@ -259,7 +252,6 @@ async fn r5_a_ttl_at_either_bound_is_honored(h) {
 
 /// Shared holders hold a key together and block an exclusive request. An engine without shared locks rejects
 /// the mode.
-#[formerly(shared_holds_are_shared_or_refused)]
 async fn shared_locks_are_shared_or_rejected(h) {
     let engine = h.engine().await;
     let key = key("shared");
@@ -279,7 +271,6 @@ async fn shared_locks_are_shared_or_rejected(h) {
 }
 
 /// The granted permits never exceed the total. An engine without permits rejects the mode.
-#[formerly(permits_are_counted_or_refused)]
 async fn permits_are_counted_or_rejected(h) {
     let engine = h.engine().await;
     let key = key("permits");

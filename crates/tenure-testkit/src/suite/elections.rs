@@ -41,7 +41,6 @@ async fn candidates_lead_in_order(h) needs [Queue] {
 
 /// Observers see a value of the maximum length in full: after an immediate election, a proclamation, and a
 /// handoff.
-#[formerly(a_long_value_is_seen_whole)]
 async fn a_long_value_is_not_truncated(h) {
     let one = h.tenure().await;
     let other = h.tenure().await;
@@ -70,7 +69,6 @@ async fn a_long_value_is_not_truncated(h) {
 }
 
 /// An observer is notified of each leader, each proclamation and each vacancy, even if a leader is deposed.
-#[formerly(an_observer_sees_each_change_and_nobody)]
 async fn an_observer_sees_each_leader_and_vacancy(h) {
     let one = h.tenure().await;
     let other = h.tenure().await;

@@ -30,7 +30,6 @@ cases! { faults:
 
 /// A lease survives a cut connection. If the lock ends with its connection, the loss is reported immediately
 /// instead.
-#[formerly(a_cut_line_does_not_cost_the_lease)]
 async fn a_lease_survives_a_cut_connection(h) needs [Faults] {
     let tenure = h.tenure().await;
     let key = key("cut");
@@ -51,7 +50,6 @@ async fn a_lease_survives_a_cut_connection(h) needs [Faults] {
 }
 
 /// After a cut the next request works, without an error for the user.
-#[formerly(a_cut_line_is_made_anew)]
 async fn a_cut_connection_is_reopened(h) needs [Faults] {
     let tenure = h.tenure().await;
     let base = key("reopened");
@@ -73,7 +71,6 @@ async fn a_cut_connection_is_reopened(h) needs [Faults] {
 
 /// A client of a distant server keeps its lease after a cut, although reconnecting takes many slow round
 /// trips. If the lock ends with its connection, the loss is reported immediately instead.
-#[formerly(a_cut_line_to_a_distant_server_does_not_cost_the_lease)]
 async fn a_lease_survives_a_slow_reconnect(h) needs [Faults] {
     let tenure = client_for_slow_server(h).await;
     let key = key("distant");
@@ -95,7 +92,6 @@ async fn a_lease_survives_a_slow_reconnect(h) needs [Faults] {
 
 /// When a connection becomes half-open, a long lease is renewed over a new one, and a short lease is either
 /// renewed or reported lost. If locks end with their connection, both are reported lost.
-#[formerly(a_half_open_line_under_a_lease)]
 async fn a_lease_survives_a_half_open_connection(h) needs [Faults] {
     let tenure = h.tenure().await;
     let key = key("half-open");
@@ -136,7 +132,6 @@ async fn a_lease_survives_a_half_open_connection(h) needs [Faults] {
 }
 
 /// If the server pauses for less than the TTL, the holder keeps its lease and the waiter keeps waiting.
-#[formerly(frozen_for_less_than_the_term)]
 async fn a_lease_survives_a_pause_shorter_than_its_ttl(h) needs [Faults] is [Disruptive] {
     let faults = h.faults().expect("the case needs faults");
     let tenure = h.tenure().await;
@@ -159,7 +154,6 @@ async fn a_lease_survives_a_pause_shorter_than_its_ttl(h) needs [Faults] is [Dis
 
 /// If the server pauses for longer than the TTL, the loss is reported in time. The lock is not restored when
 /// the server resumes.
-#[formerly(frozen_for_longer_than_the_term)]
 async fn a_pause_longer_than_the_ttl_is_reported_as_a_loss(h) needs [Faults] is [Disruptive] {
     let faults = h.faults().expect("the case needs faults");
     let tenure = h.tenure().await;
@@ -206,7 +200,6 @@ async fn r3_acquiring_from_a_frozen_server_leaves_nothing(h) needs [Faults] is [
 
 /// The URL's timeout applies to a request, and to one that is queued behind it. Redlock is excluded, because
 /// a vote has a separate timeout.
-#[formerly(a_patient_client_waits_longer_than_usual)]
 async fn a_longer_request_timeout_is_honored(h) needs [Faults, Queue] is [LongTimeout] {
     let tenure = h.tenure().await;
     let mut requests = Vec::new();
@@ -224,7 +217,6 @@ async fn a_longer_request_timeout_is_honored(h) needs [Faults, Queue] is [LongTi
 
 /// Requests that first need a session or a directory fail together. If they tried in sequence, the last one
 /// would wait for all the timeouts.
-#[formerly(many_who_ask_a_frozen_server_are_told_together)]
 async fn concurrent_requests_to_a_paused_server_fail_together(h) needs [Faults] is [Disruptive] {
     let faults = h.faults().expect("the case needs faults");
     let tenure = h.tenure().await;
@@ -243,7 +235,6 @@ async fn concurrent_requests_to_a_paused_server_fail_together(h) needs [Faults] 
 }
 
 /// Every request fails in time, even when the socket buffers of a paused server are full.
-#[formerly(a_line_that_takes_no_more)]
 async fn requests_time_out_when_socket_buffers_are_full(h) needs [Faults, Processors] is [Disruptive] {
     let faults = h.faults().expect("the case needs faults");
     let tenure = h.tenure().await;
@@ -297,7 +288,6 @@ async fn r3_cancelled_acquire_leaves_nothing(h) needs [Faults] is [Disruptive] {
 }
 
 /// An acquire request whose reply is lost is undone.
-#[formerly(r3_swallowed_reply_is_undone)]
 async fn r3_an_acquire_whose_reply_is_lost_is_undone(h) needs [Faults, Words] {
     for verdict in [Verdict::Mute, Verdict::Cut] {
         for nth in 0..3 {
@@ -340,7 +330,6 @@ async fn r3_an_acquire_that_arrives_after_its_undo_is_undone_again(h) needs [Fau
 }
 
 /// A release whose reply never comes is still carried out, and returns success or an unknown outcome.
-#[formerly(a_swallowed_reply_to_a_release)]
 async fn a_release_whose_reply_is_lost_takes_effect(h) needs [Faults, Words] {
     for verdict in [Verdict::Mute, Verdict::Cut] {
         let tenure = h.tenure().await;
@@ -397,7 +386,6 @@ async fn r2_a_delayed_renewal_does_not_undo_a_release(h) needs [Faults, Words] i
 }
 
 /// A grant whose reply is late is either released, or used only for the rest of its TTL.
-#[formerly(r1_a_late_grant_is_not_used_beyond_its_term)]
 async fn r1_a_late_grant_is_not_used_beyond_its_ttl(h) needs [Faults] is [LongTimeout] {
     let tenure = h.tenure().await;
     let key = key("late-grant");
@@ -436,7 +424,6 @@ async fn r6_tokens_grow_across_restart_with_data(h) needs [Faults] is [Disruptiv
 
 /// A long lease survives a restart that keeps the data. If the lock ends with its connection, the loss is
 /// reported instead. In both cases the waiter gets the key.
-#[formerly(a_restart_with_data_keeps_leases_and_places)]
 async fn a_restart_with_data_keeps_holders_and_waiters(h) needs [Faults] is [Disruptive] {
     let faults = h.faults().expect("the case needs faults");
     let key = key("restart");
@@ -467,7 +454,6 @@ async fn a_restart_with_data_keeps_holders_and_waiters(h) needs [Faults] is [Dis
 
 /// Holders and waiters survive when the server kills their connections, even during a release. If the lock
 /// ends with its connection, the loss is reported immediately and the waiter gets the key.
-#[formerly(killed_connections_cost_nothing)]
 async fn holders_and_waiters_survive_killed_connections(h) needs [Faults] {
     let faults = h.faults().expect("the case needs faults");
     let holder = h.tenure().await;
@@ -504,7 +490,6 @@ async fn holders_and_waiters_survive_killed_connections(h) needs [Faults] {
 }
 
 /// An acquire fails promptly while the server is down, and succeeds when it is back.
-#[formerly(a_server_that_is_down_is_told_soon)]
 async fn an_unavailable_server_is_reported_promptly(h) needs [Faults] {
     let tenure = h.tenure().await;
     let key = key("down");

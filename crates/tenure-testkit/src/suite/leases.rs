@@ -44,7 +44,6 @@ async fn a_lease_without_renewal_starts_with_its_full_ttl_after_a_wait(h) {
 
 /// The validity ends before the store expires the lock. This is checked after an acquire, renewals and an
 /// extension.
-#[formerly(r1_validity_ends_before_the_hold)]
 async fn r1_validity_ends_before_the_lock_expires(h) {
     let tenure = h.tenure().await;
     let key = key("validity");
@@ -70,7 +69,6 @@ async fn r1_validity_counts_from_before_the_request(h) needs [Faults] is [LongTi
 }
 
 /// If the reply to an extension is lost, the validity still ends before the store expires the lock.
-#[formerly(r1_an_extension_whose_answer_is_lost)]
 async fn r1_validity_is_safe_after_an_unconfirmed_extension(h) needs [Faults] {
     let proxy = proxy(h);
     let extended = short_ttl(h) * 4 / 3;
@@ -108,7 +106,6 @@ async fn r1_validity_is_safe_after_an_unconfirmed_extension(h) needs [Faults] {
 }
 
 /// The validity after a handoff ends before the store expires the lock, however late the notification is.
-#[formerly(r1_validity_of_a_pushed_grant)]
 async fn r1_validity_is_safe_after_a_handoff(h) needs [Faults] is [LongTimeout] {
     let faults = h.faults().expect("the case needs faults");
     let holder = h.tenure().await;
@@ -130,7 +127,6 @@ async fn r1_validity_is_safe_after_a_handoff(h) needs [Faults] is [LongTimeout] 
 }
 
 /// Renewals keep a lease beyond its TTL, without a gap.
-#[formerly(r2_a_lease_outlives_its_term)]
 async fn r2_a_renewed_lease_outlives_its_ttl(h) {
     let tenure = h.tenure().await;
     let key = key("renewed");
@@ -147,7 +143,6 @@ async fn r2_a_renewed_lease_outlives_its_ttl(h) {
 
 /// Without renewal, a lease lasts for at most its TTL. The loss is reported before the store expires the
 /// lock.
-#[formerly(r1_without_renewal_the_end_is_told_in_time)]
 async fn r1_expiry_without_renewal_is_reported_in_time(h) {
     let tenure = h.tenure().await;
     let key = key("unrenewed");
@@ -161,7 +156,6 @@ async fn r1_expiry_without_renewal_is_reported_in_time(h) {
 
 /// The loss of a deleted or replaced lock is reported within one renewal interval. The client neither
 /// recreates its lock nor changes the replacement.
-#[formerly(r2_a_loss_is_told_within_a_renewal)]
 async fn r2_a_loss_is_reported_within_a_renewal_interval(h) {
     let tenure = h.tenure().await;
     let ttl = short_ttl(h);
@@ -188,7 +182,6 @@ async fn r2_a_loss_is_reported_within_a_renewal_interval(h) {
 }
 
 /// After a loss, the same client can acquire the key again, and the new lease is renewed.
-#[formerly(r2_a_key_that_was_lost_can_be_had_again)]
 async fn r2_a_lost_key_can_be_acquired_again(h) {
     let tenure = h.tenure().await;
     let key = key("again");
@@ -225,7 +218,6 @@ async fn run_ends_with_the_lease(h) {
 }
 
 /// An extension starts a new TTL immediately, but never shortens the lock.
-#[formerly(extend_gives_a_new_term)]
 async fn extend_starts_a_new_ttl(h) {
     let tenure = h.tenure().await;
     let key = key("extend");
@@ -243,7 +235,6 @@ async fn extend_starts_a_new_ttl(h) {
 }
 
 /// Extending a lease whose lock is gone fails, and reports the loss.
-#[formerly(extend_tells_of_a_loss)]
 async fn extend_reports_a_loss(h) {
     let tenure = h.tenure().await;
     let key = key("extend-lost");
@@ -257,7 +248,6 @@ async fn extend_reports_a_loss(h) {
 
 /// A lock that is handed off to a task on a blocked runtime gets its full TTL, and is still held when the
 /// task resumes.
-#[formerly(r7_a_hold_is_kept_for_a_blocked_runtime)]
 async fn r7_a_lock_is_kept_for_a_blocked_runtime(h) {
     let tenure = h.tenure().await;
     let other = h.tenure().await;
@@ -320,7 +310,6 @@ async fn r15_dropping_the_last_handle_waits_for_the_release(h) {
 }
 
 /// Closing releases everything, notifies the holders, and rejects later requests.
-#[formerly(closing_gives_everything_back)]
 async fn closing_releases_everything(h) {
     let tenure = h.tenure().await;
     let other = h.tenure().await;
@@ -391,7 +380,6 @@ async fn r2_leases_are_renewed_while_others_come_and_go(h) needs [Processors] {
 }
 
 /// A released lease is no longer renewed: a client that holds nothing sends nothing.
-#[formerly(r2_nothing_is_sent_for_what_was_given_back)]
 async fn r2_a_released_lease_is_not_renewed(h) needs [Faults] {
     let tenure = h.tenure().await;
     let proxy = proxy(h);

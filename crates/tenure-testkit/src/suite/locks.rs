@@ -59,7 +59,6 @@ async fn excludes(h) {
 
 /// A single attempt on a busy key returns immediately and leaves nothing, even if the same client holds the
 /// key.
-#[formerly(a_try_does_not_wait)]
 async fn a_single_attempt_does_not_wait(h) {
     let one = h.tenure().await;
     let other = h.tenure().await;
@@ -76,7 +75,6 @@ async fn a_single_attempt_does_not_wait(h) {
 }
 
 /// A wait that times out fails with an error that names the key, and leaves the queue.
-#[formerly(a_wait_that_is_over_leaves_nothing)]
 async fn a_wait_that_times_out_leaves_nothing(h) {
     let one = h.tenure().await;
     let other = h.tenure().await;
@@ -94,7 +92,6 @@ async fn a_wait_that_times_out_leaves_nothing(h) {
 }
 
 /// A release that is still running in the background does not block the same client.
-#[formerly(what_was_dropped_can_be_tried_at_once)]
 async fn a_dropped_lock_can_be_reacquired_immediately(h) {
     let tenure = h.tenure().await;
     let key = key("again");
@@ -107,7 +104,6 @@ async fn a_dropped_lock_can_be_reacquired_immediately(h) {
 }
 
 /// A wait of zero makes a single attempt.
-#[formerly(r5_a_wait_of_zero_is_one_try)]
 async fn r5_a_wait_of_zero_is_a_single_attempt(h) {
     let one = h.tenure().await;
     let other = h.tenure().await;
@@ -123,7 +119,6 @@ async fn r5_a_wait_of_zero_is_a_single_attempt(h) {
 }
 
 /// A TTL out of bounds is rejected before anything is sent, and the error states the bounds.
-#[formerly(r5_bad_terms_are_refused_before_any_request)]
 async fn r5_an_invalid_ttl_is_rejected_before_any_request(h) {
     let tenure = h.tenure().await;
     let key = key("ttl");
@@ -165,7 +160,6 @@ async fn r5_an_invalid_ttl_is_rejected_before_any_request(h) {
 }
 
 /// TTLs are rounded up to whole milliseconds. Only the requests on the wire show such a small difference.
-#[formerly(r5_terms_are_rounded_up)]
 async fn r5_a_ttl_is_rounded_up(h) needs [Words] is [LongTimeout] {
     let tenure = h.tenure().await;
     let key = key("rounded");
@@ -196,7 +190,6 @@ async fn r5_a_ttl_is_rounded_up(h) needs [Words] is [LongTimeout] {
 }
 
 /// An invalid key is rejected before anything is sent, and the error contains no control characters.
-#[formerly(r9_bad_keys_are_refused_before_any_request)]
 async fn r9_invalid_keys_are_rejected_before_any_request(h) {
     let tenure = h.tenure().await;
     let before = message_count_when_idle(h).await;
@@ -212,7 +205,6 @@ async fn r9_invalid_keys_are_rejected_before_any_request(h) {
 }
 
 /// A waiter gets the lock after its release, whether or not it shares the holder's client.
-#[formerly(a_waiter_gets_what_is_given_back)]
 async fn a_waiter_gets_a_released_lock(h) {
     let one = h.tenure().await;
     let other = h.tenure().await;
@@ -231,7 +223,6 @@ async fn a_waiter_gets_a_released_lock(h) {
 }
 
 /// A waiter gets the lock after a lease without renewal has expired.
-#[formerly(a_waiter_gets_what_runs_out)]
 async fn a_waiter_gets_an_expired_lock(h) {
     let one = h.tenure().await;
     let other = h.tenure().await;
@@ -248,7 +239,6 @@ async fn a_waiter_gets_an_expired_lock(h) {
 }
 
 /// After a handoff, the lock is soon extended to its full TTL, even if renewal is off.
-#[formerly(r7_a_pushed_grant_gets_its_full_term)]
 async fn r7_a_handoff_is_extended_to_the_full_ttl(h) {
     let one = h.tenure().await;
     let other = h.tenure().await;
@@ -297,7 +287,6 @@ async fn r8_first_come_first_served(h) needs [Queue] {
 
 /// The tasks of one client get the lock in the order of their requests, each with a greater token. They share
 /// one grant if the lock variant supports local handoffs.
-#[formerly(r8_tasks_of_a_client_take_turns_in_order)]
 async fn r8_tasks_of_a_client_acquire_in_order(h) {
     let tenure = h.tenure().await;
     let key = key("local-handoff");
@@ -331,7 +320,6 @@ async fn r8_tasks_of_a_client_acquire_in_order(h) {
 }
 
 /// Another client gets the lock although the tasks of the first never stop acquiring it.
-#[formerly(r8_turns_are_bounded_when_others_wait)]
 async fn r8_local_handoffs_do_not_starve_other_clients(h) needs [Queue] {
     let busy = h.tenure().await;
     let other = h.tenure().await;
@@ -351,7 +339,6 @@ async fn r8_local_handoffs_do_not_starve_other_clients(h) needs [Queue] {
 
 /// Requests that are ready together are sent as a batch. A compare-and-swap store has no batches, so there a lock must
 /// cost no more than a read and two writes.
-#[formerly(r16_requests_travel_together)]
 async fn r16_concurrent_requests_are_batched(h) needs [Faults] is [LongTimeout] {
     let tenure = h.tenure().await;
     let proxy = proxy(h);
@@ -381,7 +368,6 @@ async fn r16_concurrent_requests_are_batched(h) needs [Faults] is [LongTimeout] 
 }
 
 /// One client holds a thousand keys concurrently.
-#[formerly(a_thousand_keys_at_once)]
 async fn one_client_holds_a_thousand_keys(h) needs [Processors] {
     let tenure = h.tenure().await;
     let base = key("thousand");

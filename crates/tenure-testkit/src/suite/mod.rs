@@ -10,10 +10,6 @@
 //! - If the engine does not offer a guarantee, its case is omitted, but fails unless the engine rejects the operation.
 //! - If a case cannot run because a server is not installed, it is reported as ignored, with the reason. With
 //!   `TENURE_REQUIRE_ALL=1`, which CI sets, it fails instead.
-//!
-//! Some cases have been renamed since they were released. Programs can select a case by name, so its former
-//! name remains an alias of its function, and is what [`Case::name`], [`trials`] and [`schedule`] return.
-//! [`main`] reports the current name. Its filters, and the prefixes of [`Quick`], accept either name.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -24,7 +20,6 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
-#[doc(hidden)]
 pub use self::tools::losses::assert_loss_reported_in_time;
 use self::tools::runner::{check_need_is_unmet, omitted, run_case, run_on_named_thread};
 use crate::guise::{self, Guise};
@@ -35,32 +30,23 @@ mod tools;
 
 /// Defines cases and registers them: `cases! { group: /// Doc. async fn name(h) needs [..] is [..] { .. } }`.
 ///
-/// A case that was released under another name has `#[formerly(old_name)]` after its documentation. One that needs
-/// the machine alone on some engines has `alone on ["engine"]` before its body.
+/// A case that needs the machine alone on some engines has `alone on ["engine"]` before its body.
 macro_rules! cases {
     ($group:ident: $(
         $(#[doc = $doc:literal])*
-        $(#[formerly($former:ident)])?
         async fn $name:ident($harness:ident) $(needs [$($need:ident),+])? $(is [$($mark:ident),+])?
         $(alone on [$($engine:literal),+])? $body:block
     )+) => {
         $(
             $(#[doc = $doc])*
             pub async fn $name($harness: &dyn $crate::harness::Harness) $body
-
-            $(
-                #[doc(hidden)]
-                pub use self::$name as $former;
-            )?
         )+
 
         /// The cases of this group.
         pub(super) const CASES: &[$crate::suite::Case] = &[
             $($crate::suite::Case {
                 group: stringify!($group),
-                // This selects the former name if there is one.
-                name: [$(stringify!($former),)? stringify!($name)][0],
-                current_name: stringify!($name),
+                name: stringify!($name),
                 needs: &[$($($crate::harness::Need::$need),+)?],
                 marks: &[$($($crate::suite::Mark::$mark),+)?],
                 alone_on: &[$($($engine),+)?],
@@ -72,44 +58,33 @@ macro_rules! cases {
 
 pub mod access;
 pub mod admission;
-#[doc(hidden)]
 pub mod bursts;
 pub mod cancel;
 pub mod claims;
-#[doc(hidden)]
 pub mod crowds;
 pub mod elections;
 pub mod faults;
-#[doc(hidden)]
 pub mod jobs;
 pub mod leases;
 pub mod locks;
-#[doc(hidden)]
 pub mod maintenance;
 pub mod model;
 pub mod once;
 pub mod operators;
 pub mod outages;
-#[doc(hidden)]
 pub mod overload;
-#[doc(hidden)]
 pub mod owners;
 pub mod permits;
 pub mod queues;
 pub mod readers;
 pub mod redis;
 pub mod renewals;
-#[doc(hidden)]
 pub mod security;
 pub mod sets;
-#[doc(hidden)]
 pub mod slow_replies;
-#[doc(hidden)]
 pub mod slow_stores;
-#[doc(hidden)]
 pub mod startup;
 pub mod sweeps;
-#[doc(hidden)]
 pub mod totals;
 pub mod views;
 pub mod waiters;
@@ -164,13 +139,10 @@ type Run = for<'a> fn(&'a dyn Harness) -> Pin<Box<dyn Future<Output = ()> + Send
 pub struct Case {
     /// The module that defines the case.
     pub group: &'static str,
-    /// The name under which the case was first released. It does not change when the case's function is
-    /// renamed.
+    /// The name of the case's function, which states what must be true.
     pub name: &'static str,
     /// What the case needs besides clients.
     pub needs: &'static [Need],
-    /// The name of the case's function, which states what must be true.
-    current_name: &'static str,
     marks: &'static [Mark],
     /// The engines on which no other test may run meanwhile. The names of their contenders start with these.
     alone_on: &'static [&'static str],
@@ -206,12 +178,7 @@ impl Case {
         format!("{}::{}", self.group, self.name)
     }
 
-    fn current_path(&self) -> String {
-        format!("{}::{}", self.group, self.current_name)
-    }
-
     /// Returns whether the case runs only in the nightly tests, on every engine.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_large(&self) -> bool {
         self.needs.contains(&Need::Processors) || self.marks.contains(&Mark::Nightly)
@@ -277,8 +244,8 @@ impl Contender {
 
 impl When {
     fn of(case: &Case, guise: Guise, quick: &[&str]) -> When {
-        let paths = [case.path(), case.current_path()];
-        let is_quick = quick.iter().any(|prefix| paths.iter().any(|path| path.starts_with(prefix)));
+        let path = case.path();
+        let is_quick = quick.iter().any(|prefix| path.starts_with(prefix));
         if is_quick && guise == Guise::Mutex && !case.is_large() { When::Quick } else { When::Nightly }
     }
 }
@@ -293,14 +260,12 @@ pub fn trials(contenders: &[Contender], require_all: bool) -> Vec<Trial> {
 /// Like [`trials`], but also says whether each test is quick or nightly.
 #[must_use]
 pub fn schedule(contenders: &[Contender], quick: Quick, require_all: bool) -> Vec<(When, Trial)> {
-    let planned = plan(Naming::Released, contenders, quick, require_all).into_iter();
+    let planned = plan(contenders, quick, require_all).into_iter();
     planned.filter(|(traits, _)| !traits.is_omitted).map(|(traits, trial)| (traits.when, trial)).collect()
 }
 
 /// What decides which test program runs a test.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct Traits {
     /// Whether the test is quick.
     pub when: When,
@@ -312,40 +277,7 @@ pub struct Traits {
     is_alone: bool,
 }
 
-/// Which name the tests of a renamed case have.
-#[derive(Clone, Copy)]
-enum Naming<'a> {
-    Released,
-    /// The current name, unless one of these arguments selects or skips the test only by its released name.
-    Current(&'a Arguments),
-}
-
-impl Naming<'_> {
-    fn test_name(self, prefix: &str, case: &Case) -> String {
-        let released = format!("{prefix}{}", case.path());
-        let Naming::Current(arguments) = self else { return released };
-        let current = format!("{prefix}{}", case.current_path());
-        if current == released {
-            return current;
-        }
-        let matches = |name: &str, pattern: &str| {
-            if arguments.exact { name == pattern } else { name.contains(pattern) }
-        };
-        let mut patterns = arguments.filter.iter().chain(&arguments.skip);
-        if patterns.any(|pattern| matches(&released, pattern) && !matches(&current, pattern)) {
-            released
-        } else {
-            current
-        }
-    }
-}
-
-fn plan(
-    naming: Naming<'_>,
-    contenders: &[Contender],
-    quick: Quick,
-    require_all: bool,
-) -> Vec<(Traits, Trial)> {
+fn plan(contenders: &[Contender], quick: Quick, require_all: bool) -> Vec<(Traits, Trial)> {
     let mut trials = Vec::new();
     for contender in contenders {
         let missing = (contender.missing)();
@@ -377,7 +309,7 @@ fn plan(
             for guise in [Guise::Mutex].iter().chain(guises) {
                 let infix =
                     if *guise == Guise::Mutex { String::new() } else { format!("{}::", guise.name()) };
-                let name = naming.test_name(&format!("{}::{infix}", contender.name), case);
+                let name = format!("{}::{infix}{}", contender.name, case.path());
                 let traits = Traits {
                     when: When::of(case, *guise, quick),
                     is_repetition: case.is_repetition(&contender, *guise),
@@ -407,11 +339,10 @@ pub fn main_at(now: When, contenders: &[Contender], quick: Quick) -> ExitCode {
 }
 
 /// Like [`main`], but runs only the wanted tests.
-#[doc(hidden)]
 pub fn main_where(contenders: &[Contender], quick: Quick, is_wanted: impl Fn(Traits) -> bool) -> ExitCode {
     let mut arguments = Arguments::from_args();
     arguments.test_threads.get_or_insert(CONCURRENT_CASES);
-    let trials = plan(Naming::Current(&arguments), contenders, quick, all_are_required()).into_iter();
+    let trials = plan(contenders, quick, all_are_required()).into_iter();
     let mut trials: Vec<Trial> =
         trials.filter(|(traits, _)| is_wanted(*traits)).map(|(_, trial)| trial).collect();
     // The shuffle makes processor-bound cases run alongside cases that mostly wait. Its seed is fixed.

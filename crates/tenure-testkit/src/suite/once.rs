@@ -15,7 +15,6 @@ const HOUR: Duration = Duration::from_secs(3600);
 cases! { once:
 
 /// A job that many clients start concurrently runs once, although it ends immediately.
-#[formerly(many_start_it_and_one_runs_it)]
 async fn concurrent_starts_run_a_job_once(h) needs [Notes] {
     let key = key("job");
     let mut clients = Vec::new();
@@ -44,7 +43,6 @@ async fn concurrent_starts_run_a_job_once(h) needs [Notes] {
 
 /// A day begins at the configured time minus the slack, by the store's clock. An earlier run does not count
 /// for that day.
-#[formerly(a_day_has_one_run_from_its_beginning_on)]
 async fn a_daily_job_runs_once_per_day(h) needs [Notes] {
     let tenure = h.tenure().await;
     let key = key("nightly");

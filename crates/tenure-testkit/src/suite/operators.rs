@@ -59,7 +59,6 @@ async fn a_forced_release_frees_the_key(h) {
 }
 
 /// A forced release removes only the inspected holders. A later holder stays, and a free key is not an error.
-#[formerly(a_forced_release_spares_who_came_since)]
 async fn a_forced_release_spares_a_later_holder(h) {
     let one = h.tenure().await;
     let other = h.tenure().await;
@@ -77,7 +76,6 @@ async fn a_forced_release_spares_a_later_holder(h) {
 }
 
 /// All holders that share a key are removed.
-#[formerly(a_forced_release_takes_it_from_all_who_share_it)]
 async fn a_forced_release_removes_all_shared_holders(h) {
     let engine = h.engine().await;
     let operator = h.tenure().await;
@@ -102,7 +100,6 @@ async fn a_forced_release_removes_all_shared_holders(h) {
 }
 
 /// A forced release does not remove another program's lock. The error says how to remove it manually.
-#[formerly(r10_a_forced_release_leaves_others_alone)]
 async fn r10_a_forced_release_spares_a_foreign_lock(h) needs [Redis] {
     let redis = h.redis().expect("the case needs Redis");
     let operator = h.tenure().await;
@@ -144,7 +141,6 @@ async fn a_listing_ends_at_its_limit(h) {
 }
 
 /// The list of engines states the same guarantees as a connected client.
-#[formerly(r11_the_list_of_engines_tells_its_promises)]
 async fn r11_the_list_of_engines_states_the_guarantees(h) {
     let guarantees = h.engine().await.promises();
     let known = tenure::engine::known();
@@ -163,7 +159,6 @@ async fn r11_the_list_of_engines_states_the_guarantees(h) {
 }
 
 /// Errors name the operation and the engine, and a closed client rejects every operation.
-#[formerly(r12_operators_errors_say_what_was_asked)]
 async fn r12_errors_name_the_operation(h) {
     let tenure = h.tenure().await;
     let key = key("errors");

@@ -15,7 +15,6 @@ cases! { outages:
 /// While the server is paused, one acquire waits and another gets a degraded lease. A third is degraded
 /// immediately, because the circuit breaker is open. After the server resumes, acquires get real locks again,
 /// and the degraded leases leave nothing behind.
-#[formerly(r13_a_frozen_server_is_met_as_the_policy_says)]
 async fn r13_the_outage_policy_applies_to_a_paused_server(h) needs [Faults] is [Disruptive] {
     let faults = h.faults().expect("the case needs faults");
     let tenure = h.tenure().await;

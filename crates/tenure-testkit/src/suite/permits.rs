@@ -79,7 +79,6 @@ async fn permits_are_counted_by_weight(h) needs [Permits] {
 
 /// Requests for few permits do not overtake a waiter for many, even if enough are free. A release admits all
 /// waiters that fit.
-#[formerly(r8_who_wants_many_is_not_passed)]
 async fn r8_a_waiter_for_many_permits_is_not_overtaken(h) needs [Permits] {
     let one = h.tenure().await;
     let other = h.tenure().await;
@@ -120,7 +119,6 @@ async fn r8_a_waiter_for_many_permits_is_not_overtaken(h) needs [Permits] {
 }
 
 /// The permits of a dead holder expire with its TTL, while other holders keep theirs.
-#[formerly(a_dead_takers_permits_come_back)]
 async fn the_permits_of_a_dead_holder_expire(h) needs [Permits] {
     let alive = h.tenure().await;
     let key = key("dead-taker");
@@ -138,7 +136,6 @@ async fn the_permits_of_a_dead_holder_expire(h) needs [Permits] {
 
 /// No two holders of numbered permits have the same slot, and the tokens of a slot increase. A dead client
 /// keeps its slot until the slot's TTL has passed, even if its permit expires earlier.
-#[formerly(a_number_has_one_holder)]
 async fn a_slot_has_one_holder(h) needs [Permits] {
     const TOTAL: u32 = 3;
     let key = key("numbers");
@@ -175,7 +172,6 @@ async fn a_slot_has_one_holder(h) needs [Permits] {
 
 /// A key is either a lock, or a semaphore with one total. A conflicting request is rejected without effect,
 /// and the error states the current total.
-#[formerly(one_key_has_one_use)]
 async fn conflicting_uses_of_a_key_are_rejected(h) needs [Permits] {
     let one = h.tenure().await;
     let other = h.tenure().await;

@@ -60,7 +60,6 @@ async fn assert_not_granted(busy: &mut Busy) {
 cases! { queues:
 
 /// A release hands the key to the waiter, and notifies it.
-#[formerly(r7_hand_over_is_pushed)]
 async fn r7_a_handoff_notifies_the_waiter(h) needs [Queue] {
     let one = h.engine().await;
     let other = h.engine().await;
@@ -87,7 +86,6 @@ async fn r7_a_handoff_notifies_the_waiter(h) needs [Queue] {
 }
 
 /// After a handoff, the lock can be extended to its full TTL. Otherwise it expires.
-#[formerly(r7_a_pushed_grant_is_prolonged_or_ends)]
 async fn r7_a_handoff_is_extended_or_expires(h) needs [Queue] {
     let engine = h.engine().await;
     let key = key("prolonged");
@@ -105,7 +103,6 @@ async fn r7_a_handoff_is_extended_or_expires(h) needs [Queue] {
 }
 
 /// A departure wakes only the waiter that it admits.
-#[formerly(r7_a_departure_wakes_only_whom_it_admits)]
 async fn r7_a_release_wakes_only_the_admitted_waiter(h) needs [Queue] {
     let engine = h.engine().await;
     let key = key("herd");
@@ -162,7 +159,6 @@ async fn r8_first_come_first_served(h) needs [Queue] {
 }
 
 /// A new request that finds the lock just expired does not overtake the waiters.
-#[formerly(r8_a_newcomer_does_not_pass_a_queue_after_expiry)]
 async fn r8_a_new_request_does_not_overtake_waiters_after_expiry(h) needs [Queue] {
     let engine = h.engine().await;
     let late = h.engine().await;
@@ -188,7 +184,6 @@ async fn r8_a_new_request_does_not_overtake_waiters_after_expiry(h) needs [Queue
 }
 
 /// After expiry, refreshing any queue entry gives the key to the head.
-#[formerly(r8_a_refresh_after_expiry_hands_over_to_the_head)]
 async fn r8_a_refresh_after_expiry_admits_the_first_waiter(h) needs [Queue] {
     let engine = h.engine().await;
     let key = key("kick");
@@ -203,7 +198,6 @@ async fn r8_a_refresh_after_expiry_admits_the_first_waiter(h) needs [Queue] {
 
 /// A refresh recovers from a lost notification. The waiter learns that it holds the key, and gets its token
 /// by repeating the acquire request.
-#[formerly(r7_a_lost_push_is_found)]
 async fn r7_a_refresh_recovers_an_unread_notification(h) needs [Queue] {
     let engine = h.engine().await;
     let key = key("lost-push");
@@ -224,7 +218,6 @@ async fn r7_a_refresh_recovers_an_unread_notification(h) needs [Queue] {
 }
 
 /// A grant for a waiter that has gone is released.
-#[formerly(r7_a_push_that_nobody_takes_is_given_back)]
 async fn r7_an_abandoned_handoff_is_released(h) needs [Queue] {
     let engine = h.engine().await;
     let key = key("gone");
@@ -259,7 +252,6 @@ async fn a_waiter_can_leave(h) needs [Queue] {
 }
 
 /// A waiter behind one that left is notified as promptly as any other.
-#[formerly(r7_one_behind_a_leaver_is_told)]
 async fn r7_a_waiter_is_notified_after_its_predecessor_leaves(h) needs [Queue] {
     let one = h.engine().await;
     let engine = h.engine().await;
@@ -283,7 +275,6 @@ async fn r7_a_waiter_is_notified_after_its_predecessor_leaves(h) needs [Queue] {
 }
 
 /// A holder keeps its key throughout an extension of its TTL, however the engine implements that.
-#[formerly(r7_a_longer_term_lets_nobody_in)]
 async fn r7_an_extension_admits_no_waiter(h) needs [Queue] {
     let one = h.engine().await;
     let other = h.engine().await;
@@ -303,7 +294,6 @@ async fn r7_an_extension_admits_no_waiter(h) needs [Queue] {
 }
 
 /// Advancing in the queue is not a grant, even if the wakeup is polled only after a refresh.
-#[formerly(r7_moving_up_is_no_grant)]
 async fn r7_advancing_in_the_queue_is_not_a_grant(h) needs [Queue] {
     let engine = h.engine().await;
     let key = key("moves-up");
@@ -322,7 +312,6 @@ async fn r7_advancing_in_the_queue_is_not_a_grant(h) needs [Queue] {
 }
 
 /// If a waiter leaves during its handoff, the next waiter gets the key.
-#[formerly(a_waiter_that_leaves_as_it_is_served_hands_on)]
 async fn leaving_during_a_handoff_admits_the_next_waiter(h) needs [Queue] {
     let engine = h.engine().await;
     let key = key("hands-on");
@@ -370,7 +359,6 @@ async fn r7_a_dead_waiter_at_the_head(h) needs [Queue] {
 }
 
 /// A waiter that does not refresh its queue entry is skipped, and its next refresh reports the loss.
-#[formerly(a_place_that_is_not_refreshed_is_lost)]
 async fn a_queue_entry_expires_without_refreshes(h) needs [Queue] {
     let engine = h.engine().await;
     let key = key("stale");

@@ -96,7 +96,6 @@ async fn a_writer_is_alone(h) needs [Shared] {
 }
 
 /// A reader queues behind a waiting writer, even if its client already holds a read lock.
-#[formerly(r8_readers_do_not_pass_a_waiting_writer)]
 async fn r8_readers_do_not_overtake_a_waiting_writer(h) needs [Shared] {
     let one = h.tenure().await;
     let other = h.tenure().await;
@@ -116,7 +115,6 @@ async fn r8_readers_do_not_overtake_a_waiting_writer(h) needs [Shared] {
 }
 
 /// Each reader has its own TTL. A dead reader expires although the other readers keep renewing.
-#[formerly(a_dead_reader_is_gone_after_its_own_term)]
 async fn a_dead_reader_expires_after_its_own_ttl(h) needs [Shared] {
     let alive = h.tenure().await;
     let writer = h.tenure().await;

@@ -93,7 +93,6 @@ async fn r8_only_the_head_polls_a_foreign_holder(h) needs [Redis, Faults] is [Lo
 }
 
 /// A Redis key that contains other data is rejected and left unchanged.
-#[formerly(r10_what_is_no_lock_is_left_alone)]
 async fn r10_other_data_is_left_unchanged(h) needs [Redis] {
     let redis = redis(h);
     let tenure = h.tenure().await;
@@ -135,7 +134,6 @@ async fn r10_other_data_is_left_unchanged(h) needs [Redis] {
 }
 
 /// A key that is replaced by another type under a holder is reported as a loss, and left alone.
-#[formerly(r10_a_key_that_becomes_something_else)]
 async fn r10_a_lock_replaced_by_other_data_is_lost(h) needs [Redis] {
     let redis = redis(h);
     let tenure = h.tenure().await;
@@ -350,7 +348,6 @@ async fn waits_leave_no_subscription(h) needs [Redis] {
 
 /// Without waiters, nothing is published. Scripts are called by their hash, and the keyspace is never
 /// scanned.
-#[formerly(r7_no_traffic_for_wakes_when_nobody_waits)]
 async fn r7_nothing_is_published_without_waiters(h) needs [Redis] {
     let redis = redis(h);
     let tenure = h.tenure().await;
@@ -373,7 +370,6 @@ async fn r7_nothing_is_published_without_waiters(h) needs [Redis] {
 }
 
 /// If the server is at its connection limit, new clients get an error, and connected clients keep working.
-#[formerly(a_server_without_connections)]
 async fn connected_clients_work_at_the_connection_limit(h) needs [Redis] {
     let redis = redis(h);
     let holder = h.tenure().await;
@@ -395,7 +391,6 @@ async fn connected_clients_work_at_the_connection_limit(h) needs [Redis] {
 }
 
 /// If the server is out of memory, an acquire fails as unavailable, but existing locks can still be released.
-#[formerly(a_server_without_memory)]
 async fn releases_work_at_the_memory_limit(h) needs [Redis] {
     let redis = redis(h);
     let tenure = h.tenure().await;

@@ -19,7 +19,6 @@ use crate::proxy::Direction;
 cases! { renewals:
 
 /// A renewal extends the lock, and a later renewal with a shorter TTL does not shorten it.
-#[formerly(r2_renewal_prolongs_and_never_shortens)]
 async fn r2_renewal_extends_and_never_shortens(h) {
     let engine = h.engine().await;
     let key = key("prolong");
@@ -37,7 +36,6 @@ async fn r2_renewal_extends_and_never_shortens(h) {
 }
 
 /// Renewals keep a lock for longer than its TTL.
-#[formerly(r2_renewal_keeps)]
 async fn r2_renewals_keep_a_lock_beyond_its_ttl(h) {
     let engine = h.engine().await;
     let key = key("keep");
@@ -50,7 +48,6 @@ async fn r2_renewals_keep_a_lock_beyond_its_ttl(h) {
 }
 
 /// A lease survives on a slow server, because late replies to renewals still extend it.
-#[formerly(r2_late_answers_count)]
 async fn r2_late_replies_extend_the_lease(h) needs [Faults] {
     let tenure = client_for_slow_server(h).await;
     let key = key("late");
@@ -126,7 +123,6 @@ async fn r4_a_late_release_leaves_the_next_holder_alone(h) {
 }
 
 /// Releasing is idempotent.
-#[formerly(releasing_twice_is_releasing_once)]
 async fn releasing_is_idempotent(h) {
     let engine = h.engine().await;
     let key = key("idempotent");
@@ -138,7 +134,6 @@ async fn releasing_is_idempotent(h) {
 }
 
 /// A batch of renewals gets one reply per entry, in order. A lost entry does not affect the others.
-#[formerly(r2_one_failure_never_touches_the_others)]
 async fn r2_a_lost_entry_does_not_affect_its_batch(h) needs [Processors] {
     let engine = h.engine().await;
     let mut entries =

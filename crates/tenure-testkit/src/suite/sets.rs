@@ -15,7 +15,6 @@ use crate::patience::{HANG, rounds};
 cases! { sets:
 
 /// Sets that list the same keys in different orders do not deadlock, and leave nothing behind.
-#[formerly(sets_do_not_wait_for_each_other)]
 async fn sets_do_not_deadlock(h) {
     let keys = keys();
     let mut tasks = tokio::task::JoinSet::new();
@@ -67,7 +66,6 @@ async fn a_set_that_fails_leaves_nothing(h) {
 }
 
 /// Losing one lease loses the set, and the remaining leases can still be released.
-#[formerly(a_set_is_lost_with_one_of_it)]
 async fn losing_one_lease_loses_the_set(h) {
     let tenure = h.tenure().await;
     let keys = keys();

@@ -13,13 +13,11 @@ cases! { sweeps:
 
 /// Readers, permits, lock sets, candidates and run-once jobs are cancelled after 0 to 5 ms, and leave nothing
 /// behind.
-#[formerly(r3_everything_is_swept_free)]
 async fn r3_cancelling_uncontended_primitives_leaves_nothing(h) needs [Processors] {
     sweep_everything(h, None).await;
 }
 
 /// Another client keeps acquiring and releasing the keys, so the cancellations also hit waits and handoffs.
-#[formerly(r3_everything_is_swept_contended)]
 async fn r3_cancelling_contended_primitives_leaves_nothing(h) needs [Processors] {
     sweep_everything(h, Some(&h.tenure().await)).await;
 }

@@ -105,7 +105,6 @@ async fn a_listing_has_every_key(h) needs [Processors] {
 
 /// Only the holder can store a run record, and the record outlives the lock. An engine without run records
 /// rejects the request.
-#[formerly(notes_are_kept_or_refused)]
 async fn run_records_are_stored_or_rejected(h) {
     let engine = h.engine().await;
     let key = key("note");

@@ -46,7 +46,6 @@ async fn a_short_wait_on_a_distant_store_times_out(h) needs [Faults] is [LongTim
 }
 
 /// A waiter whose connection is half-open gets the lock over a new one.
-#[formerly(a_half_open_line_under_a_waiter)]
 async fn a_waiter_survives_a_half_open_connection(h) needs [Faults] {
     let holder = h.tenure().await;
     let key = key("half-waiter");
@@ -60,7 +59,6 @@ async fn a_waiter_survives_a_half_open_connection(h) needs [Faults] {
 }
 
 /// If the reply to a waiter's acquire request is lost, its queue entry is removed.
-#[formerly(r3_swallowed_reply_of_a_waiter_is_undone)]
 async fn r3_a_queue_entry_is_removed_after_a_lost_reply(h) needs [Faults, Words] {
     for verdict in [Verdict::Mute, Verdict::Cut] {
         let holder = h.tenure().await;
@@ -78,7 +76,6 @@ async fn r3_a_queue_entry_is_removed_after_a_lost_reply(h) needs [Faults, Words]
 }
 
 /// A refresh of the queue entry makes up for a notification that the network lost.
-#[formerly(r7_lost_push_is_found)]
 async fn r7_a_refresh_recovers_a_lost_notification(h) needs [Faults, Words] is [LongTimeout] {
     let holder = h.tenure().await;
     let waiter = h.tenure().await;
@@ -118,7 +115,6 @@ async fn r7_a_refresh_recovers_a_lost_notification(h) needs [Faults, Words] is [
 
 /// A waiter that has learned of its grant through a refresh keeps the lock when the notification arrives
 /// late.
-#[formerly(r7_a_late_push_takes_nothing_back)]
 async fn r7_a_late_notification_does_not_release_the_lock(h) needs [Queue, Faults, Words] is [LongTimeout] {
     let one = h.engine().await;
     let other = h.engine().await;
@@ -222,7 +218,6 @@ async fn r7_dead_holder(h) needs [Faults] {
 }
 
 /// Many waiters whose connections are cut again and again all get the lock, one after another.
-#[formerly(everybody_is_served_over_a_bad_line)]
 async fn all_waiters_are_served_despite_repeated_cuts(h) needs [Faults] {
     let key = key("cuts");
     let is_occupied = Arc::new(AtomicBool::new(false));

@@ -44,7 +44,6 @@ use crate::broken::Broken;
 
 /// The servers against which the clients run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Deployment {
     /// One Redis server.
     Redis,
@@ -83,7 +82,6 @@ impl Deployment {
 
 /// A violation in a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Finding {
     /// The name of the check or invariant.
     pub kind: &'static str,
@@ -95,7 +93,6 @@ pub struct Finding {
 
 /// The result of a run.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Report {
     /// The deployment.
     pub deployment: Deployment,

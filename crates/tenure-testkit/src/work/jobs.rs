@@ -15,7 +15,6 @@ const TICK: Duration = Duration::from_millis(TICK_MILLIS);
 
 /// What becomes of a tick whose run has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum FailedRuns {
     /// The tick is not run again.
     Count,
@@ -25,14 +24,9 @@ pub enum FailedRuns {
 
 impl Worker {
     /// Repeatedly tries to run the current tick of `job`, whose key is `key`, until the run is over.
-    pub async fn run_jobs(&self, job: &Once, key: &Key, failed_runs: FailedRuns, is_over: impl Fn() -> bool) {
-        self.run_jobs_with_slack(job, key, failed_runs, Duration::ZERO, is_over).await;
-    }
-
-    /// Like [`run_jobs`](Worker::run_jobs), but each wait is longer by `slack`. A wait that ends before a slow store
-    /// has replied counts as a failure.
-    #[doc(hidden)]
-    pub async fn run_jobs_with_slack(
+    ///
+    /// `slack` lengthens each wait, because one that ends before a slow store has replied counts as a failure.
+    pub async fn run_jobs(
         &self,
         job: &Once,
         key: &Key,

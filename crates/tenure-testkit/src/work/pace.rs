@@ -14,7 +14,6 @@ const SHORT_WAIT: Duration = Duration::from_millis(30);
 
 /// How a worker waits and holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Pace {
     /// It waits until it is served, and holds for milliseconds.
     Steady,

@@ -79,7 +79,7 @@ fn every_rule_has_a_case() {
         let prefix = format!("r{rule}_");
         assert!(names.iter().any(|name| name.starts_with(&prefix)), "R{rule} has no case");
     }
-    assert!(names.iter().any(|name| name.ends_with("_or_refused")), "R11 has no case");
+    assert!(names.iter().any(|name| name.ends_with("_or_rejected")), "R11 has no case");
 }
 
 #[test]

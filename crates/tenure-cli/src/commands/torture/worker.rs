@@ -224,7 +224,7 @@ impl Task {
             }
         };
         let job = self.tenure.once(self.key.as_str()).ttl(self.ttl);
-        self.worker.run_jobs_with_slack(&job, &self.key, failed_runs, self.slack, is_over).await;
+        self.worker.run_jobs(&job, &self.key, failed_runs, self.slack, is_over).await;
         Ok(())
     }
 

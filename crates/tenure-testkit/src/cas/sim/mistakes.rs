@@ -23,7 +23,6 @@ const TOKEN_HEAD_START: u64 = 11_000_000;
 
 /// A deliberate mistake of the engine, or a violated assumption about its store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Mistake {
     /// A renewal keeps the entry's heartbeat, so a waiter sees no change for a TTL.
     RenewalKeepsHeartbeat,

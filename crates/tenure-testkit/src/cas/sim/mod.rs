@@ -46,7 +46,6 @@ pub struct Simulation {
 
 /// The result of a run. Its `Display` has the verdict and the command that replays the run.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Report {
     /// The recorded events.
     pub history: History,

@@ -44,7 +44,6 @@ impl Sweep {
     ///
     /// # Cancel safety
     /// Cases that have started run to their end.
-    #[doc(hidden)]
     pub async fn pairs(
         self,
         count: usize,

@@ -12,7 +12,6 @@ pub(super) const LOG: &str = "audit.log";
 
 /// A request that the server has received.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct AuditedRequest {
     /// The verb as a Role names it, such as `update`.
     pub verb: String,

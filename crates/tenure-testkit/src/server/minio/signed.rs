@@ -24,7 +24,6 @@ pub(crate) struct Request<'a> {
 
 /// A reply of the server.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct S3Reply {
     /// The HTTP status.
     pub status: u16,

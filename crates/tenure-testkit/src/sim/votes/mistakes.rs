@@ -17,7 +17,6 @@ use crate::chaos::ChaosVoter;
 
 /// A deliberate mistake in the protocol, by a server or by a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[non_exhaustive]
 pub enum Wrong {
     /// A client does not withdraw a bid that failed.
     NoTakingBack,

@@ -72,7 +72,7 @@ async fn a_cycle_does_not_read_all_holders() {
     assert!(small > 0 && large <= small * 3);
 }
 
-/// The commands are those with which the scripts of earlier versions add and remove a holder.
+/// The commands add and remove a holder without storing the sum, as a script does on a full server.
 #[tokio::test]
 async fn writers_that_keep_no_sum_are_noticed() {
     let (server, redis) = start().await;

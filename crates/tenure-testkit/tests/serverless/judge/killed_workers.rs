@@ -62,5 +62,6 @@ async fn a_job_may_be_killed_after_a_renewal() {
     let (tenure, worker) = client_and_worker();
     let key = Key::new("report").unwrap();
     let job = tenure.once("report").ttl(TTL);
-    assert_may_be_killed(&worker, worker.run_jobs(&job, &key, FailedRuns::Count, || false)).await;
+    assert_may_be_killed(&worker, worker.run_jobs(&job, &key, FailedRuns::Count, Duration::ZERO, || false))
+        .await;
 }

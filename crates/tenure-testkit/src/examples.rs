@@ -37,8 +37,18 @@ pub fn folder() -> &'static Path {
     })
 }
 
+/// Returns the path of the program behind `cargo xtask store`. It is built only if the build of the tests left it out.
+///
+/// # Panics
+/// If it cannot be built.
+#[must_use]
+pub fn launcher() -> PathBuf {
+    let built = profile_folder().join("examples/store");
+    if built.exists() { built } else { folder().join("store") }
+}
+
 /// Returns the folder of the running test's profile, such as `target/debug`. Cargo keeps the test below its `build`.
-pub(crate) fn profile_folder() -> PathBuf {
+fn profile_folder() -> PathBuf {
     let test = std::env::current_exe().expect("failed to locate the test program");
     let build = test.ancestors().find(|folder| folder.ends_with("build"));
     build.and_then(Path::parent).expect("the test must be in a target folder").to_owned()

@@ -1,4 +1,4 @@
-//! Macros that define the methods which several implementations of a trait merely forward.
+//! Macros that define the methods which the wrappers of an engine merely forward.
 
 /// Defines a method of an `#[async_trait]` from an expression for its future. That attribute cannot look into the
 /// macros of an `impl` block, so this has the signature that it would generate.
@@ -69,40 +69,6 @@ macro_rules! forward_to_inner {
     (@async $name:ident<$($lifetime:lifetime),*>($($argument:ident: $type:ty),*) -> $output:ty) => {
         async_method!($name<$($lifetime),*>(&self $(, $argument: $type)*) -> tenure::Result<$output> {
             self.inner.$name($($argument),*)
-        });
-    };
-}
-
-/// Defines the methods of a [`Harness`](crate::harness::Harness) that need only its `url` and its `server`.
-macro_rules! forward_to_url_and_log {
-    () => {
-        async_method!(tenure<>(&self) -> tenure::Tenure {
-            Box::pin(async move { $crate::harness::connect_client(&self.url()).await })
-        });
-
-        fn client_url(&self) -> Option<String> {
-            Some(self.url())
-        }
-
-        fn log(&self) -> String {
-            self.server().log()
-        }
-    };
-}
-
-/// Defines the methods of [`Faults`](crate::harness::Faults) that need only its field `proxy` and its `server`.
-macro_rules! forward_to_proxy_and_server {
-    () => {
-        fn line(&self) -> &$crate::proxy::Proxy {
-            &self.proxy
-        }
-
-        async_method!(pause<>(&self) -> () {
-            Box::pin(async move { self.server().pause().expect("the server runs") })
-        });
-
-        async_method!(resume<>(&self) -> () {
-            Box::pin(async move { self.server().resume().expect("the server runs") })
         });
     };
 }

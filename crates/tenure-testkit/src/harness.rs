@@ -14,6 +14,9 @@ use crate::guise::Guise;
 use crate::proxy::Proxy;
 use crate::server::Data;
 
+#[macro_use]
+mod forward;
+
 mod cas;
 mod etcd;
 mod kubernetes;
@@ -283,13 +286,4 @@ async fn connect_client(url: &str) -> Tenure {
 async fn connect_lone_client(proxy: Proxy, url_through: impl FnOnce(&Proxy) -> String) -> LoneClient {
     let url = url_through(&proxy);
     LoneClient { line: proxy, tenure: connect_client(&url).await }
-}
-
-/// Percent-encodes everything except ASCII letters, digits and `-_.`.
-pub(crate) fn percent(text: &str) -> String {
-    let encode = |byte: u8| match byte {
-        b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' => char::from(byte).to_string(),
-        byte => format!("%{byte:02X}"),
-    };
-    text.bytes().map(encode).collect()
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use tenure_testkit::server::launcher;
+use tenure_testkit::examples;
 
 use crate::support::Setup;
 
@@ -14,7 +14,7 @@ fn run_tests(url: &str, pattern: &str) {
     tests.args(["-W", "error", "-m", "unittest", "discover", "-s", "tests", "-p", pattern]);
     tests.current_dir(&package).env("PYTHONPATH", "src").env("PYTHONDONTWRITEBYTECODE", "1");
     tests.env("TENURE_COMMAND", env!("CARGO_BIN_EXE_tenure")).env("TENURE_URL", url);
-    tests.env("TENURE_LAUNCHER", launcher::program());
+    tests.env("TENURE_LAUNCHER", examples::launcher());
     let output = tests.output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     let has_passed = output.status.success() && stderr.contains("\nOK") && !stderr.contains("Ran 0 tests");

@@ -12,13 +12,12 @@ use tenure::{Guarantees, Key};
 
 use super::permissions::{self, Permission};
 use super::{
-    Faults, Harness, LoneClient, OldJob, background, connect_lone_client, guarantees_of, percent,
-    with_case_timeout,
+    Faults, Harness, LoneClient, OldJob, background, connect_lone_client, guarantees_of, with_case_timeout,
 };
 use crate::proxy::{Opaque, Proxy};
 use crate::server::etcd::{bytes, end_of, number, text};
 use crate::server::pool::Pool;
-use crate::server::{Data, EtcdOptions, EtcdServer};
+use crate::server::{Data, EtcdOptions, EtcdServer, percent};
 
 /// Idle, empty servers for reuse. Only servers without TLS and users are pooled.
 static POOL: Pool<EtcdServer> = Pool::new();

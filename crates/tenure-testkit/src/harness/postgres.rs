@@ -12,11 +12,10 @@ use tenure::{Guarantees, Key};
 
 use super::permissions::{self, Permission};
 use super::{
-    Faults, Harness, LoneClient, OldJob, background, connect_lone_client, guarantees_of, percent,
-    with_case_timeout,
+    Faults, Harness, LoneClient, OldJob, background, connect_lone_client, guarantees_of, with_case_timeout,
 };
 use crate::proxy::{Opaque, Pg, Proxy};
-use crate::server::{Data, PgBouncer, PostgresOptions, PostgresServer};
+use crate::server::{Data, PgBouncer, PostgresOptions, PostgresServer, percent};
 
 /// A pooler's connections to the server last as long as a case does.
 const LIFETIME: Duration = Duration::from_secs(3600);

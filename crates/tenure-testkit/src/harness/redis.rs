@@ -9,12 +9,11 @@ use tenure::{Guarantees, Key};
 
 use super::permissions::{self, Permission};
 use super::{
-    Faults, Harness, LoneClient, OldJob, background, connect_lone_client, guarantees_of, percent,
-    with_case_timeout,
+    Faults, Harness, LoneClient, OldJob, background, connect_lone_client, guarantees_of, with_case_timeout,
 };
 use crate::proxy::{Opaque, Proxy, Resp};
 use crate::raw::{Raw, Value};
-use crate::server::{Data, Member, RedisOptions, RedisServer};
+use crate::server::{Data, Member, RedisOptions, RedisServer, percent};
 
 /// A dedicated Redis server behind a proxy.
 #[derive(Debug)]

@@ -18,9 +18,6 @@ use crate::proxy::{Proxy, Resp};
 use crate::raw::{Raw, Value};
 use crate::server::{Data, RedisOptions, RedisServer};
 
-/// The Redis key under which a server stores its voting state.
-const VOTER: &str = "tenure:voter";
-
 /// Dedicated Redis servers behind one proxy.
 #[derive(Debug)]
 pub struct RedlockHarness {
@@ -44,19 +41,10 @@ impl RedlockHarness {
     pub fn with(count: usize, options: &RedisOptions) -> RedlockHarness {
         let start = |_| RedisServer::start(options.clone()).unwrap_or_else(|error| panic!("{error}"));
         let servers: Vec<RedisServer> = (0..count).map(start).collect();
-        let harness = RedlockHarness { proxy: proxy_to(&servers), servers };
-        for server in &harness.servers {
-            harness.is_new(server);
+        for server in &servers {
+            server.declare_new().expect("the server replies");
         }
-        harness
-    }
-
-    /// Marks a server as new. It cannot have lost any locks, so it may vote immediately.
-    pub fn is_new(&self, server: &RedisServer) {
-        let mut raw = raw(server);
-        let info = raw.demand(&["INFO", "server"]).expect("the server replies").text().unwrap_or_default();
-        let run_id = info.lines().find_map(|line| line.strip_prefix("run_id:")).expect("a run id");
-        raw.demand(&["SET", VOTER, &format!("{run_id}:0:0")]).expect("the server replies");
+        RedlockHarness { proxy: proxy_to(&servers), servers }
     }
 
     /// The servers.
@@ -106,7 +94,7 @@ impl RedlockHarness {
 /// Returns whether a Redis key is a lock. A ballot record and a waiter's reservation of the next turn are not locks,
 /// and outlive the lock.
 fn is_a_lock(name: &str) -> bool {
-    name != VOTER && !name.contains("}:ballot") && !name.contains("{turn}:reserved:")
+    name != RedisServer::VOTER_KEY && !name.contains("}:ballot") && !name.contains("{turn}:reserved:")
 }
 
 fn url(addresses: &[SocketAddr]) -> String {

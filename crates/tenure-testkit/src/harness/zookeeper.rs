@@ -14,13 +14,12 @@ use tenure::{Guarantees, Key};
 
 use super::permissions::{self, Permission};
 use super::{
-    Faults, Harness, LoneClient, OldJob, background, connect_lone_client, guarantees_of, percent,
-    with_case_timeout,
+    Faults, Harness, LoneClient, OldJob, background, connect_lone_client, guarantees_of, with_case_timeout,
 };
 use crate::proxy::{Jute, Opaque, Proxy};
 use crate::raw::zookeeper::{Lives, Zk};
 use crate::server::pool::Pool;
-use crate::server::{Data, ZookeeperOptions, ZookeeperServer};
+use crate::server::{Data, ZookeeperOptions, ZookeeperServer, percent};
 
 /// The name prefix of the foreign entry that [`Harness::usurp`] creates.
 const USURPER: &str = "_c_00000000-0000-0000-0000-000000000001-lock-";

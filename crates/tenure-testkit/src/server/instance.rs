@@ -215,7 +215,7 @@ impl<S: Store> Server<S> {
 
     /// Returns the path of the certificate, percent-encoded for the URL parameter `ca`.
     pub(crate) fn ca(&self) -> String {
-        crate::harness::percent(&self.certificate().to_string_lossy())
+        crate::server::percent(&self.certificate().to_string_lossy())
     }
 
     pub(crate) fn has_tls(&self) -> bool {

@@ -45,16 +45,6 @@ pub fn kinds() -> Vec<&'static str> {
     KINDS.iter().map(|(name, _)| *name).collect()
 }
 
-/// Returns the path of the launcher, for a test. It is built only if the build of the tests left it out.
-///
-/// # Panics
-/// If it cannot be built.
-#[must_use]
-pub fn program() -> PathBuf {
-    let built = crate::examples::profile_folder().join("examples/store");
-    if built.exists() { built } else { crate::examples::folder().join("store") }
-}
-
 /// Starts a store with its default settings, and describes it in the environment of `command`. The folder
 /// of each server starts as a copy of `seed`.
 ///

@@ -16,7 +16,7 @@ pub use self::signed::S3Reply;
 use super::Data;
 use super::instance::{Server, Store};
 use super::process::is_installed;
-use crate::harness::percent;
+use crate::server::percent;
 
 pub(super) const ACCESS_KEY_ID: &str = "tenure-test-key";
 pub(super) const SECRET_ACCESS_KEY: &str = "tenure-test-secret";

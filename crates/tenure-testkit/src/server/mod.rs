@@ -27,6 +27,7 @@ mod replicated_postgres;
 mod seaweedfs;
 mod sql;
 mod sqlite;
+mod url;
 mod wait;
 mod watchdog;
 mod zookeeper;
@@ -53,6 +54,7 @@ pub use replicated_postgres::ReplicatedPostgres;
 pub use seaweedfs::SeaweedfsServer;
 pub use sql::{Database, Rows};
 pub use sqlite::ForeignWrite;
+pub use url::percent;
 pub use zookeeper::{ZookeeperEnsemble, ZookeeperOptions, ZookeeperServer};
 
 /// Whether a test that cannot run here fails (`TENURE_REQUIRE_ALL=1`) instead of being skipped.

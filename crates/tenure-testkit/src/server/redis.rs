@@ -2,6 +2,7 @@
 
 mod cluster;
 mod planned;
+mod redlock;
 mod replicated;
 mod sentinel;
 

@@ -9,7 +9,7 @@ use super::process::run;
 use super::sql::{Database, Dialect as _, Sql, SqlOptions, USER};
 use super::wait::{until, wait_for};
 use super::{MariadbServer, MovingAddress, OperationError, Replicated};
-use crate::harness::percent;
+use crate::server::percent;
 
 /// The user that a replica logs in as.
 const REPLICATOR: &str = "replicator";

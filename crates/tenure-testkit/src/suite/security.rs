@@ -10,8 +10,8 @@ use super::tools::keys::{LONG_TTL, key};
 use super::tools::network::{proxy, uses_tls};
 use super::tools::runner::omit;
 use super::tools::scenarios::wait_until_queued;
-use crate::harness::percent;
 use crate::proxy::{Direction, Verdict};
+use crate::server::percent;
 
 cases! { security:
 

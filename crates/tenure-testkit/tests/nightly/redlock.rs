@@ -75,7 +75,7 @@ async fn a_server_that_lost_its_data_admits_no_second_holder() {
     for server in &servers[3..] {
         server.kill();
         server.restart(Data::Dropped).unwrap();
-        harness.is_new(server);
+        server.declare_new().unwrap();
     }
     // Three of five know nothing of the holder now.
     assert!(servers[2..].iter().all(|server| command(server, &["GET", "k"]) == Value::Nil));

@@ -127,7 +127,7 @@ impl Local {
         let deployment: Arc<dyn Deployment> = match self {
             Local::Redis => Arc::new(RedisServer::start(RedisOptions::default())?),
             Local::RedisReplica => Arc::new(ReplicatedRedis::start()?),
-            Local::Redlock => Arc::new(redis::Redlock::start(plan)),
+            Local::Redlock => Arc::new(redis::Redlock::start(plan)?),
             Local::Sentinel => Arc::new(redis::Sentinel::start(plan)?),
             Local::Cluster => Arc::new(redis::Cluster::start(plan)?),
             Local::Etcd => Arc::new(etcd::start(1, plan)?),

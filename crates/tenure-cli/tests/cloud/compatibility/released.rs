@@ -4,7 +4,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use tempfile::TempDir;
-use tenure_testkit::server::launcher;
+use tenure_testkit::examples;
 
 use crate::releases;
 use crate::site::isolate;
@@ -14,7 +14,7 @@ fn check_fixture(commit: &str, fixture: &str) {
     let home = TempDir::new().unwrap();
     let mut check = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../released/check.sh"));
     isolate(&mut check, &home).args([commit, fixture]).env("TENURE", env!("CARGO_BIN_EXE_tenure"));
-    check.env("TENURE_LAUNCHER", launcher::program());
+    check.env("TENURE_LAUNCHER", examples::launcher());
     check.launch().end_within(Duration::from_secs(600)).exits(0).shows(&format!("ok {fixture}:"));
 }
 

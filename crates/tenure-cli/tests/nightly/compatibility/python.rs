@@ -1,7 +1,8 @@
 //! The Python package with other stores and interpreters.
 
+use tenure_testkit::examples;
 use tenure_testkit::patience::HANG;
-use tenure_testkit::server::{RedisCluster, launcher};
+use tenure_testkit::server::RedisCluster;
 
 use crate::support::{Launch, Setup, shell};
 
@@ -11,7 +12,7 @@ const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 pub(crate) fn passes(setup: &Setup, script: &str, arguments: &[String]) {
     let mut shell = shell(&format!("set -e; root=$1; shift; export TENURE_COMMAND=$0\n{script}"));
     shell.arg(ROOT).args(arguments).env("PYTHONDONTWRITEBYTECODE", "1").current_dir(setup.file(""));
-    shell.env("TENURE_LAUNCHER", launcher::program());
+    shell.env("TENURE_LAUNCHER", examples::launcher());
     shell.launch().end_within(HANG * 30).exits(0).omits("Ran 0 tests");
 }
 

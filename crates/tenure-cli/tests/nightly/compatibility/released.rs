@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use tenure_testkit::server::launcher;
+use tenure_testkit::examples;
 
 use crate::releases;
 use crate::support::Launch;
@@ -15,7 +15,7 @@ fn check_fixture(commit: &str, fixture: &str) {
     assert!(seckill.exists(), "build the whole workspace first");
     let mut check = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../released/check.sh"));
     check.args([commit, fixture]).env("TENURE", tenure).env("SECKILL", seckill);
-    check.env("TENURE_LAUNCHER", launcher::program());
+    check.env("TENURE_LAUNCHER", examples::launcher());
     let examples = tenure_testkit::examples::folder();
     check.env("FENCE_PROBE", examples.join("fence_probe")).env("RATE_PROBE", examples.join("rate_probe"));
     check.launch().end_within(Duration::from_secs(600)).exits(0).shows(&format!("ok {fixture}:"));

@@ -9,7 +9,7 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, 
 use serde_json::{Value, json};
 
 use super::{ADMIN_TOKEN, KubernetesServer};
-use crate::harness::percent;
+use crate::server::percent;
 use crate::server::wait::until;
 
 pub(super) const TOKENS: &str = "tokens.csv";

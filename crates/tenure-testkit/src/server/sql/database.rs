@@ -98,7 +98,7 @@ impl<D: Dialect> Database<D> {
     #[must_use]
     pub fn login(&self) -> String {
         match &self.store.options.password {
-            Some(password) => format!("{USER}:{}", crate::harness::percent(password)),
+            Some(password) => format!("{USER}:{}", crate::server::percent(password)),
             None => D::DEFAULT_USER.to_owned(),
         }
     }

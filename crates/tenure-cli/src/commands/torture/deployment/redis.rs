@@ -1,11 +1,10 @@
 //! Redis in all its forms, and its operations.
 //!
-//! The URLs are built here, because those of the test kit turn the restart wait off.
+//! The URLs are built here, because those of the servers turn the restart wait off.
 
 use std::io;
 use std::time::Duration;
 
-use tenure_testkit::harness::RedlockHarness;
 use tenure_testkit::server::{
     Data, OperationError, PRIMARY, RedisCluster, RedisServer, ReplicatedRedis, WatchedRedis,
 };
@@ -191,8 +190,14 @@ pub(in crate::commands::torture) struct Redlock {
 }
 
 impl Redlock {
-    pub(in crate::commands::torture) fn start(plan: &Plan) -> Redlock {
-        Redlock { servers: RedlockHarness::of(3).into_servers(), max_ttl: plan.ttl }
+    pub(in crate::commands::torture) fn start(plan: &Plan) -> io::Result<Redlock> {
+        let mut servers = Vec::new();
+        for _ in 0..3 {
+            let server = RedisServer::start(Default::default())?;
+            server.declare_new()?;
+            servers.push(server);
+        }
+        Ok(Redlock { servers, max_ttl: plan.ttl })
     }
 
     fn restart_in_turn(&self, workload: &Workload) -> io::Result<()> {

@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
+use tenure_lab::server::KubernetesServer;
 use tenure_testkit::harness::{CasHarness, KubernetesDeployment, Need};
-use tenure_testkit::server::KubernetesServer;
 use tenure_testkit::suite::{self, Contender};
 
 const KUBERNETES: Contender = Contender {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tenure::Lease;
 use tenure::fence::FenceError;
 use tenure::fence::sql::Fence;
-use tenure_raw::http::Request;
+use tenure_lab::raw::http::Request;
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 

@@ -10,7 +10,7 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
-use tenure_testkit::server::launcher::{kinds, launch};
+use tenure_lab::server::launcher::{kinds, launch};
 use tokio::signal::unix::{SignalKind, signal};
 
 const DEFAULT_PORT: u16 = 7399;

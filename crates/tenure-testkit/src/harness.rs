@@ -9,10 +9,10 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tenure::engine::Engine;
 use tenure::{Background, Guarantees, Key, Lock, Tenure};
+use tenure_lab::proxy::Proxy;
+use tenure_lab::server::Data;
 
 use crate::guise::Guise;
-use crate::proxy::Proxy;
-use crate::server::Data;
 
 #[macro_use]
 mod forward;

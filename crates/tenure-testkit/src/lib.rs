@@ -1,54 +1,31 @@
-//! Tools for testing the engines of `tenure`, including engines that are written in other crates.
+//! The tests that every engine of `tenure` must pass. They build on the servers, the proxy and the history checker of
+//! [`tenure_lab`].
 //!
-//! To test an engine, implement [`harness::Harness`] for it, and pass a [`suite::Contender`] to [`suite::main`].
+//! To test an engine, implement [`harness::Harness`] for it, and pass a [`suite::Contender`] to [`suite::main`]. This
+//! crate is not published, and any of its items may change in any release.
 //!
 //! | Module | Purpose |
 //! | --- | --- |
 //! | [`suite`] | The conformance suite: the cases that every engine must pass. |
 //! | [`harness`] | Starts a store, injects faults, and reads its ground truth without the engine's code. |
 //! | [`guise`] | Lock variants, with which the mutex's cases also test the other primitives. |
-//! | [`server`] | Server processes and replicated deployments. |
-//! | [`proxy`] | A proxy that cuts, holds and delays connections. |
-//! | [`raw`] | Minimal clients that share no code with the engines. |
-//! | [`sim`] | A deterministic simulator that runs the real core on a paused clock. |
-//! | [`chaos`] | An engine wrapper that injects seeded network faults. |
-//! | [`cas`] | Stores for the compare-and-swap engine: one in memory, and a wrapper that injects faults. |
+//! | [`cas`] | Stores for the compare-and-swap engine, and its simulator. |
 //! | [`late`] | A sweep that delivers each kind of write, or its reply, after the client's timeout. |
-//! | [`judge`] | The history checker, which tests a recorded run against the invariants. |
-//! | [`broken`] | Engines with one deliberate mistake each, which the tests must detect. |
-//! | [`work`] | Workers that acquire, write and release while faults are injected. |
-//! | [`register`] | Files that reveal whether mutual exclusion and fencing held. |
-//! | [`patience`] | Timeouts that tolerate a busy machine. |
+//! | [`wire`] | A simulator that runs the real engines against real servers, behind a seeded network. |
+//! | [`seeds`] | The seeds of the searches. |
+//! | [`examples`] | Builds the workspace's examples for the tests that run them. |
 //!
 //! References such as "R3" name the rules in the repository's `DESIGN.md`.
-//!
-//! # Stability
-//!
-//! Any item may change in any release, so keep this crate at the same version as `tenure`.
 
 // Only the tests use this crate, but a development dependency cannot be optional.
 #[cfg(feature = "mysql-async")]
 use mysql_async as _;
 
-#[macro_use]
-mod forward;
-
-pub mod broken;
 pub mod cas;
-pub mod chaos;
 pub mod examples;
 pub mod guise;
 pub mod harness;
-pub mod judge;
 pub mod late;
-pub mod patience;
-pub mod proxy;
-pub mod raw;
-pub mod register;
 pub mod seeds;
-pub mod server;
-pub mod sim;
-pub mod stalls;
 pub mod suite;
 pub mod wire;
-pub mod work;

@@ -4,8 +4,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tenure::LossCause;
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::server::PostgresServer;
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::server::PostgresServer;
 use tokio::time::timeout;
 use tracing::Level;
 

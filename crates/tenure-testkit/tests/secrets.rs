@@ -11,9 +11,9 @@ use tempfile::NamedTempFile;
 use tenure::engine::redis::{Redis, cluster::Cluster, redlock::Redlock};
 use tenure::engine::{etcd::Etcd, mysql::Mysql, postgres::Postgres, zookeeper::Zookeeper};
 use tenure::{Background, ErrorKind};
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::proxy::{Opaque, Proxy};
-use tenure_testkit::server::{Data, MariadbServer, PostgresServer, RedisOptions, RedisServer};
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::proxy::{Opaque, Proxy};
+use tenure_lab::server::{Data, MariadbServer, PostgresServer, RedisOptions, RedisServer};
 
 use self::secret_urls::{SECRET, SecretUrls, echoed_by_database};
 

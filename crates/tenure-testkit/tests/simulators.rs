@@ -4,8 +4,8 @@ use std::num::NonZero;
 use std::panic::{RefUnwindSafe, catch_unwind};
 use std::thread;
 
-use tenure_testkit::sim::Simulation;
-use tenure_testkit::sim::votes::Voting;
+use tenure_lab::sim::Simulation;
+use tenure_lab::sim::votes::Voting;
 use tenure_testkit::{cas, seeds};
 
 /// Runs new seeds on all cores, and fails with the list of those for which `run` has panicked.

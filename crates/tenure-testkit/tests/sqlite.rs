@@ -9,9 +9,9 @@ use tempfile::TempDir;
 use tenure::engine::sqlite::{Sqlite, url_of};
 use tenure::engine::{AcquireRequest, Answer, Engine, Mode};
 use tenure::{Background, ErrorKind, Key, Lease, Lock, Owner, Tenure};
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::server::{Process, can_run};
 use tenure_testkit::harness::{Harness as _, SqliteHarness};
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::server::{Process, can_run};
 
 const KEY: &str = "a/key";
 const LONG: Duration = Duration::from_secs(3600);

@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use rustix::process::Signal;
 use serde_json::json;
-use tenure_testkit::server::{KubernetesServer, MinioServer};
+use tenure_lab::server::{KubernetesServer, MinioServer};
 
 use crate::site::{KUBERNETES, Site};
 use crate::support::{Launch, Running, runs, until};

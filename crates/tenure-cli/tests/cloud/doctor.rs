@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::Value;
-use tenure_testkit::server::KubernetesServer;
+use tenure_lab::server::KubernetesServer;
 
 use crate::examined::assert_levels;
 use crate::site::{KUBERNETES, MINIO, Site};
@@ -86,8 +86,8 @@ fn minio_is_reported_for_replacing_a_deleted_s3_object() {
 fn the_offset_of_the_clock_is_reported(site: &Site) {
     let mut doctor = site.tenure(DOCTOR);
     std::fs::create_dir(site.file("clock")).unwrap();
-    tenure_testkit::server::set_clock(&site.file("clock"), 300).unwrap();
-    tenure_testkit::server::use_clock(&mut doctor, &site.file("clock"));
+    tenure_lab::server::set_clock(&site.file("clock"), 300).unwrap();
+    tenure_lab::server::use_clock(&mut doctor, &site.file("clock"));
     let report = doctor.exits(0).json();
     assert_levels(&report, &[("clock", "warning")]);
     assert!(found(&report, "clock").contains("s behind this machine's"), "{report:#}");

@@ -3,7 +3,7 @@
 use std::net::TcpListener;
 
 use rustix::process::Signal;
-use tenure_testkit::server::free_port;
+use tenure_lab::server::free_port;
 
 use crate::site::{KUBERNETES, MINIO, Site};
 use crate::support::Launch;

@@ -1,7 +1,7 @@
 //! `tenure who`, `release`, `init` and `prune`.
 
 use serde_json::json;
-use tenure_testkit::server::KubernetesServer;
+use tenure_lab::server::KubernetesServer;
 
 use crate::site::{KUBERNETES, Site};
 use crate::support::Launch;

@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use tenure_testkit::server::{MinioOptions, MinioServer, SeaweedfsServer};
+use tenure_lab::server::{MinioOptions, MinioServer, SeaweedfsServer};
 
 use crate::doctor::{DOCTOR, found};
 use crate::examined::assert_levels;

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use tempfile::TempDir;
-use tenure_testkit::server::{KubernetesServer, MinioOptions, MinioServer};
+use tenure_lab::server::{KubernetesServer, MinioOptions, MinioServer};
 
 use crate::support::{Launch, Running, tenure, until};
 

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::process::Signal;
-use tenure_testkit::server::PostgresServer;
+use tenure_lab::server::PostgresServer;
 
 use crate::support::{Launch, Running, Setup, init, runs, shell, tenure, until};
 

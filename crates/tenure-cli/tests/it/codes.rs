@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use tenure_testkit::patience::check_bound;
-use tenure_testkit::server::Data;
+use tenure_lab::patience::check_bound;
+use tenure_lab::server::Data;
 
 use crate::support::{Launch, Setup, shell, tenure, until_queued};
 
@@ -65,7 +65,7 @@ fn a_command_that_cannot_start_gives_126_or_127() {
 
 #[test]
 fn an_unreachable_store_gives_status_69() {
-    let free = std::net::SocketAddr::from(([127, 0, 0, 1], tenure_testkit::server::free_port().unwrap()));
+    let free = std::net::SocketAddr::from(([127, 0, 0, 1], tenure_lab::server::free_port().unwrap()));
     let end = tenure(&["run", "--engine", &format!("redis://{free}"), "k", "--", "touch", "never"]).exits(69);
     assert!(end.err.starts_with("tenure: connect"), "{}", end.err);
 }

@@ -8,8 +8,8 @@ mod status;
 use std::process::Command;
 
 use rustix::process::{Signal, geteuid};
-use tenure_testkit::proxy::{Opaque, Proxy};
-use tenure_testkit::server::PostgresServer;
+use tenure_lab::proxy::{Opaque, Proxy};
+use tenure_lab::server::PostgresServer;
 
 use crate::support::{Launch, Running, Setup, init, runs, tenure, until};
 

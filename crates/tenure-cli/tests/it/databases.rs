@@ -7,8 +7,8 @@ mod mysql;
 mod revisions;
 mod unique_keys;
 
-use tenure_testkit::patience::HANG;
-use tenure_testkit::server::{MariadbOptions, MariadbServer, PostgresOptions, PostgresServer};
+use tenure_lab::patience::HANG;
+use tenure_lab::server::{MariadbOptions, MariadbServer, PostgresOptions, PostgresServer};
 
 use crate::support::{Launch, Setup, init, tenure, until, with_long_timeout};
 

@@ -5,7 +5,7 @@ mod redis_managed;
 
 use rustix::process::Signal;
 use serde_json::json;
-use tenure_testkit::server::{
+use tenure_lab::server::{
     MariadbOptions, MariadbServer, Member, PostgresOptions, PostgresServer, RedisOptions, RedisServer,
     can_run,
 };

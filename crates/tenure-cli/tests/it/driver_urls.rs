@@ -4,7 +4,7 @@ use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
-use tenure_testkit::server::{PostgresOptions, PostgresServer};
+use tenure_lab::server::{PostgresOptions, PostgresServer};
 
 use crate::examined::{assert_levels, examined, levels};
 use crate::support::{Launch, Setup, tenure, with_long_timeout};

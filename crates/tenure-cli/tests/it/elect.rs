@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use tenure_testkit::patience::HANG;
-use tenure_testkit::raw::Raw;
-use tenure_testkit::server::{Data, PRIMARY, Sentinel, can_run};
+use tenure_lab::patience::HANG;
+use tenure_lab::raw::redis::Raw;
+use tenure_lab::server::{Data, PRIMARY, Sentinel, can_run};
 
 use crate::piped::Piped;
 use crate::support::{Launch, Running, Setup, runs, tenure, until, until_queued};

@@ -8,7 +8,7 @@ use tenure::Key;
 use tenure::engine::Mode;
 use tenure::fence::sql::{Database, Fence};
 use tenure::fence::{FenceError, Stamp};
-use tenure_testkit::server::{MariadbServer, PostgresServer};
+use tenure_lab::server::{MariadbServer, PostgresServer};
 
 use crate::support::{End, Launch, tenure};
 
@@ -123,7 +123,7 @@ fn a_custom_schema_is_separate() {
 #[test]
 fn errors_are_reported_without_secrets() {
     let folder = TempDir::new().unwrap();
-    let closed = PostgresServer::start(tenure_testkit::server::PostgresOptions {
+    let closed = PostgresServer::start(tenure_lab::server::PostgresOptions {
         password: Some("right".to_owned()),
         ..Default::default()
     });

@@ -1,8 +1,8 @@
 //! The first command on a Redis server. A setup error is explained in one sentence, and Redlock servers vote as soon as
 //! that is safe.
 
+use tenure_lab::server::{RedisOptions, RedisServer, Sentinel};
 use tenure_testkit::harness::RedisHarness;
-use tenure_testkit::server::{RedisOptions, RedisServer, Sentinel};
 
 use crate::support::{End, Launch, redis, retry_until_answered, tenure, with_long_timeout};
 

@@ -4,8 +4,8 @@ use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use tenure_testkit::patience::{HANG, check_bound};
-use tenure_testkit::proxy::{Direction, Opaque, Proxy, Verdict};
+use tenure_lab::patience::{HANG, check_bound};
+use tenure_lab::proxy::{Direction, Opaque, Proxy, Verdict};
 
 use crate::piped::Piped;
 use crate::support::{Setup, until};

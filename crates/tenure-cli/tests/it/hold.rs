@@ -4,7 +4,7 @@ use std::io::Write;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use tenure_testkit::patience::check_bound;
+use tenure_lab::patience::check_bound;
 
 use crate::piped::{Piped, urls};
 use crate::support::{Launch, Setup, retry_until_answered, shell, tenure, until, until_queued};
@@ -206,7 +206,7 @@ fn the_lock_is_released_when_the_calling_program_is_killed() {
 #[test]
 fn invalid_input_and_store_errors_have_their_exit_statuses() {
     let setup = Setup::with_password("right");
-    let free = std::net::SocketAddr::from(([127, 0, 0, 1], tenure_testkit::server::free_port().unwrap()));
+    let free = std::net::SocketAddr::from(([127, 0, 0, 1], tenure_lab::server::free_port().unwrap()));
     let address = setup.server.address();
     let table = [
         (format!("redis://{free}"), "k", 69, "connect"),

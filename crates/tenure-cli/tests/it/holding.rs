@@ -5,7 +5,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use tenure_testkit::patience::check_bound;
+use tenure_lab::patience::check_bound;
 
 use crate::support::{Launch, Setup, retry_until_answered, shell, tenure, until};
 

@@ -4,8 +4,8 @@ use std::net::{SocketAddr, TcpListener};
 use std::process::Command;
 use std::time::Duration;
 
-use tenure_testkit::proxy::{Direction, Opaque, Proxy};
-use tenure_testkit::server::{PostgresOptions, PostgresServer};
+use tenure_lab::proxy::{Direction, Opaque, Proxy};
+use tenure_lab::server::{PostgresOptions, PostgresServer};
 use tokio::net::TcpSocket;
 
 use crate::support::{End, Launch, Setup, init, silent_listener, tenure};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure_testkit::patience::check_bound;
+use tenure_lab::patience::check_bound;
 
 use crate::support::{End, Launch, Setup, tenure};
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use tenure_testkit::patience::{check_bound, pause, promised};
+use tenure_lab::patience::{check_bound, pause, promised};
 
 use crate::support::{Setup, runs, until};
 

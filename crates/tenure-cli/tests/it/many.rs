@@ -4,7 +4,7 @@ use std::io::Write;
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use tenure_testkit::raw;
+use tenure_lab::raw;
 
 use crate::piped::Piped;
 use crate::support::{Setup, shell};

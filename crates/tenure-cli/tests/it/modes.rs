@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use serde_json::json;
-use tenure_testkit::patience::check_bound;
-use tenure_testkit::proxy::{Direction, Opaque, Proxy};
+use tenure_lab::patience::check_bound;
+use tenure_lab::proxy::{Direction, Opaque, Proxy};
 
 use crate::piped::{Piped, urls};
 use crate::support::{Launch, Running, Setup, retry_until_answered, runs, tenure, until, until_queued};
@@ -169,7 +169,7 @@ fn an_unsupported_mode_is_a_usage_error() {
 /// Three workers want the same keys in different orders. Each increments a counter non-atomically.
 #[test]
 fn several_keys_in_any_order_never_deadlock() {
-    let rounds = tenure_testkit::patience::rounds(15);
+    let rounds = tenure_lab::patience::rounds(15);
     let setup = Setup::new();
     for url in [setup.sqlite(), setup.url()] {
         setup.write("n", "0\n");

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use tenure_testkit::server::MariadbServer;
+use tenure_lab::server::MariadbServer;
 
 use crate::support::{Launch, Setup, tenure, with_long_timeout};
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::Signal;
 use serde_json::Value;
-use tenure_testkit::patience::HANG;
+use tenure_lab::patience::HANG;
 
 use crate::support::{End, Launch, Running, Setup, tenure, with_long_timeout};
 

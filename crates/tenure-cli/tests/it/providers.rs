@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use tenure_testkit::patience::HANG;
-use tenure_testkit::server::{
+use tenure_lab::patience::HANG;
+use tenure_lab::server::{
     MariadbOptions, MariadbServer, PgBouncer, PostgresOptions, PostgresServer, RedisOptions, RedisServer,
 };
 

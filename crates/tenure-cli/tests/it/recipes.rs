@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use rustix::process::Signal;
-use tenure_testkit::server::can_run;
+use tenure_lab::server::can_run;
 
 use crate::support::{Launch, Running, Setup, due_now, kill, runs, until};
 

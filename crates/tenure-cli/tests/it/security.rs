@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use tempfile::TempDir;
-use tenure_testkit::proxy::{Opaque, Proxy};
-use tenure_testkit::server::{
+use tenure_lab::proxy::{Opaque, Proxy};
+use tenure_lab::server::{
     MariadbOptions, MariadbServer, PostgresOptions, PostgresServer, RedisOptions, RedisServer,
 };
 

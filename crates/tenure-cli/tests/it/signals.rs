@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use tenure_testkit::patience::check_bound;
+use tenure_lab::patience::check_bound;
 
 use crate::support::{Launch, Setup, runs, until};
 

@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
-use tenure_testkit::server::RedisOptions;
+use tenure_lab::server::RedisOptions;
 
 use crate::support::{Launch, Setup, tenure};
 

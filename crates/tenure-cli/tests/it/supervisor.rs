@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rustix::process::Signal;
-use tenure_testkit::patience::{check_bound, miss_bound, promised};
+use tenure_lab::patience::{check_bound, miss_bound, promised};
 
 use crate::support::{
     End, Launch, Running, Setup, kill, runs, shell, supervisor_of, tenure, until, until_queued,

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use tenure_testkit::proxy::{Direction, Opaque, Proxy};
+use tenure_lab::proxy::{Direction, Opaque, Proxy};
 
 use crate::piped::Piped;
 use crate::support::{Setup, until};

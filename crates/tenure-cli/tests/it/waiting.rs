@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use tenure_testkit::patience::check_bound;
-use tenure_testkit::proxy::{Direction, Opaque, Proxy};
+use tenure_lab::patience::check_bound;
+use tenure_lab::proxy::{Direction, Opaque, Proxy};
 
 use crate::piped::Piped;
 use crate::support::{Setup, retry_until_answered, until, with_long_timeout};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use tenure_testkit::raw::Value as Reply;
+use tenure_lab::raw::redis::Value as Reply;
 
 use crate::piped::{Piped, urls};
 use crate::support::{End, Launch, Setup, shell, tenure, until};

@@ -4,8 +4,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use tenure_testkit::patience::check_bound;
-use tenure_testkit::server::{
+use tenure_lab::patience::check_bound;
+use tenure_lab::server::{
     Data, EtcdOptions, EtcdServer, MariadbOptions, MariadbServer, PostgresOptions, PostgresServer,
     RedisOptions, ZookeeperOptions, ZookeeperServer, free_port,
 };

@@ -1,12 +1,12 @@
 //! What `tenure doctor` finds on all kinds of servers.
 
 use serde_json::json;
-use tenure_testkit::harness::{EtcdHarness, ZookeeperHarness};
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::server::{
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::server::{
     EtcdServer, MariadbOptions, MariadbServer, PgBouncer, PostgresOptions, PostgresServer, RedisCluster,
     WatchedRedis, ZookeeperOptions, ZookeeperServer, free_port,
 };
+use tenure_testkit::harness::{EtcdHarness, ZookeeperHarness};
 
 use crate::examined::{assert_levels, examined, levels};
 use crate::support::{Launch, Setup, init, tenure};

@@ -5,8 +5,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use tempfile::TempDir;
+use tenure_lab::server::{Data, PostgresServer};
 use tenure_testkit::examples::folder;
-use tenure_testkit::server::{Data, PostgresServer};
 
 use crate::support::{End, Launch, Setup, until, until_within};
 

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use tenure_testkit::server::{EtcdServer, PostgresServer, RedisServer, ZookeeperServer};
+use tenure_lab::server::{EtcdServer, PostgresServer, RedisServer, ZookeeperServer};
 
 use crate::support::{Launch, shell};
 

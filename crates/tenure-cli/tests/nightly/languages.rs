@@ -8,9 +8,9 @@ use std::sync::OnceLock;
 use libtest_mimic::{Arguments, Trial};
 use rustix::process::Signal;
 use tempfile::TempDir;
-use tenure_testkit::patience::HANG;
-use tenure_testkit::proxy::{Direction, Opaque, Proxy};
-use tenure_testkit::server::{RedisServer, free_port};
+use tenure_lab::patience::HANG;
+use tenure_lab::proxy::{Direction, Opaque, Proxy};
+use tenure_lab::server::{RedisServer, free_port};
 
 #[path = "languages/service.rs"]
 mod service;

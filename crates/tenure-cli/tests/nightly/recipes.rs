@@ -5,8 +5,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use tenure_testkit::proxy::{Opaque, Proxy};
-use tenure_testkit::server::{Data, MariadbServer, PostgresServer};
+use tenure_lab::proxy::{Opaque, Proxy};
+use tenure_lab::server::{Data, MariadbServer, PostgresServer};
 
 use crate::support::{Launch, Running, Setup, due_now, init, kill, runs, until_queued};
 

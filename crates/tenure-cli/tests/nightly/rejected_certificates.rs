@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use rustix::process::Signal;
-use tenure_testkit::proxy::{Opaque, Proxy};
-use tenure_testkit::server::{
+use tenure_lab::proxy::{Opaque, Proxy};
+use tenure_lab::server::{
     EtcdOptions, EtcdServer, MariadbOptions, MariadbServer, PostgresOptions, PostgresServer, RedisOptions,
     RedisServer, ZookeeperOptions, ZookeeperServer,
 };

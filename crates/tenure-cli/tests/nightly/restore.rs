@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tenure::{Lease, Tenure};
-use tenure_testkit::patience::HANG;
-use tenure_testkit::server::{MariadbOptions, MariadbServer, PostgresOptions, PostgresServer};
+use tenure_lab::patience::HANG;
+use tenure_lab::server::{MariadbOptions, MariadbServer, PostgresOptions, PostgresServer};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 

@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use tenure_testkit::proxy::{Direction, Opaque, Proxy};
-use tenure_testkit::server::{PostgresOptions, PostgresServer};
+use tenure_lab::proxy::{Direction, Opaque, Proxy};
+use tenure_lab::server::{PostgresOptions, PostgresServer};
 
 use crate::support::{Launch, Setup, Stores, tenure};
 

@@ -8,8 +8,8 @@ use std::process::Command;
 
 use rustix::process::Signal;
 use serde_json::Value;
-use tenure_testkit::broken::Broken;
-use tenure_testkit::server::{MariadbServer, PostgresServer};
+use tenure_lab::broken::Broken;
+use tenure_lab::server::{MariadbServer, PostgresServer};
 
 use crate::support::{Launch, Setup, init, tenure, until};
 use crate::tortured::{duration, sound_report};

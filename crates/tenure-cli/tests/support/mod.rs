@@ -15,12 +15,12 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-use tenure_testkit::harness::{RedisHarness, RedlockHarness};
-use tenure_testkit::patience::{HANG, pause};
-use tenure_testkit::raw::Value;
-use tenure_testkit::server::{
+use tenure_lab::patience::{HANG, pause};
+use tenure_lab::raw::redis::Value;
+use tenure_lab::server::{
     EtcdServer, MariadbServer, PostgresServer, RedisOptions, RedisServer, ZookeeperServer,
 };
+use tenure_testkit::harness::{RedisHarness, RedlockHarness};
 
 pub(crate) use self::end::End;
 

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tempfile::NamedTempFile;
-use tenure_testkit::judge::{Annotation, late_holders, saved};
-use tenure_testkit::patience::{MAX_DELAY, miss_bound};
+use tenure_lab::judge::{Annotation, late_holders, saved};
+use tenure_lab::patience::{MAX_DELAY, miss_bound};
+use tenure_lab::stalls::keep_history;
 use tenure_testkit::seeds;
-use tenure_testkit::stalls::keep_history;
 
 use crate::support::{Launch, tenure};
 

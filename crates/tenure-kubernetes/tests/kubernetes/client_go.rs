@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 use tempfile::NamedTempFile;
 use tenure::{LossCause, Released};
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::server::Process;
 use tenure_testkit::harness::CasDeployment;
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::server::Process;
 use tokio::time::{sleep, timeout};
 
 use crate::site::{HOUR, RENEWED, SHORT, Site, acquire, is_busy, partition};

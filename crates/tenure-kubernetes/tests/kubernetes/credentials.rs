@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tenure::ErrorKind;
 use tenure::engine::cas::Options;
+use tenure_lab::patience::HANG;
+use tenure_lab::server::KubernetesServer;
 use tenure_testkit::harness::CasDeployment;
-use tenure_testkit::patience::HANG;
-use tenure_testkit::server::KubernetesServer;
 
 use crate::site::{HOUR, RENEWED, Site, acquire, assert_error, connect, connect_impatiently, is_busy};
 

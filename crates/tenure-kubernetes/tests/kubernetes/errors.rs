@@ -2,9 +2,9 @@
 
 use serde_json::{Value, json};
 use tenure::ErrorKind;
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::server::{KubernetesServer, free_port};
 use tenure_testkit::harness::CasDeployment;
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::server::{KubernetesServer, free_port};
 
 use crate::site::{HOUR, Site, acquire, assert_error, connect, is_busy};
 

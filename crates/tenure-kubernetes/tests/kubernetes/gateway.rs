@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 use tenure::ErrorKind;
 use tenure::engine::cas::{CellStore, Write as CellWrite, Written};
 use tenure_kubernetes::LeaseStore;
+use tenure_lab::server::KubernetesServer;
 use tenure_testkit::harness::CasDeployment;
-use tenure_testkit::server::KubernetesServer;
 
 use crate::site::{HOUR, Site, acquire, assert_error, connect};
 

@@ -9,7 +9,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use tenure::ErrorKind;
-use tenure_testkit::server::KubernetesServer;
+use tenure_lab::server::KubernetesServer;
 
 use crate::gateway;
 use crate::site::{HOUR, Site, assert_error, connect};

@@ -7,10 +7,10 @@ use serde_json::{Value, json};
 use tenure::engine::cas::CellStore;
 use tenure::{LossCause, Released};
 use tenure_kubernetes::{ANNOTATION, LeaseStore};
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::proxy::Direction;
+use tenure_lab::server::Data;
 use tenure_testkit::harness::CasDeployment;
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::proxy::Direction;
-use tenure_testkit::server::Data;
 use tokio::time::timeout;
 
 use crate::site::{HOUR, RENEWED, Site, acquire, alone, connect, connect_impatiently, is_busy};

@@ -5,9 +5,9 @@ use std::process::Command;
 
 use tempfile::TempDir;
 use tenure::ErrorKind;
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::server::Process;
 use tenure_testkit::harness::CasDeployment;
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::server::Process;
 
 use crate::site::{RENEWED, Site, acquire, is_busy};
 

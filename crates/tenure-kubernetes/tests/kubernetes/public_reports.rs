@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt;
 use serde_json::{Value, json};
 use tenure::{LossCause, Released};
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::proxy::{Direction, Verdict};
 use tenure_testkit::harness::CasDeployment;
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::proxy::{Direction, Verdict};
 use tokio::time::sleep;
 
 use crate::process::{Holder, KEY};
@@ -136,7 +136,7 @@ async fn a_create_whose_reply_is_lost_leaves_no_lock_behind() {
     let proxy = site.proxy();
     let tenure = connect(&site.url(proxy.address())).await.unwrap();
     let (server, path) =
-        (site.server().clone(), tenure_testkit::server::KubernetesServer::leases(site.namespace()));
+        (site.server().clone(), tenure_lab::server::KubernetesServer::leases(site.namespace()));
     let mut has_cut = false;
     proxy.rule(move |message| {
         let exists = || server.request("GET", &format!("{path}/key"), None).unwrap().0 == 200;

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tenure::{Lease, Tenure};
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::proxy::{Direction, Proxy};
+use tenure_lab::server::{AuditedRequest, KubernetesServer};
 use tenure_testkit::harness::{CasDeployment, KubernetesDeployment};
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::proxy::{Direction, Proxy};
-use tenure_testkit::server::{AuditedRequest, KubernetesServer};
 use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 /// The TTL of a lock that is meant to expire.

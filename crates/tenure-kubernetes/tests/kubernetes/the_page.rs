@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use tenure::{ErrorKind, JobOutcome};
-use tenure_testkit::patience::{HANG, until};
+use tenure_lab::patience::{HANG, until};
 
 use crate::process::Holder;
 use crate::site::{HOUR, Site, acquire, assert_error, connect};

@@ -10,10 +10,10 @@ use rustls::crypto::CryptoProvider;
 use serde_json::{Value, json};
 use tenure::ErrorKind;
 use tenure::engine::cas::Options;
+use tenure_lab::patience::HANG;
+use tenure_lab::proxy::Direction;
+use tenure_lab::server::KubernetesServer;
 use tenure_testkit::harness::CasDeployment;
-use tenure_testkit::patience::HANG;
-use tenure_testkit::proxy::Direction;
-use tenure_testkit::server::KubernetesServer;
 
 use crate::gateway;
 use crate::site::{HOUR, Site, acquire, assert_error};

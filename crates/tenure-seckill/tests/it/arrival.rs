@@ -4,11 +4,11 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use tenure_lab::server::EtcdServer;
 use tenure_seckill::now_ms;
 use tenure_seckill::sale::{Sale, Terms};
 use tenure_seckill::service::{Layers, Refusal, Service};
 use tenure_seckill::turns::Turns;
-use tenure_testkit::server::EtcdServer;
 use tokio::time::{Instant, sleep_until};
 
 use crate::support::shop::Shop;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use tenure_lab::proxy::Direction;
 use tenure_seckill::sale::Order;
 use tenure_seckill::service::{Refusal, Service};
-use tenure_testkit::proxy::Direction;
 use tokio::time::sleep;
 
 use crate::support::retries::{eventual_order, final_answer, start_reconciler};

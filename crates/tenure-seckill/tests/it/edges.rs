@@ -6,7 +6,7 @@ use std::process::Command;
 
 use rustix::process::Signal;
 use serde_json::json;
-use tenure_testkit::patience::HANG;
+use tenure_lab::patience::HANG;
 
 use crate::support::Database;
 use crate::support::served::{FAR_FUTURE, Log, Served, free_port, new_sale, serve, wait_until};

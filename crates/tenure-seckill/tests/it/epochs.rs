@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use tenure_lab::proxy::Verdict;
 use tenure_seckill::books::Truth;
 use tenure_seckill::cache::{Cache, CacheError, Decision, Known, Open, Taken};
 use tenure_seckill::reconcile;
 use tenure_seckill::sale::{Line, Name, Sale, Wish};
 use tenure_seckill::service::{Refusal, Service};
-use tenure_testkit::proxy::Verdict;
 use tokio::time::sleep;
 
 use crate::support::retries::{final_answer, open_books};

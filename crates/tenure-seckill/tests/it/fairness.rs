@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use serde_json::json;
+use tenure_lab::patience::HANG;
 use tenure_seckill::books::Truth;
 use tenure_seckill::cache::{Cache, Open, Taken};
 use tenure_seckill::reconcile;
 use tenure_seckill::sale::{State, Wish};
 use tenure_seckill::service::{Layers, Refusal, Service};
 use tenure_seckill::turns::Turns;
-use tenure_testkit::patience::HANG;
 use tokio::time::{Instant, sleep};
 
 use crate::support::served::{Served, items, serve, wait_until};

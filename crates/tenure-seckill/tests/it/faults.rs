@@ -5,14 +5,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use tenure_lab::patience::{HANG, check_bound};
+use tenure_lab::server::Data;
 use tenure_seckill::books::{Books, Guard};
 use tenure_seckill::cache::Taken;
 use tenure_seckill::sale::{Sale, State};
 use tenure_seckill::service::{Layers, Refusal, Service};
 use tenure_seckill::turns::{Locks, Turns};
 use tenure_seckill::{now_ms, reconcile};
-use tenure_testkit::patience::{HANG, check_bound};
-use tenure_testkit::server::Data;
 
 use crate::support::{
     Database, HOUR, LOCALHOST, assert_sound, basket, buy, in_memory, layers, name, on_redis, open, redis,

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use tenure_lab::proxy::{Direction, Proxy, Resp, Verdict};
 use tenure_seckill::cache::RedisCache;
 use tenure_seckill::service::{Layers, Refusal, Service};
-use tenure_testkit::proxy::{Direction, Proxy, Resp, Verdict};
 use tokio::time::sleep;
 
 use crate::support::retries::{PROPAGATION, eventual_order, final_answer};

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use tenure_lab::patience::HANG;
+use tenure_lab::proxy::{Direction, Kind, Verdict};
 use tenure_seckill::books::{Books, Guard};
 use tenure_seckill::reconcile;
 use tenure_seckill::sale::{Sale, Terms};
 use tenure_seckill::service::{Layers, Refusal, Service};
 use tenure_seckill::turns::Locks;
-use tenure_testkit::patience::HANG;
-use tenure_testkit::proxy::{Direction, Kind, Verdict};
 use tokio::time::sleep;
 
 use crate::support::retries::{PROPAGATION, eventual_order, final_answer};

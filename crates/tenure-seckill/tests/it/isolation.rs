@@ -1,7 +1,7 @@
 //! A node that starts, or that loses one of its stores, does not harm the other nodes.
 
-use tenure_testkit::proxy::{Direction, Proxy, Resp, Verdict};
-use tenure_testkit::server::{Data, RedisServer};
+use tenure_lab::proxy::{Direction, Proxy, Resp, Verdict};
+use tenure_lab::server::{Data, RedisServer};
 
 use crate::support::served::{FAR_FUTURE, Served, free_port, new_sale, serve, wait_until};
 use crate::support::shop::Shop;

@@ -3,12 +3,12 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use tenure_lab::proxy::{Kind, Trap};
 use tenure_seckill::books::Guard;
 use tenure_seckill::cache::Open;
 use tenure_seckill::reconcile;
 use tenure_seckill::sale::Wish;
 use tenure_seckill::service::{Layers, Refusal, Service};
-use tenure_testkit::proxy::{Kind, Trap};
 use tokio::time::sleep;
 
 use crate::support::retries::{

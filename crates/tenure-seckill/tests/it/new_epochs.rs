@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use tenure_lab::proxy::{Direction, Kind, Verdict};
 use tenure_seckill::books::{BooksError, Guard};
 use tenure_seckill::cache::Open;
 use tenure_seckill::reconcile;
 use tenure_seckill::sale::{Order, State, Wish};
 use tenure_seckill::service::{Refusal, Service};
-use tenure_testkit::proxy::{Direction, Kind, Verdict};
 use tokio::time::sleep;
 
 use crate::support::retries::{final_answer, is_final, open_books};

@@ -7,10 +7,10 @@ use std::time::Instant;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use regex_lite::Regex;
 use serde_json::{Value, json};
+use tenure_lab::patience::HANG;
 use tenure_seckill::http::{App, Secrets, router};
 use tenure_seckill::sale::Name;
 use tenure_seckill::service::Service;
-use tenure_testkit::patience::HANG;
 
 use crate::support::served::{Answer, FAR_FUTURE, OPERATOR, Served, buyer_header, items, new_sale};
 use crate::support::{Database, layers};

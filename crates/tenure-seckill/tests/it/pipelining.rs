@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 
-use tenure_testkit::patience::HANG;
+use tenure_lab::patience::HANG;
 
 use crate::support::Database;
 use crate::support::served::Served;

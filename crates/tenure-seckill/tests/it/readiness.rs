@@ -4,8 +4,8 @@ use std::io::Write as _;
 use std::net::TcpListener;
 
 use serde_json::{Value, json};
-use tenure_testkit::proxy::Kind;
-use tenure_testkit::server::{PostgresOptions, PostgresServer};
+use tenure_lab::proxy::Kind;
+use tenure_lab::server::{PostgresOptions, PostgresServer};
 
 use crate::support::served::{FAR_FUTURE, Log, Served, free_port, items, new_sale, serve, wait_until};
 use crate::support::{Database, HOUR, redis, redis_url, with_long_timeout};

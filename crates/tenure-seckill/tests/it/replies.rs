@@ -1,9 +1,9 @@
 //! Lost replies: the server has carried out the request, and the service does not know.
 
+use tenure_lab::proxy::{Direction, Message, Proxy, Resp, Verdict};
 use tenure_seckill::books::{Books, BooksError, Bought, Guard};
 use tenure_seckill::cache::RedisCache;
 use tenure_seckill::service::Refusal;
-use tenure_testkit::proxy::{Direction, Message, Proxy, Resp, Verdict};
 
 use crate::support::{
     Database, assert_sound, buy, in_memory, open, redis, tea, until, until_the_cache_agrees, with_cache,

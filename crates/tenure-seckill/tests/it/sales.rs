@@ -1,12 +1,12 @@
 //! The operator's changes to a running sale, on each database and cache.
 
 use futures_util::future::join_all;
+use tenure_lab::server::{PostgresOptions, PostgresServer, RedisOptions, RedisServer};
 use tenure_seckill::books::{Books, BooksError, Bought, Guard};
 use tenure_seckill::cache::{Cache, RedisCache};
 use tenure_seckill::reconcile;
 use tenure_seckill::sale::{Order, State, Terms};
 use tenure_seckill::service::Refusal;
-use tenure_testkit::server::{PostgresOptions, PostgresServer, RedisOptions, RedisServer};
 
 use crate::support::{
     Database, LOCALHOST, assert_sound, basket, buy, in_memory, name, new_order, on_redis, open, redis, sale,

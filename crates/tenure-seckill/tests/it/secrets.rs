@@ -6,7 +6,7 @@ mod secret_urls;
 use std::process::Command;
 
 use tempfile::TempDir;
-use tenure_testkit::server::{MariadbServer, PostgresServer};
+use tenure_lab::server::{MariadbServer, PostgresServer};
 
 use self::secret_urls::{MYSQL, POSTGRES, REDIS, SECRET, SecretUrls, echoed_by_database, sampled};
 use crate::support::served::{seckill, wait_until};

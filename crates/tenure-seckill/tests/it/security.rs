@@ -4,13 +4,13 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use tenure_seckill::books::{Books, Guard};
-use tenure_seckill::cache::{Cache, RedisCache};
-use tenure_testkit::patience::HANG;
-use tenure_testkit::proxy::{Opaque, Proxy};
-use tenure_testkit::server::{
+use tenure_lab::patience::HANG;
+use tenure_lab::proxy::{Opaque, Proxy};
+use tenure_lab::server::{
     Data, MariadbOptions, MariadbServer, PostgresOptions, PostgresServer, RedisOptions, RedisServer,
 };
+use tenure_seckill::books::{Books, Guard};
+use tenure_seckill::cache::{Cache, RedisCache};
 
 use crate::support::{Database, with_parameter};
 

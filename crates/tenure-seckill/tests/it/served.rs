@@ -4,8 +4,8 @@ use std::process::Stdio;
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use tenure_testkit::patience::HANG;
-use tenure_testkit::server::{PgBouncer, PostgresOptions, PostgresServer};
+use tenure_lab::patience::HANG;
+use tenure_lab::server::{PgBouncer, PostgresOptions, PostgresServer};
 
 use crate::support::served::{
     ADMIN_TOKEN, FAR_FUTURE, OPERATOR, SECRET, Served, assert_failed, buyer_header, new_sale, report,

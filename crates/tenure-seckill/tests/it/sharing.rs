@@ -1,6 +1,6 @@
 //! A cache that fails over, and shops that share their cache or their lock store.
 
-use tenure_testkit::server::{ReplicatedMariadb, ReplicatedRedis};
+use tenure_lab::server::{ReplicatedMariadb, ReplicatedRedis};
 
 use crate::support::served::{Log, Served, report, seckill, serve, wait_until};
 use crate::support::{Database, redis, redis_url, with_long_timeout};

@@ -315,14 +315,14 @@ fn polling_and_mistakes_of_buyers_do_not_reach_the_database() {
     let counts = seen.clone();
     proxy.rule(move |message| {
         // The reconciler's periodic reads return the buyer and the key too.
-        if message.direction == tenure_testkit::proxy::Direction::Reply {
-            return tenure_testkit::proxy::Verdict::Pass;
+        if message.direction == tenure_lab::proxy::Direction::Reply {
+            return tenure_lab::proxy::Verdict::Pass;
         }
         let mut counts = counts.lock().unwrap();
         // A request to the database carries a sale's id as a parameter, after its length.
         counts[0] += u64::from(message.holds_bytes(b"\0\0\0\x04typo"));
         counts[1] += u64::from(message.holds_bytes(b"\0\0\0\x03ann\0\0\0\x01r"));
-        tenure_testkit::proxy::Verdict::Pass
+        tenure_lab::proxy::Verdict::Pass
     });
     let start = std::time::Instant::now();
     for _ in 0..50 {

@@ -1,10 +1,10 @@
 //! The lock for each buyer, on several engines.
 
 use futures_util::future::join_all;
+use tenure_lab::server::{EtcdServer, ZookeeperServer};
 use tenure_seckill::service::{Layers, Refusal, Service};
 use tenure_seckill::turns::Turns;
 use tenure_testkit::harness::RedlockHarness;
-use tenure_testkit::server::{EtcdServer, ZookeeperServer};
 
 use crate::support::{
     Database, LOCALHOST, assert_sound, basket, in_memory, redis, sale, wish, with_cache, with_long_timeout,

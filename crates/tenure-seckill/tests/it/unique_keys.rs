@@ -3,9 +3,9 @@
 use std::fmt::Debug;
 
 use serde_json::json;
+use tenure_lab::server::{MariadbServer, PostgresOptions, PostgresServer};
 use tenure_seckill::books::{Books, BooksError, Bought, Guard};
 use tenure_seckill::sale::State;
-use tenure_testkit::server::{MariadbServer, PostgresOptions, PostgresServer};
 
 use crate::support::served::{Log, Served, free_port, report, seckill, serve, wait_until};
 use crate::support::{Database, assert_sound, basket, name, new_order, redis, redis_url, sale, tea, wish};

@@ -5,7 +5,7 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use tenure_testkit::patience::HANG;
+use tenure_lab::patience::HANG;
 
 /// Returns a script that is true if the page shows a text.
 pub(crate) fn shows(text: &str) -> String {

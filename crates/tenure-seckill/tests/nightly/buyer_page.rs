@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
+use tenure_lab::patience::check_bound;
+use tenure_lab::proxy::{Kind, Opaque, Proxy};
 use tenure_seckill::http::signed;
 use tenure_seckill::now_ms;
-use tenure_testkit::patience::check_bound;
-use tenure_testkit::proxy::{Kind, Opaque, Proxy};
 
 use crate::browser::{Browser, shows};
 use crate::support::served::{FAR_FUTURE, OPERATOR, SECRET, Served, new_sale, serve, wait_until};

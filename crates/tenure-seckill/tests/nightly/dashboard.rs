@@ -2,8 +2,8 @@
 
 use rustix::process::Signal;
 use serde_json::json;
+use tenure_lab::server::Data;
 use tenure_seckill::now_ms;
-use tenure_testkit::server::Data;
 
 use crate::browser::{Browser, shows};
 use crate::support::served::{ADMIN_TOKEN, FAR_FUTURE, OPERATOR, Served, buyer_header, new_sale, serve};

@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use tenure_lab::patience::{HANG, check_bound, until};
+use tenure_lab::proxy::Kind;
 use tenure_seckill::books::Guard;
 use tenure_seckill::service::Service;
-use tenure_testkit::patience::{HANG, check_bound, until};
-use tenure_testkit::proxy::Kind;
 
 use crate::support::retries::open_books;
 use crate::support::{Database, buy, layers, name, new_order, tea};

@@ -3,7 +3,7 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use tenure_testkit::proxy::Direction;
+use tenure_lab::proxy::Direction;
 
 use crate::Fleet;
 use crate::log::Collector;

@@ -19,7 +19,7 @@ use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
 use libtest_mimic::{Arguments, Trial};
-use tenure_testkit::patience::check_bound;
+use tenure_lab::patience::check_bound;
 
 use self::faults::{Effect, FAULTS, Fault};
 use self::programs::Program;

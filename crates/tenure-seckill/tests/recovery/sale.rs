@@ -4,8 +4,8 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use tenure_testkit::patience::check_bound;
-use tenure_testkit::server::RedisServer;
+use tenure_lab::patience::check_bound;
+use tenure_lab::server::RedisServer;
 
 use crate::RECOVERY_TIME;
 use crate::faults::Effect;

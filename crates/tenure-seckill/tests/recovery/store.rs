@@ -9,12 +9,12 @@ use std::process::Command;
 
 use serde_json::json;
 use tempfile::TempDir;
-use tenure_seckill::books::{Books, Guard};
-use tenure_testkit::proxy::{Opaque, Proxy};
-use tenure_testkit::server::{
+use tenure_lab::proxy::{Opaque, Proxy};
+use tenure_lab::server::{
     Data, EtcdOptions, EtcdServer, MariadbOptions, MariadbServer, PostgresOptions, PostgresServer,
     RedisOptions, RedisServer,
 };
+use tenure_seckill::books::{Books, Guard};
 
 use crate::programs::tenure_program;
 use crate::support::with_long_timeout;

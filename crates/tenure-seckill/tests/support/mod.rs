@@ -13,15 +13,15 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tenure_lab::patience::HANG;
+use tenure_lab::proxy::{Opaque, Proxy};
+use tenure_lab::server::{Data, MariadbServer, PostgresServer, RedisServer};
 use tenure_seckill::admission::{Admission, Rules};
 use tenure_seckill::books::{Books, BooksError, Bought, Guard};
 use tenure_seckill::cache::{Cache, MemoryCache, RedisCache};
 use tenure_seckill::sale::{Basket, Line, Name, Order, Sale, Wish};
 use tenure_seckill::service::{Layers, Refusal, Service};
 use tenure_seckill::{now_ms, reconcile};
-use tenure_testkit::patience::HANG;
-use tenure_testkit::proxy::{Opaque, Proxy};
-use tenure_testkit::server::{Data, MariadbServer, PostgresServer, RedisServer};
 
 use self::session::Session;
 
@@ -268,7 +268,7 @@ pub(crate) async fn open(layers: Layers, units: u32) -> Service {
 }
 
 pub(crate) async fn until(what: &str, condition: impl AsyncFnMut() -> bool) {
-    tenure_testkit::patience::until(what, HANG, condition).await;
+    tenure_lab::patience::until(what, HANG, condition).await;
 }
 
 /// Reconciles until the cache agrees with the database.

@@ -7,11 +7,11 @@ use std::time::Instant;
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
-use tenure_raw::dial;
-use tenure_raw::http::{Reply, Request};
+use tenure_lab::patience::{HANG, pause};
+use tenure_lab::raw::dial;
+use tenure_lab::raw::http::{Reply, Request};
 use tenure_seckill::http::signed;
 use tenure_seckill::now_ms;
-use tenure_testkit::patience::{HANG, pause};
 
 /// The secrets of a server [with authentication](Served::with_auth).
 pub(crate) const SECRET: &str = "hush-0123456789abcdef";
@@ -38,7 +38,7 @@ pub(crate) fn new_sale(id: &str, (opens_at, closes_at): (i64, i64), stock: &[(&s
 }
 
 pub(crate) fn free_port() -> u16 {
-    tenure_testkit::server::free_port().unwrap()
+    tenure_lab::server::free_port().unwrap()
 }
 
 /// Polls until the condition holds.

@@ -4,11 +4,11 @@ use std::fmt;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
+use tenure_lab::proxy::{Proxy, Resp};
+use tenure_lab::server::RedisServer;
 use tenure_seckill::cache::{Cache, RedisCache};
 use tenure_seckill::sale::{Order, Wish};
 use tenure_seckill::service::{Layers, Service};
-use tenure_testkit::proxy::{Proxy, Resp};
-use tenure_testkit::server::RedisServer;
 use tokio::time::sleep;
 
 use super::retries::{PROPAGATION, final_answer};

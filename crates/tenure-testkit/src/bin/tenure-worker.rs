@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rand::Rng;
 use tenure::{Lock, Tenure};
-use tenure_testkit::register::{Counter, Journal};
+use tenure_lab::register::{Counter, Journal};
 
 type Outcome = Result<(), Box<dyn Error>>;
 

@@ -7,6 +7,8 @@ use std::thread::JoinHandle;
 use tenure::Guarantees;
 use tenure::engine::cas::{CellStore, Version, Write, Written};
 use tenure::engine::{Connect, Cursor};
+use tenure_lab::proxy::{Direction, Protocol, Proxy};
+use tenure_lab::server::{Data, free_port};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -14,8 +16,6 @@ use tokio::sync::watch;
 use super::MemoryStore;
 use super::remote::{self, MISSING, unless_missing, version_text};
 use crate::harness::{CasDeployment, RawCell, RawHolder};
-use crate::proxy::{Direction, Protocol, Proxy};
-use crate::server::{Data, free_port};
 
 /// A memory store that clients reach over TCP. It has a dedicated thread, which ends when it is dropped.
 #[derive(Debug)]

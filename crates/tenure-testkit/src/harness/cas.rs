@@ -16,12 +16,12 @@ use tenure::engine::cas::cell_name;
 use tenure::engine::{Connect, Engine};
 use tenure::unpoisoned::Mutex;
 use tenure::{Background, ErrorKind, Guarantees, Key, Tenure};
+use tenure_lab::patience::{HANG, pause};
+use tenure_lab::proxy::{Opaque, Proxy};
+use tenure_lab::server::Data;
 
 use super::{Faults, Harness, LoneClient, background, with_case_timeout};
 use crate::late::{Report, Sweep};
-use crate::patience::{HANG, pause};
-use crate::proxy::{Opaque, Proxy};
-use crate::server::Data;
 
 /// The host of the holder that [`Harness::usurp`] writes.
 const USURPER: &str = "somebody-else";

@@ -9,15 +9,15 @@ use rand::Rng;
 use serde_json::{Value, json};
 use tenure::engine::{Engine, etcd};
 use tenure::{Guarantees, Key};
+use tenure_lab::proxy::{Opaque, Proxy};
+use tenure_lab::server::etcd::{bytes, end_of, number, text};
+use tenure_lab::server::pool::Pool;
+use tenure_lab::server::{Data, EtcdOptions, EtcdServer, percent};
 
 use super::permissions::{self, Permission};
 use super::{
     Faults, Harness, LoneClient, OldJob, background, connect_lone_client, guarantees_of, with_case_timeout,
 };
-use crate::proxy::{Opaque, Proxy};
-use crate::server::etcd::{bytes, end_of, number, text};
-use crate::server::pool::Pool;
-use crate::server::{Data, EtcdOptions, EtcdServer, percent};
 
 /// Idle, empty servers for reuse. Only servers without TLS and users are pooled.
 static POOL: Pool<EtcdServer> = Pool::new();

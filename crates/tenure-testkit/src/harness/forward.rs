@@ -3,7 +3,7 @@
 /// Defines the methods of a [`Harness`](crate::harness::Harness) that need only its `url` and its `server`.
 macro_rules! forward_to_url_and_log {
     () => {
-        async_method!(tenure<>(&self) -> tenure::Tenure {
+        tenure_lab::async_method!(tenure<>(&self) -> tenure::Tenure {
             Box::pin(async move { $crate::harness::connect_client(&self.url()).await })
         });
 
@@ -20,15 +20,15 @@ macro_rules! forward_to_url_and_log {
 /// Defines the methods of [`Faults`](crate::harness::Faults) that need only its field `proxy` and its `server`.
 macro_rules! forward_to_proxy_and_server {
     () => {
-        fn line(&self) -> &$crate::proxy::Proxy {
+        fn line(&self) -> &tenure_lab::proxy::Proxy {
             &self.proxy
         }
 
-        async_method!(pause<>(&self) -> () {
+        tenure_lab::async_method!(pause<>(&self) -> () {
             Box::pin(async move { self.server().pause().expect("the server runs") })
         });
 
-        async_method!(resume<>(&self) -> () {
+        tenure_lab::async_method!(resume<>(&self) -> () {
             Box::pin(async move { self.server().resume().expect("the server runs") })
         });
     };

@@ -11,9 +11,9 @@ use serde_json::{Value, json};
 use tenure::Guarantees;
 use tenure::engine::Connect;
 use tenure::unpoisoned::{Mutex, ignore_poison};
+use tenure_lab::server::{Data, KubernetesServer};
 
 use super::{CasDeployment, RawCell, RawHolder, guarantees_of};
-use crate::server::{Data, KubernetesServer};
 use crate::suite::disrupts_server;
 
 const ANNOTATION: &str = "tenure/lock";

@@ -8,13 +8,13 @@ use async_trait::async_trait;
 use rand::Rng;
 use tenure::engine::{Engine, mysql};
 use tenure::{Guarantees, Key};
+use tenure_lab::proxy::{Opaque, Proxy};
+use tenure_lab::server::{Data, MariadbOptions, MariadbServer, percent};
 
 use super::permissions::{self, Permission};
 use super::{
     Faults, Harness, LoneClient, OldJob, background, connect_lone_client, guarantees_of, with_case_timeout,
 };
-use crate::proxy::{Opaque, Proxy};
-use crate::server::{Data, MariadbOptions, MariadbServer, percent};
 
 /// The database's current time in microseconds, as the tables store it.
 const NOW: &str = "timestampdiff(microsecond, timestamp'1970-01-01 00:00:00', utc_timestamp(6))";

@@ -2,10 +2,10 @@
 
 use rand::Rng as _;
 use serde_json::json;
+use tenure_lab::server::etcd::{bytes, end_of};
+use tenure_lab::server::{EtcdServer, MariadbServer, PostgresServer, RedisServer};
 
 use super::ZookeeperHarness;
-use crate::server::etcd::{bytes, end_of};
-use crate::server::{EtcdServer, MariadbServer, PostgresServer, RedisServer};
 
 /// A permission without which an account cannot renew its locks. The account has it until it is withdrawn.
 pub struct Permission<'a> {

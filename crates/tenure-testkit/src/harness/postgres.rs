@@ -9,13 +9,13 @@ use rand::Rng;
 use sqlx::Connection as _;
 use tenure::engine::{Engine, postgres};
 use tenure::{Guarantees, Key};
+use tenure_lab::proxy::{Opaque, Pg, Proxy};
+use tenure_lab::server::{Data, PgBouncer, PostgresOptions, PostgresServer, percent};
 
 use super::permissions::{self, Permission};
 use super::{
     Faults, Harness, LoneClient, OldJob, background, connect_lone_client, guarantees_of, with_case_timeout,
 };
-use crate::proxy::{Opaque, Pg, Proxy};
-use crate::server::{Data, PgBouncer, PostgresOptions, PostgresServer, percent};
 
 /// A pooler's connections to the server last as long as a case does.
 const LIFETIME: Duration = Duration::from_secs(3600);
@@ -105,7 +105,7 @@ impl PostgresHarness {
     ///
     /// # Panics
     /// If the server does not reply, or rejects a statement.
-    pub fn sql(&self, sql: &str) -> crate::server::Rows {
+    pub fn sql(&self, sql: &str) -> tenure_lab::server::Rows {
         self.server.sql(&sql.replace("@.", &format!("{}.", self.schema)))
     }
 
@@ -260,7 +260,10 @@ impl Faults for PostgresHarness {
             let url = self.server.url_at(pooler.address());
             let begun = std::time::Instant::now();
             while let Err(error) = probe(&url).await {
-                assert!(begun.elapsed() < crate::patience::HANG, "the pooler does not come back: {error}");
+                assert!(
+                    begun.elapsed() < tenure_lab::patience::HANG,
+                    "the pooler does not come back: {error}"
+                );
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         }

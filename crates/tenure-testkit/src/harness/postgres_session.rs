@@ -8,6 +8,9 @@ use sqlx::postgres::PgConnection;
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _};
 use tenure::engine::{Engine, postgres};
 use tenure::{Guarantees, Key};
+use tenure_lab::patience::HANG;
+use tenure_lab::proxy::Proxy;
+use tenure_lab::server::{Data, PostgresOptions, PostgresServer};
 use tokio::sync::Mutex;
 
 use super::permissions::{self, Permission};
@@ -15,9 +18,6 @@ use super::postgres::{proxy_to, script};
 use super::{
     Faults, Harness, LoneClient, OldJob, background, connect_lone_client, guarantees_of, with_case_timeout,
 };
-use crate::patience::HANG;
-use crate::proxy::Proxy;
-use crate::server::{Data, PostgresOptions, PostgresServer};
 
 /// A dedicated PostgreSQL server behind a proxy, whose clients use session locks.
 #[derive(Debug)]

@@ -6,14 +6,14 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tenure::engine::{Engine, redis};
 use tenure::{Guarantees, Key};
+use tenure_lab::proxy::{Opaque, Proxy, Resp};
+use tenure_lab::raw::redis::{Raw, Value};
+use tenure_lab::server::{Data, Member, RedisOptions, RedisServer, percent};
 
 use super::permissions::{self, Permission};
 use super::{
     Faults, Harness, LoneClient, OldJob, background, connect_lone_client, guarantees_of, with_case_timeout,
 };
-use crate::proxy::{Opaque, Proxy, Resp};
-use crate::raw::{Raw, Value};
-use crate::server::{Data, Member, RedisOptions, RedisServer, percent};
 
 /// A dedicated Redis server behind a proxy.
 #[derive(Debug)]

@@ -8,15 +8,15 @@ use async_trait::async_trait;
 use tenure::engine::Engine;
 use tenure::engine::redis::redlock;
 use tenure::{Guarantees, Key, Tenure};
+use tenure_lab::proxy::{Proxy, Resp};
+use tenure_lab::raw::redis::{Raw, Value};
+use tenure_lab::server::{Data, RedisOptions, RedisServer};
 
 use super::permissions::{self, Permission};
 use super::{
     Faults, Harness, LoneClient, background, connect_client, connect_lone_client, guarantees_of,
     with_case_timeout,
 };
-use crate::proxy::{Proxy, Resp};
-use crate::raw::{Raw, Value};
-use crate::server::{Data, RedisOptions, RedisServer};
 
 /// Dedicated Redis servers behind one proxy.
 #[derive(Debug)]
@@ -172,7 +172,7 @@ impl Harness for RedlockHarness {
         let begun = Instant::now();
         let is_uneven = || self.on_all(&["EXISTS", key.as_str()]).windows(2).any(|pair| pair[0] != pair[1]);
         while is_uneven() && begun.elapsed() < Duration::from_secs(2) {
-            tokio::time::sleep(crate::patience::pause(begun)).await;
+            tokio::time::sleep(tenure_lab::patience::pause(begun)).await;
         }
     }
 

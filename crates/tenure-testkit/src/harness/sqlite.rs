@@ -74,7 +74,7 @@ impl SqliteHarness {
                 return None;
             }
             let connection = Connection::open(self.path()).expect("the database can be opened");
-            connection.busy_timeout(crate::patience::HANG).expect("the timeout can be set");
+            connection.busy_timeout(tenure_lab::patience::HANG).expect("the timeout can be set");
             *raw = Some(connection);
         }
         let connection = raw.as_ref()?;

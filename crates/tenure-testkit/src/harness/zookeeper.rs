@@ -11,15 +11,15 @@ use tenure::engine::Engine;
 use tenure::engine::zookeeper::{self, Zookeeper};
 use tenure::unpoisoned::Mutex;
 use tenure::{Guarantees, Key};
+use tenure_lab::proxy::{Jute, Opaque, Proxy};
+use tenure_lab::raw::zookeeper::{Lives, Zk};
+use tenure_lab::server::pool::Pool;
+use tenure_lab::server::{Data, ZookeeperOptions, ZookeeperServer, percent};
 
 use super::permissions::{self, Permission};
 use super::{
     Faults, Harness, LoneClient, OldJob, background, connect_lone_client, guarantees_of, with_case_timeout,
 };
-use crate::proxy::{Jute, Opaque, Proxy};
-use crate::raw::zookeeper::{Lives, Zk};
-use crate::server::pool::Pool;
-use crate::server::{Data, ZookeeperOptions, ZookeeperServer, percent};
 
 /// The name prefix of the foreign entry that [`Harness::usurp`] creates.
 const USURPER: &str = "_c_00000000-0000-0000-0000-000000000001-lock-";

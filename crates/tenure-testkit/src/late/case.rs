@@ -7,8 +7,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use tenure::Guarantees;
-
-use crate::proxy::Direction;
+use tenure_lab::proxy::Direction;
 
 /// A step of the scenario. The subject acts unless the name says otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

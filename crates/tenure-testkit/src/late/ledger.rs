@@ -9,9 +9,8 @@ use std::time::Duration;
 use tenure::engine::Mode;
 use tenure::unpoisoned::Mutex;
 use tenure::{Begun, Error, Key, Lease, Lock, Once, Owner, Run};
+use tenure_lab::judge::{Annotation, Attempt, LeaseId, Outcome, Recorder, What};
 use tokio::time::sleep;
-
-use crate::judge::{Annotation, Attempt, LeaseId, Outcome, Recorder, What};
 
 /// The part that a client plays. Its number appears in the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 //! A *subject* and a *rival* acquire, renew, wait and give up, extend, hand off, take permits, run a job once, and
 //! release. Steps that an engine does not support are left out. A case holds one request of the subject, or its reply,
 //! and delivers it after the same or a later step. A *witness* then tries the locks. The [history
-//! checker](crate::judge) verifies safety, and one TTL after the last release no holder or waiter may remain. Timeouts
+//! checker](tenure_lab::judge) verifies safety, and one TTL after the last release no holder or waiter may remain. Timeouts
 //! and lost leases are legal outcomes.
 //!
 //! The tests of this repository also hold pairs of messages, with a TTL below the timeout. `docs/internals/tests.md`
@@ -37,6 +37,9 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use tenure::Guarantees;
+use tenure_lab::broken::Broken;
+use tenure_lab::proxy::Proxy;
+use tenure_lab::sim::on_a_paused_clock;
 use tokio::time::timeout;
 
 use self::case::{Call, Case, Hold, MessageCounts, Target, Write};
@@ -46,11 +49,8 @@ use self::report::{CaseResult, judge_safety};
 use self::scenario::{Keys, Scenario};
 pub use self::stage::Open;
 use self::stage::{Route, Stage};
-use crate::broken::Broken;
 use crate::harness::Harness;
-use crate::proxy::Proxy;
 use crate::seeds::number_from_env;
-use crate::sim::on_a_paused_clock;
 
 /// The subject's request timeout.
 const TIMEOUT: Duration = Duration::from_millis(400);

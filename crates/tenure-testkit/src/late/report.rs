@@ -4,11 +4,11 @@ use std::fmt;
 use std::time::Duration;
 
 use tenure::{Guarantees, refresh_interval};
+use tenure_lab::judge::{Event, Expectations, History, INVARIANTS, Verdict, Violation};
+use tenure_lab::proxy::{Delivery, Direction};
 
 use super::case::{Case, Hold, Target, Write};
 use super::{TIMEOUT, extended_ttl, ttl};
-use crate::judge::{Event, Expectations, History, INVARIANTS, Verdict, Violation};
-use crate::proxy::{Delivery, Direction};
 
 /// The invariants that concern speed or the order of waiters, which a stalled connection or a busy machine may break.
 const NOT_ABOUT_SAFETY: [&str; 4] = ["loss_told", "fifo", "served", "no_herd"];

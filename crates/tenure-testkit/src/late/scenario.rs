@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tenure::{Key, Lock};
+use tenure_lab::proxy::Delivery;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
@@ -11,7 +12,6 @@ use super::case::{Call, Case, Hold, Step, Target, Write};
 use super::ledger::{Ledger, Role};
 use super::stage::Cast;
 use super::{TIMEOUT, extended_ttl, ttl};
-use crate::proxy::Delivery;
 
 /// A waiter refreshes its queue entry within a second. This leaves time for one retry.
 const PAST_A_REFRESH: Duration = Duration::from_millis(1500);

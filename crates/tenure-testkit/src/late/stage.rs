@@ -9,15 +9,15 @@ use futures_util::future::BoxFuture;
 use tenure::engine::Engine;
 use tenure::engine::memory::Memory;
 use tenure::{Background, Clock, Error, ErrorKind, Guarantees, Key, Moment, Result, Tenure};
+use tenure_lab::broken::{Broken, Side};
+use tenure_lab::judge::{MachineClock, Recorder, Watched, What};
+use tenure_lab::proxy::Proxy;
 use tokio::time::{Instant, sleep};
 
 use super::case::{Hold, Target};
 use super::ledger::Role;
 use super::tap::Tap;
-use crate::broken::{Broken, Side};
 use crate::harness::{Harness, IS_ANSWERED};
-use crate::judge::{MachineClock, Recorder, Watched, What};
-use crate::proxy::Proxy;
 
 /// Opens the engine that a URL names, such as `|url, background| Box::pin(etcd::open(url, background))`.
 pub type Open = for<'a> fn(&'a str, &'a Background) -> BoxFuture<'a, Result<Arc<dyn Engine>>>;

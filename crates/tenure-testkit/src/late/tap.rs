@@ -12,12 +12,13 @@ use async_trait::async_trait;
 use tenure::engine::{AcquireRequest, Answer, Engine, Grant, LockEntry, Record, Released, Renewed};
 use tenure::unpoisoned::Mutex;
 use tenure::{Error, ErrorKind, Key, Owner, Result};
+use tenure_lab::forward_to_inner;
+use tenure_lab::proxy::{Direction, Proxy, Stall};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::TIMEOUT;
 use super::case::{Call, Hold, MessageCounts, Step, Target, Write};
-use crate::proxy::{Direction, Proxy, Stall};
 
 /// The subject's engine.
 #[derive(Debug)]

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use tenure::{Error, ErrorKind};
+use tenure_lab::patience::{HANG, check_bound};
 
 use super::redis::redis;
 use super::tools::assertions::{assert_no_leftovers, release_and_assert_empty};
@@ -10,7 +11,6 @@ use super::tools::clients::{acquiring, pass_on, within};
 use super::tools::keys::{LONG_TTL, SHORT_TTL, key};
 use super::tools::runner::omit;
 use crate::harness::Harness;
-use crate::patience::{HANG, check_bound};
 
 /// The commands that `docs/engines/redis.md` asks for; a test compares the two.
 pub const DOCUMENTED: &str = "+hello +select +info +subscribe +ping +evalsha +eval +time +type +get +set +del +incr \

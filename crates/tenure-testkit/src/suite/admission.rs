@@ -3,12 +3,12 @@
 //! Rust, Lua and two SQL dialects each implement the rule. One table of cases keeps them consistent.
 
 use tenure::engine::{AcquireRequest, Answer, Engine, LockEntry, Mode, Renewed};
+use tenure_lab::patience::HANG;
 
 use super::tools::assertions::assert_no_leftovers;
 use super::tools::keys::{LONG_TTL, key};
 use super::tools::polling::{eventually, settle};
 use super::tools::requests::{release, wait_for_handoff, waiting_request};
-use crate::patience::HANG;
 
 const X: Mode = Mode::Exclusive;
 const S: Mode = Mode::Shared;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tenure::engine::Released;
 use tenure::{Error, ErrorKind, Key, Tenure};
+use tenure_lab::patience::{HANG, rounds};
 
 use super::tools::assertions::{assert_free, assert_no_leftovers, assert_stays_empty};
 use super::tools::cancellation::{Request, WORKERS, request_for, sweep};
@@ -16,7 +17,6 @@ use super::tools::polling::{eventually, poll_once};
 use super::tools::requests::{acquire_free, waiting_request};
 use super::tools::scenarios::Competitors;
 use crate::harness::Harness;
-use crate::patience::{HANG, rounds};
 
 cases! { cancel:
 

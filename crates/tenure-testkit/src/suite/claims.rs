@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use tenure::engine::{AcquireRequest, Answer, Engine, LockEntry, Mode, Released};
 use tenure::{ErrorKind, Token};
+use tenure_lab::patience::{HANG, check_bound, rounds};
 
 use super::tools::assertions::{assert_free, assert_held_by, assert_no_leftovers};
 use super::tools::clients::{assert_refused, busy_of, grant_of};
@@ -13,7 +14,6 @@ use super::tools::requests::{
     wait_for_handoff, waiting_request,
 };
 use crate::harness::Harness;
-use crate::patience::{HANG, check_bound, rounds};
 
 cases! { claims:
 

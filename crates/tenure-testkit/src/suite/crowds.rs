@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tenure::{Key, Lease, Lock, Tenure};
+use tenure_lab::patience::HANG;
 use tokio::task::JoinSet;
 
 use super::tools::assertions::assert_held;
@@ -19,7 +20,6 @@ use super::tools::requests::{acquire_free, join_queue};
 use super::tools::runner::{end_after_timeout, omit};
 use super::tools::scenarios::{acquire_with_short_ttl, holder_and_waiter, wait_for_waiter_count};
 use crate::harness::Harness;
-use crate::patience::HANG;
 
 const CLIENTS: usize = 16;
 const CALLERS: usize = 1000;

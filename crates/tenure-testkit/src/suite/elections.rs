@@ -2,13 +2,13 @@
 
 use futures_util::StreamExt;
 use tenure::{ErrorKind, LossCause, MAX_LEADER_VALUE_BYTES};
+use tenure_lab::patience::HANG;
 
 use super::tools::assertions::assert_no_leftovers;
 use super::tools::clients::within;
 use super::tools::keys::{LONG_TTL, key, short_ttl};
 use super::tools::polling::eventually;
 use super::tools::scenarios::wait_until_queued;
-use crate::patience::HANG;
 
 cases! { elections:
 

@@ -9,6 +9,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use tenure::{Ends, ErrorKind, LossCause, Moment, Outage, Policy, Released, Retry, Tenure};
+use tenure_lab::patience::{HANG, check_bound, figures_count, rounds};
+use tenure_lab::proxy::{Direction, Verdict};
+use tenure_lab::server::Data;
 
 use super::tools::assertions::{
     assert_first_request_unanswered, assert_free, assert_no_leftovers, assert_stays_empty, assert_unknown,
@@ -22,9 +25,6 @@ use super::tools::polling::{eventually, settle};
 use super::tools::runner::end_after_timeout;
 use super::tools::scenarios::{acquire_with_short_ttl, holder_and_waiter};
 use crate::harness::Harness;
-use crate::patience::{HANG, check_bound, figures_count, rounds};
-use crate::proxy::{Direction, Verdict};
-use crate::server::Data;
 
 cases! { faults:
 

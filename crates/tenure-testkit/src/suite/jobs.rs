@@ -7,6 +7,7 @@ use std::time::Duration;
 use tenure::engine::Record;
 use tenure::unpoisoned::Mutex;
 use tenure::{ErrorKind, Once, Run, RunState, Tenure};
+use tenure_lab::patience::HANG;
 use tokio::task::JoinSet;
 
 use super::tools::assertions::assert_only_run_records;
@@ -14,7 +15,6 @@ use super::tools::clients::within;
 use super::tools::keys::{LONG_TTL, key, short_ttl};
 use super::tools::requests::{acquire_free, release};
 use super::tools::scenarios::wait_until_queued;
-use crate::patience::HANG;
 
 const HOUR: Duration = Duration::from_secs(3600);
 

@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::{join_all, try_join_all};
 use tenure::{Ends, ErrorKind, Key, Lease, LossCause, Moment, Released, Tenure};
+use tenure_lab::patience::{HANG, check_bound, miss_bound, rounds};
+use tenure_lab::proxy::Direction;
 use tokio::sync::oneshot;
 
 use super::tools::assertions::{
@@ -23,8 +25,6 @@ use super::tools::polling::eventually;
 use super::tools::runner::{end_after_miss, end_after_timeout, omit};
 use super::tools::scenarios::{acquire_with_short_ttl, holder_and_waiter, wait_until_queued};
 use crate::harness::Harness;
-use crate::patience::{HANG, check_bound, miss_bound, rounds};
-use crate::proxy::Direction;
 
 cases! { leases:
 

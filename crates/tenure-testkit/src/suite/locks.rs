@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 
 use tenure::unpoisoned::Mutex;
 use tenure::{ErrorKind, Released};
+use tenure_lab::patience::{HANG, check_bound, rounds};
+use tenure_lab::proxy::{Direction, Verdict};
 
 use super::tools::assertions::{assert_free, assert_no_leftovers, release_and_assert_empty};
 use super::tools::clients::{acquiring, assert_refused, grows, pass_on, tries, within};
@@ -18,8 +20,6 @@ use super::tools::scenarios::{
     Competitors, acquire_with_short_ttl, expect_timeout, holder_and_waiter, wait_for_waiter_count,
 };
 use crate::harness::Need;
-use crate::patience::{HANG, check_bound, rounds};
-use crate::proxy::{Direction, Verdict};
 
 cases! { locks:
 

@@ -19,12 +19,12 @@ use libtest_mimic::{Arguments, Completion, Failed, Trial};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
+use tenure_lab::server::all_are_required;
 
 pub use self::tools::losses::assert_loss_reported_in_time;
 use self::tools::runner::{check_need_is_unmet, omitted, run_case, run_on_named_thread};
 use crate::guise::{self, Guise};
 use crate::harness::{Harness, Need};
-use crate::server::all_are_required;
 
 mod tools;
 

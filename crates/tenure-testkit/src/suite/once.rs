@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use tenure::{Begun, ErrorKind, RunState};
+use tenure_lab::patience::{HANG, rounds};
 
 use super::tools::assertions::{assert_free, assert_only_run_records};
 use super::tools::clients::within;
 use super::tools::keys::{LONG_TTL, key};
 use super::tools::polling::eventually;
-use crate::patience::{HANG, rounds};
 
 const HOUR: Duration = Duration::from_secs(3600);
 

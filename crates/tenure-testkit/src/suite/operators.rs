@@ -4,14 +4,14 @@ use std::time::{Duration, Instant};
 
 use tenure::engine::{AcquireRequest, Mode};
 use tenure::{ErrorKind, LossCause, Released, Wakes};
+use tenure_lab::patience::{HANG, check_bound};
+use tenure_lab::raw::redis::Value;
 
 use super::tools::assertions::{assert_free, assert_no_leftovers, release_and_assert_empty};
 use super::tools::clients::{acquiring, assert_refused, grant_of, release_all, within};
 use super::tools::keys::{LONG_TTL, SHORT_TTL, key};
 use super::tools::requests::single_attempt;
 use super::tools::scenarios::wait_for_waiter_count;
-use crate::patience::{HANG, check_bound};
-use crate::raw::Value;
 
 cases! { operators:
 

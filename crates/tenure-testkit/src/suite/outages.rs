@@ -3,12 +3,12 @@
 use std::time::{Duration, Instant};
 
 use tenure::{Outage, Policy, Released};
+use tenure_lab::patience::{HANG, check_bound};
 
 use super::tools::assertions::assert_stays_empty;
 use super::tools::clients::{acquiring, within};
 use super::tools::keys::{LONG_TTL, key};
 use super::tools::polling::eventually;
-use crate::patience::{HANG, check_bound};
 
 cases! { outages:
 

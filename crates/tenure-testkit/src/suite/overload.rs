@@ -7,6 +7,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use tenure::{Lock, Retry, Tenure};
+use tenure_lab::patience::check_bound;
+use tenure_lab::proxy::Direction;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -15,8 +17,6 @@ use super::tools::keys::key;
 use super::tools::network::proxy;
 use super::tools::runner::omit;
 use crate::harness::Harness;
-use crate::patience::check_bound;
-use crate::proxy::Direction;
 
 const SECOND: Duration = Duration::from_secs(1);
 /// The first callers also open the connections.

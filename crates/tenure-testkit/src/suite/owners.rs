@@ -2,6 +2,8 @@
 
 use tenure::engine::{LockEntry, Mode};
 use tenure::{Ends, Released};
+use tenure_lab::patience::HANG;
+use tenure_lab::proxy::Verdict;
 
 use super::tools::assertions::{assert_held_by, assert_no_leftovers, assert_unknown};
 use super::tools::clients::within;
@@ -10,8 +12,6 @@ use super::tools::network::{intercept_reply, proxy};
 use super::tools::polling::eventually;
 use super::tools::requests::{acquire_free, release, waiting_request};
 use super::tools::runner::omit;
-use crate::patience::HANG;
-use crate::proxy::Verdict;
 
 cases! { owners:
 

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use tenure::engine::{Answer, Busy, Engine, LockEntry, MOST_RENEWED, Released, Renewed, Woken};
 use tenure::{ErrorKind, Wakes, pushed_term, refresh_interval};
+use tenure_lab::patience::{HANG, check_bound, rounds};
 
 use super::tools::assertions::{assert_free, assert_held_by, assert_no_leftovers};
 use super::tools::clients::{assert_refused, busy_of, grant_of, within};
@@ -18,7 +19,6 @@ use super::tools::requests::{
     acquire_free, assert_lost, join_queue, release, renew, renew_held, single_attempt, wait_for_handoff,
     waiting_request,
 };
-use crate::patience::{HANG, check_bound, rounds};
 
 /// Refreshes queue entries as the core does. Otherwise they expire within seconds, whatever their TTL is.
 async fn refresh(waiting: &mut [(Arc<dyn Engine>, LockEntry, Busy)]) {

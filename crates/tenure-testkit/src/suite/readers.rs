@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use tenure::engine::Mode;
 use tenure::{ErrorKind, Released, Wakes};
+use tenure_lab::patience::{HANG, rounds};
 
 use super::tools::assertions::{assert_no_leftovers, release_and_assert_empty};
 use super::tools::clients::{acquiring, pass_on, release_all, within};
@@ -13,7 +14,6 @@ use super::tools::keys::{LONG_TTL, SHORT_TTL, key};
 use super::tools::polling::{eventually, settle};
 use super::tools::requests::acquire_and_die;
 use super::tools::scenarios::{holder_and_waiter, wait_until_queued};
-use crate::patience::{HANG, rounds};
 
 cases! { readers:
 

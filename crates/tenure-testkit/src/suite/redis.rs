@@ -3,6 +3,8 @@
 use std::time::{Duration, Instant};
 
 use tenure::{ErrorKind, Released};
+use tenure_lab::patience::{HANG, check_bound};
+use tenure_lab::raw::redis::Value;
 
 use super::tools::assertions::{
     assert_no_leftovers, assert_validity_ends_before_expiry, release_and_assert_empty,
@@ -14,8 +16,6 @@ use super::tools::polling::{eventually, settle};
 use super::tools::requests::waiting_request;
 use super::tools::scenarios::{acquire_with_short_ttl, expect_timeout, holder_and_waiter, wait_until_queued};
 use crate::harness::{Harness, RedisHarness};
-use crate::patience::{HANG, check_bound};
-use crate::raw::Value;
 
 cases! { redis:
 

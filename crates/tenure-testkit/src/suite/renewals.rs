@@ -5,6 +5,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tenure::Ends;
 use tenure::engine::{LockEntry, MOST_RENEWED, Released, Renewed};
+use tenure_lab::patience::{HANG, figures_count, rounds};
+use tenure_lab::proxy::Direction;
 
 use super::tools::assertions::{assert_free, assert_held_by, assert_no_leftovers};
 use super::tools::keys::{LONG_TTL, SHORT_TTL, at_least_min_ttl, key, short_ttl};
@@ -13,8 +15,6 @@ use super::tools::requests::{
     acquire_all_free, acquire_free, assert_lost, join_queue, release, renew_held, wait_for_expiry,
     waiting_request,
 };
-use crate::patience::{HANG, figures_count, rounds};
-use crate::proxy::Direction;
 
 cases! { renewals:
 

@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tenure::ErrorKind;
+use tenure_lab::proxy::{Direction, Verdict};
+use tenure_lab::server::percent;
 
 use super::tools::clients::{acquiring, pass_on};
 use super::tools::keys::{LONG_TTL, key};
 use super::tools::network::{proxy, uses_tls};
 use super::tools::runner::omit;
 use super::tools::scenarios::wait_until_queued;
-use crate::proxy::{Direction, Verdict};
-use crate::server::percent;
 
 cases! { security:
 

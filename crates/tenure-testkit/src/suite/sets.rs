@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tenure::{Key, Lock, LossCause, Released, Tenure};
+use tenure_lab::patience::{HANG, rounds};
 
 use super::tools::assertions::assert_no_leftovers;
 use super::tools::clients::within;
@@ -10,7 +11,6 @@ use super::tools::keys::{LONG_TTL, key, short_ttl};
 use super::tools::polling::eventually;
 use super::tools::scenarios::expect_timeout;
 use crate::harness::Harness;
-use crate::patience::{HANG, rounds};
 
 cases! { sets:
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tenure::{Ends, Key, Lease, Lock, Moment, Released, Run, Tenure};
+use tenure_lab::proxy::Direction;
 
 use super::slow_stores::is_built_in;
 use super::tools::clients::within;
@@ -12,7 +13,6 @@ use super::tools::keys::key;
 use super::tools::network::proxy;
 use super::tools::polling::eventually;
 use crate::harness::{Harness, LoneClient};
-use crate::proxy::Direction;
 
 const SLOW_REPLY: Duration = Duration::from_millis(700);
 /// Longer than half of a handoff's TTL, and than half of the request timeout.

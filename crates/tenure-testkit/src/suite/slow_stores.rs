@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use tenure::unpoisoned::Mutex;
 use tenure::{Ends, ErrorKind, Lease, Moment, Retry, Tenure};
+use tenure_lab::patience::HANG;
+use tenure_lab::proxy::{Direction, Proxy, Verdict};
 
 use super::tools::clients::{assert_error, within};
 use super::tools::keys::{LONG_TTL, SHORT_TTL, at_least_min_ttl, key};
@@ -16,8 +18,6 @@ use super::tools::polling::{eventually, settle};
 use super::tools::runner::omit;
 use super::tools::scenarios::acquire_with_short_ttl;
 use crate::harness::Harness;
-use crate::patience::HANG;
-use crate::proxy::{Direction, Proxy, Verdict};
 
 const TTL: Duration = Duration::from_secs(24);
 /// This exceeds the default request timeout.

@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tenure::ErrorKind;
+use tenure_lab::patience::HANG;
+use tenure_lab::proxy::Verdict;
 
 use super::tools::assertions::assert_free;
 use super::tools::clients::within;
@@ -11,8 +13,6 @@ use super::tools::keys::{LONG_TTL, key};
 use super::tools::network::proxy;
 use super::tools::runner::omit;
 use crate::harness::{Access, Harness, Permission, with_case_timeout};
-use crate::patience::HANG;
-use crate::proxy::Verdict;
 
 cases! { startup:
 

@@ -13,4 +13,4 @@ pub(super) mod scenarios;
 pub(super) mod unsupported;
 
 // The kit's tests also compile `clients`, so it gets this constant from its parent module.
-use crate::patience::HANG;
+use tenure_lab::patience::HANG;

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tenure::{Key, LeaseSet, Tenure};
+use tenure_lab::patience::HANG;
 
 use super::tools::clients::within;
 use super::tools::keys::{LONG_TTL, key};
-use crate::patience::HANG;
 
 /// This exceeds every total, so that some replicas always wait.
 const REPLICAS: usize = 8;

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use tenure::ErrorKind;
 use tenure::engine::{AcquireRequest, Mode, Record};
+use tenure_lab::patience::HANG;
 
 use super::tools::assertions::{assert_held_by, assert_no_leftovers};
 use super::tools::clients::{assert_error, grant_of};
 use super::tools::keys::{LONG_TTL, key, stored_name};
 use super::tools::requests::{acquire_all_free, acquire_free, join_queue, release, waiting_request};
-use crate::patience::HANG;
 
 cases! { views:
 

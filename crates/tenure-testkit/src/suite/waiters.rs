@@ -5,6 +5,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use tenure::{Ends, ErrorKind, Wakes};
+use tenure_lab::patience::{HANG, check_bound};
+use tenure_lab::proxy::{Direction, Verdict};
 
 use super::tools::assertions::{
     assert_held_by, assert_no_leftovers, assert_validity_ends_before_expiry, release_and_assert_empty,
@@ -15,8 +17,6 @@ use super::tools::network::{intercept_reply, proxy, uses_tls};
 use super::tools::polling::{eventually, settle};
 use super::tools::requests::{acquire_free, release, renew_held, waiting_request};
 use super::tools::scenarios::{holder_and_waiter, wait_for_waiter_count, wait_until_queued};
-use crate::patience::{HANG, check_bound};
-use crate::proxy::{Direction, Verdict};
 
 cases! { waiters:
 

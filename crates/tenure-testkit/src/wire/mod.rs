@@ -1,6 +1,6 @@
 //! The wire simulator, which runs the real core and the real engines against real servers, on a paused clock.
 //!
-//! Clients run the [simulator's](crate::sim) workload. Their connections are in-memory streams. A seeded network takes
+//! Clients run the [simulator's](tenure_lab::sim) workload. Their connections are in-memory streams. A seeded network takes
 //! each message from a stream, delays it or breaks its connection, and then lets a real server execute it. The server's
 //! clock follows virtual time, and the whole simulation waits for each reply, so the seed determines every event of a
 //! run.
@@ -35,12 +35,12 @@ use std::sync::Arc;
 
 use tenure::Moment;
 use tenure::unpoisoned::Mutex;
+use tenure_lab::broken::Broken;
 
 use self::plan::{Fault, Plan};
 use self::run::Tracing;
 pub use self::search::{Search, Summary};
 use self::store::Store;
-use crate::broken::Broken;
 
 /// The servers against which the clients run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -12,9 +12,8 @@ use std::time::Duration;
 
 use tenure::unpoisoned::Mutex;
 use tenure::{Clock, Moment};
+use tenure_lab::sim::SimClock;
 use tokio::time::{Instant, sleep};
-
-use crate::sim::SimClock;
 
 /// How far readings may move a clock ahead of virtual time. The drift allowance of a lease covers this.
 const MAX_LEAD: Duration = Duration::from_millis(2);

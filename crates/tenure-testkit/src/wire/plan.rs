@@ -9,13 +9,13 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tenure::engine::redis::redlock::protocol::{AHEAD, silence};
 use tenure::refresh_interval;
+use tenure_lab::broken::Broken;
+use tenure_lab::chaos::Faults;
+use tenure_lab::judge::Expectations;
+use tenure_lab::sim::Setup;
+use tenure_lab::sim::workload::Mix;
 
 use super::Deployment;
-use crate::broken::Broken;
-use crate::chaos::Faults;
-use crate::judge::Expectations;
-use crate::sim::Setup;
-use crate::sim::workload::Mix;
 
 /// A fault. Each one is set off by a message, whatever that message contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,11 +7,11 @@ use futures_util::future::join_all;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tenure::Moment;
+use tenure_lab::sim::World;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Finding;
 use super::plan::pick;
-use crate::sim::World;
 
 const SECOND: Duration = Duration::from_secs(1);
 /// Name n has n + 1 times the count and the burst, so that no two names have the same arguments.

@@ -8,6 +8,10 @@ use tenure::engine::simulated_network::simulate_network;
 use tenure::engine::{Engine, postgres, redis};
 use tenure::unpoisoned::Mutex;
 use tenure::{Background, Result};
+use tenure_lab::broken::Side;
+use tenure_lab::judge::{History, What};
+use tenure_lab::sim::workload::{Times, close_after, force_releases, work};
+use tenure_lab::sim::{NOBODY, SimClock, World, on_a_paused_clock};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
@@ -17,10 +21,6 @@ use super::pause::ClientClock;
 use super::plan::Plan;
 use super::store::{Role, Store, host};
 use super::{Deployment, Report, rate_limits, replay_command};
-use crate::broken::Side;
-use crate::judge::{History, What};
-use crate::sim::workload::{Times, close_after, force_releases, work};
-use crate::sim::{NOBODY, SimClock, World, on_a_paused_clock};
 
 /// How long tasks work after the effects of all faults have ended, in the runs that check progress.
 const CALM: Duration = Duration::from_secs(2);

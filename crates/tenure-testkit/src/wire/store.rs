@@ -6,9 +6,9 @@ use std::io;
 use std::time::Duration;
 
 use tenure::{Key, Owner};
+use tenure_lab::server::Data;
 
 use super::plan::Plan;
-use crate::server::Data;
 
 /// The time of a server's clock at the start of a run: 2027-01-01.
 pub(super) const EPOCH: Duration = Duration::from_secs(1_798_761_600);

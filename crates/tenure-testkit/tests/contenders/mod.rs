@@ -1,13 +1,13 @@
 //! Which engines run the suite, in which forms of deployment.
 
+use tenure_lab::server::{
+    EtcdServer, MariadbServer, PgBouncer, PostgresServer, RedisServer, ZookeeperServer,
+};
 use tenure_testkit::cas::CellServer;
 use tenure_testkit::guise::Guise;
 use tenure_testkit::harness::{
     CasHarness, EtcdHarness, MemoryHarness, MysqlHarness, Need, PostgresHarness, PostgresSessionHarness,
     RedisHarness, RedlockHarness, SqliteHarness, ZookeeperHarness,
-};
-use tenure_testkit::server::{
-    EtcdServer, MariadbServer, PgBouncer, PostgresServer, RedisServer, ZookeeperServer,
 };
 use tenure_testkit::suite::{Contender, OF_THE_STORE};
 

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use sqlx::PgPool;
 use tenure::{Builder, Tenure};
-use tenure_raw::dial;
-use tenure_raw::http::Request;
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::server::{PostgresOptions, PostgresServer, RedisOptions, RedisServer};
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::raw::dial;
+use tenure_lab::raw::http::Request;
+use tenure_lab::server::{PostgresOptions, PostgresServer, RedisOptions, RedisServer};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, spawn_blocking};

@@ -7,8 +7,8 @@ use std::time::Duration;
 use sqlx::postgres::{PgConnectOptions, PgSslMode};
 use tenure::engine::redis::Redis;
 use tenure::{Background, Builder, Credentials, ErrorKind, Retry, Tenure};
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::server::{PostgresOptions, PostgresServer, RedisOptions, RedisServer};
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::server::{PostgresOptions, PostgresServer, RedisOptions, RedisServer};
 
 use self::checks::*;
 use self::runtime::calls_fail_after_the_shutdown;

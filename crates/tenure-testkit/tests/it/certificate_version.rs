@@ -10,7 +10,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
 use rustls::{ServerConfig, ServerConnection};
 use tenure::ErrorKind;
-use tenure_testkit::server::{Data, MariadbOptions, MariadbServer, RedisOptions, RedisServer};
+use tenure_lab::server::{Data, MariadbOptions, MariadbServer, RedisOptions, RedisServer};
 
 use crate::support::connect;
 

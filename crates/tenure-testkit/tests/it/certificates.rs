@@ -15,8 +15,8 @@ use tenure::engine::redis::Redis;
 use tenure::engine::redis::cluster::Cluster;
 use tenure::engine::redis::redlock::Redlock;
 use tenure::{Background, ErrorKind, Key, Tenure};
-use tenure_testkit::patience::HANG;
-use tenure_testkit::server::{
+use tenure_lab::patience::HANG;
+use tenure_lab::server::{
     Data, EtcdOptions, EtcdServer, MariadbOptions, MariadbServer, PostgresOptions, PostgresServer,
     RedisCluster, RedisOptions, RedisServer, Sentinel, ZookeeperOptions, ZookeeperServer,
 };

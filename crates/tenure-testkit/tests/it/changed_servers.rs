@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use tenure::{Outage, Policy, Released};
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::proxy::{Direction, Opaque, Proxy};
-use tenure_testkit::server::{
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::proxy::{Direction, Opaque, Proxy};
+use tenure_lab::server::{
     Data, MariadbOptions, MariadbServer, PostgresOptions, PostgresServer, RedisOptions, RedisServer,
 };
 

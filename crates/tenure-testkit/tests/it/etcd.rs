@@ -18,10 +18,10 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 use tenure::engine::{AcquireRequest, Mode};
 use tenure::{ErrorKind, Key, LossCause, Owner, Released, Tenure};
-use tenure_testkit::patience::{HANG, check_bound, until};
-use tenure_testkit::proxy::{Direction, Opaque, Proxy, Verdict};
-use tenure_testkit::server::etcd::{bytes, number, text};
-use tenure_testkit::server::{EtcdOptions, EtcdServer, free_port};
+use tenure_lab::patience::{HANG, check_bound, until};
+use tenure_lab::proxy::{Direction, Opaque, Proxy, Verdict};
+use tenure_lab::server::etcd::{bytes, number, text};
+use tenure_lab::server::{EtcdOptions, EtcdServer, free_port};
 
 use crate::support::etcd::*;
 use crate::support::*;

@@ -1,9 +1,9 @@
 //! The late-request sweep in the simulator, and a few pairs of messages on real stores. The nightly tests run more of
 //! both.
 
-use tenure_testkit::broken::Broken;
+use tenure_lab::broken::Broken;
+use tenure_lab::server::{EtcdServer, MariadbServer, ZookeeperServer, can_run};
 use tenure_testkit::late::Sweep;
-use tenure_testkit::server::{EtcdServer, MariadbServer, ZookeeperServer, can_run};
 
 use crate::pairs;
 

@@ -12,9 +12,9 @@ use std::time::{Duration, UNIX_EPOCH};
 use sqlx::mysql::MySqlConnection;
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _, Row as _};
 use tenure::{ErrorKind, Tenure};
-use tenure_testkit::patience::HANG;
-use tenure_testkit::proxy::{Opaque, Proxy};
-use tenure_testkit::server::{Data, MariadbOptions, MariadbServer};
+use tenure_lab::patience::HANG;
+use tenure_lab::proxy::{Opaque, Proxy};
+use tenure_lab::server::{Data, MariadbOptions, MariadbServer};
 
 use crate::support::{assert_error, connect};
 

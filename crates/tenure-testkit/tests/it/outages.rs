@@ -4,10 +4,10 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use tenure::{ErrorKind, Outage, Policy, Tenure};
+use tenure_lab::patience::{HANG, check_bound, until};
+use tenure_lab::proxy::Direction;
+use tenure_lab::server::{Data, RedisOptions, RedisServer};
 use tenure_testkit::harness::{Faults, Harness, RedisHarness, RedlockHarness};
-use tenure_testkit::patience::{HANG, check_bound, until};
-use tenure_testkit::proxy::Direction;
-use tenure_testkit::server::{Data, RedisOptions, RedisServer};
 
 use crate::support::{acquiring, assert_refused, in_time};
 

@@ -11,9 +11,9 @@ use std::time::Duration;
 use tenure::engine::{AcquireRequest, Answer, Mode, Released};
 use tenure::unpoisoned::Mutex;
 use tenure::{Key, Owner};
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::server::{EtcdServer, PostgresServer, RedisServer, can_run};
 use tenure_testkit::harness::{EtcdHarness, Harness, PostgresHarness, RedisHarness};
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::server::{EtcdServer, PostgresServer, RedisServer, can_run};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use rand::seq::IteratorRandom as _;
 use sqlx::postgres::{PgConnection, PgListener};
 use sqlx::{AssertSqlSafe, Connection as _, Row as _};
-use tenure_testkit::patience::{HANG, check_bound};
-use tenure_testkit::server::{PostgresOptions, PostgresServer};
+use tenure_lab::patience::{HANG, check_bound};
+use tenure_lab::server::{PostgresOptions, PostgresServer};
 
 use crate::support::{assert_error, connect as client, in_time, take_a_turn};
 

@@ -13,9 +13,9 @@ use sqlx::Connection as _;
 use sqlx::postgres::{PgConnectOptions, PgConnection, PgSslMode};
 use tenure::engine::{AcquireRequest, Answer, Mode, Renewed};
 use tenure::{ErrorKind, Key, Owner, Tenure};
-use tenure_testkit::patience::{HANG, check_bound, until};
-use tenure_testkit::proxy::{Direction, Opaque, Proxy, Verdict};
-use tenure_testkit::server::{Data, PgBouncer, PostgresOptions, PostgresServer};
+use tenure_lab::patience::{HANG, check_bound, until};
+use tenure_lab::proxy::{Direction, Opaque, Proxy, Verdict};
+use tenure_lab::server::{Data, PgBouncer, PostgresOptions, PostgresServer};
 
 use crate::support::{connect, take_a_turn, wait_for};
 
@@ -169,7 +169,7 @@ fn nothing_outlives_a_run_that_is_killed() {
     const ROLE: &str = "TENURE_TEST_STARTS_SERVERS";
     if std::env::var_os(ROLE).is_some() {
         let postgres = filled();
-        let redis = tenure_testkit::server::RedisServer::start(Default::default()).unwrap();
+        let redis = tenure_lab::server::RedisServer::start(Default::default()).unwrap();
         let folders =
             [postgres.certificate(), redis.certificate()].map(|file| file.parent().unwrap().to_owned());
         println!("\n{}\n{}", folders[0].display(), folders[1].display());

@@ -6,10 +6,10 @@ use std::io::{self, Write as _};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use tenure_testkit::patience::HANG;
-use tenure_testkit::proxy::{Direction, Http2, Jute, Kind, Pg, Protocol as _, Proxy, Resp, Verdict};
-use tenure_testkit::raw::{Raw, Value};
-use tenure_testkit::server::{RedisOptions, RedisServer};
+use tenure_lab::patience::HANG;
+use tenure_lab::proxy::{Direction, Http2, Jute, Kind, Pg, Protocol as _, Proxy, Resp, Verdict};
+use tenure_lab::raw::redis::{Raw, Value};
+use tenure_lab::server::{RedisOptions, RedisServer};
 
 use crate::servers::text;
 use crate::support::{command, wait_for};
@@ -222,6 +222,6 @@ fn a_half_open_connection_receives_nothing_while_new_ones_work() {
     assert_eq!(setup.stored_value("a"), Value::Nil);
     setup.server.kill();
     assert!(timed_out(&client.ask(&["PING"])), "it was told that the server is gone");
-    setup.server.restart(tenure_testkit::server::Data::Kept).unwrap();
+    setup.server.restart(tenure_lab::server::Data::Kept).unwrap();
     assert_eq!(setup.client().ask(&["PING"]).unwrap(), text("PONG"));
 }

@@ -10,11 +10,11 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tenure::engine::{RateRequest, RateTake};
 use tenure::{ErrorKind, Key, Tenure};
+use tenure_lab::patience::{HANG, until};
 use tenure_testkit::harness::{
     EtcdHarness, Harness, MemoryHarness, MysqlHarness, PostgresHarness, PostgresSessionHarness, RedisHarness,
     SqliteHarness,
 };
-use tenure_testkit::patience::{HANG, until};
 
 use crate::support::{connect, in_time, take_a_turn};
 
@@ -201,7 +201,7 @@ async fn a_lone_waiter_needs_one_request() {
     let harness = RedisHarness::plain();
     let tenure = connect(with_parameter(&harness, "timeout=60s")).await;
     let proxy = harness.faults().unwrap().line();
-    proxy.delay(tenure_testkit::proxy::Direction::Reply, SECOND / 100);
+    proxy.delay(tenure_lab::proxy::Direction::Reply, SECOND / 100);
     let limit = tenure.rate_limit("k", 20, SECOND);
     limit.take_within(1, Duration::ZERO).await.unwrap();
     harness.command(&["CONFIG", "RESETSTAT"]);

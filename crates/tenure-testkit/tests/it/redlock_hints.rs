@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use tenure::engine::{AcquireRequest, Answer, Busy, Mode};
 use tenure::{Key, Owner, Released, Tenure, Wakes};
+use tenure_lab::patience::HANG;
+use tenure_lab::raw::redis::Value;
+use tenure_lab::server::{RedisOptions, RedisServer};
 use tenure_testkit::harness::{Harness, RedlockHarness};
-use tenure_testkit::patience::HANG;
-use tenure_testkit::raw::Value;
-use tenure_testkit::server::{RedisOptions, RedisServer};
 
 use crate::support::{command, hosts, in_time, take_a_turn, wait_for};
 

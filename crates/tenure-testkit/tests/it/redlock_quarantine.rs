@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 use tenure::engine::redis::redlock::Redlock;
 use tenure::engine::{AcquireRequest, Engine, Mode, Renewed};
 use tenure::{Background, Lease, Tenure};
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::proxy::{Direction, Message, Opaque, Proxy, Resp};
+use tenure_lab::raw::redis::Value;
+use tenure_lab::server::{RedisOptions, RedisServer};
 use tenure_testkit::harness::RedlockHarness;
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::proxy::{Direction, Message, Opaque, Proxy, Resp};
-use tenure_testkit::raw::Value;
-use tenure_testkit::server::{RedisOptions, RedisServer};
 
 use crate::requests::{Requests, attempt};
 

@@ -8,9 +8,9 @@ use rand::{Rng, SeedableRng};
 use tenure::engine::redis::redlock::Redlock;
 use tenure::engine::redis::redlock::protocol::{Bid, Held, Return, Says, Voter};
 use tenure::{Background, Key, Owner};
+use tenure_lab::patience::HANG;
+use tenure_lab::sim::votes;
 use tenure_testkit::harness::RedlockHarness;
-use tenure_testkit::patience::HANG;
-use tenure_testkit::sim::votes;
 
 /// No lock expires during the comparison.
 const TTL: Duration = Duration::from_secs(50);

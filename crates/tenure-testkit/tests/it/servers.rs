@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use tenure_testkit::patience::{HANG, check_bound};
-use tenure_testkit::raw::{Raw, Value};
-use tenure_testkit::server::{Data, RedisOptions, RedisServer};
+use tenure_lab::patience::{HANG, check_bound};
+use tenure_lab::raw::redis::{Raw, Value};
+use tenure_lab::server::{Data, RedisOptions, RedisServer};
 
 use crate::support::command;
 

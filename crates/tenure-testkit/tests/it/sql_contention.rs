@@ -6,8 +6,8 @@ use futures_util::future::join_all;
 use sqlx::{Connection as _, Executor as _, MySqlConnection, PgConnection};
 use tenure::engine::{AcquireRequest, LockEntry, Mode, Renewed};
 use tenure::{ErrorKind, Key, Outage, Owner, Policy};
+use tenure_lab::patience::{HANG, check_bound, until};
 use tenure_testkit::harness::{Harness, MysqlHarness, PostgresHarness};
-use tenure_testkit::patience::{HANG, check_bound, until};
 
 use crate::support::{acquiring, assert_refused, busy_of, connect, grant_of, in_time, take_a_turn};
 

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _, MySqlConnection, PgConnection};
 use tenure::{Pruned, Tenure};
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::server::MariadbServer;
 use tenure_testkit::harness::{MysqlHarness, PostgresHarness};
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::server::MariadbServer;
 use tokio::task::JoinHandle;
 
 use crate::support::connect;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tenure::{ErrorKind, Outage, Policy, Released};
-use tenure_testkit::server::{MariadbServer, PostgresServer};
+use tenure_lab::server::{MariadbServer, PostgresServer};
 
 use crate::support::*;
 

@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use sqlx::{Connection as _, Executor as _, PgConnection};
 use tenure::{ErrorKind, Tenure};
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::server::{MariadbOptions, MariadbServer, PgBouncer, PostgresOptions, PostgresServer};
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::server::{MariadbOptions, MariadbServer, PgBouncer, PostgresOptions, PostgresServer};
 
 use crate::support::{assert_error, in_time};
 

@@ -15,12 +15,12 @@ use std::time::{Duration, Instant};
 
 use tenure::engine::{self, LockEntry, Mode};
 use tenure::{Background, Key, Lease, Owner, Tenure};
+use tenure_lab::judge::{MachineClock, Recorder, Watched, What};
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::proxy::{Caught, Http2, Kind, Message, Pg, Proxy, Trap};
+use tenure_lab::server::{EtcdServer, PostgresServer, can_run};
 use tenure_testkit::harness::{EtcdHarness, Harness, PostgresHarness};
-use tenure_testkit::judge::{MachineClock, Recorder, Watched, What};
 use tenure_testkit::late::Open;
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::proxy::{Caught, Http2, Kind, Message, Pg, Proxy, Trap};
-use tenure_testkit::server::{EtcdServer, PostgresServer, can_run};
 use tokio::task::JoinHandle;
 
 use crate::support::{connect, in_time};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use sqlx::{AssertSqlSafe, Connection as _, MySqlConnection, MySqlPool, PgConnection, PgPool, SqlitePool};
 use tenure::version::{self, IsConflict as _, VersionError, Versioned, Written as _};
 use tenure::{Background, Retry};
-use tenure_testkit::server::{MariadbOptions, MariadbServer, PostgresOptions, PostgresServer};
+use tenure_lab::server::{MariadbOptions, MariadbServer, PostgresOptions, PostgresServer};
 
 const TABLE: &str = "create table accounts (id bigint primary key, balance bigint not null, version bigint not null default 0)";
 

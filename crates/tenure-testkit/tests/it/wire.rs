@@ -1,7 +1,7 @@
 //! The wire simulator on a few fixed seeds. Only virtual time decides their outcome.
 
-use tenure_testkit::broken::Broken;
-use tenure_testkit::patience::rounds;
+use tenure_lab::broken::Broken;
+use tenure_lab::patience::rounds;
 use tenure_testkit::wire::{Deployment, Simulator};
 
 const DEPLOYMENTS: [Deployment; 4] =

@@ -15,10 +15,10 @@ use std::time::{Duration, Instant};
 
 use tenure::engine::{AcquireRequest, Answer, Engine, LockEntry, Mode, Renewed, zookeeper};
 use tenure::{Background, ErrorKind, Key, Tenure};
-use tenure_testkit::patience::{HANG, check_bound, miss_bound, until};
-use tenure_testkit::proxy::{Direction, Jute, Proxy, Verdict};
-use tenure_testkit::raw::zookeeper::{Lives, Zk};
-use tenure_testkit::server::{ZookeeperOptions, ZookeeperServer};
+use tenure_lab::patience::{HANG, check_bound, miss_bound, until};
+use tenure_lab::proxy::{Direction, Jute, Proxy, Verdict};
+use tenure_lab::raw::zookeeper::{Lives, Zk};
+use tenure_lab::server::{ZookeeperOptions, ZookeeperServer};
 
 use crate::support::*;
 

@@ -4,9 +4,9 @@ use serde_json::json;
 use sqlx::mysql::{MySqlConnectOptions, MySqlSslMode};
 use tenure::engine::redis::redlock::Redlock;
 use tenure::{Background, ErrorKind, Tenure};
-use tenure_testkit::patience::HANG;
-use tenure_testkit::proxy::{Opaque, Proxy};
-use tenure_testkit::server::{
+use tenure_lab::patience::HANG;
+use tenure_lab::proxy::{Opaque, Proxy};
+use tenure_lab::server::{
     EtcdOptions, EtcdServer, MariadbOptions, MariadbServer, PostgresOptions, PostgresServer, RedisCluster,
     RedisOptions, RedisServer, Sentinel, ZookeeperOptions, ZookeeperServer,
 };

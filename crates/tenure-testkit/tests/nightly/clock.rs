@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use tenure::{Begun, Lease, LossCause};
-use tenure_testkit::patience::HANG;
-use tenure_testkit::server::{Member, RedisOptions, RedisServer, can_run};
+use tenure_lab::patience::HANG;
+use tenure_lab::server::{Member, RedisOptions, RedisServer, can_run};
 
 use crate::support::{command, connect, grows, lost_in_time, take_a_turn, wait_for, within};
 

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use tenure::engine::redis::cluster::Cluster;
 use tenure::{Background, ErrorKind, Lease, Released, Retry, Tenure};
+use tenure_lab::patience::until;
+use tenure_lab::proxy::{Direction, Opaque, Proxy, through};
+use tenure_lab::raw::redis::Value;
+use tenure_lab::server::{Member, NODE_TIMEOUT, RedisCluster, RedisOptions, RedisServer};
 use tenure_testkit::harness::{Harness as _, RedisHarness};
-use tenure_testkit::patience::until;
-use tenure_testkit::proxy::{Direction, Opaque, Proxy, through};
-use tenure_testkit::raw::Value;
-use tenure_testkit::server::{Member, NODE_TIMEOUT, RedisCluster, RedisOptions, RedisServer};
 
 use crate::support::*;
 

@@ -1,7 +1,7 @@
 //! Each node of a Redis Cluster has its own users, so their permissions can differ.
 
 use tenure::ErrorKind;
-use tenure_testkit::server::RedisCluster;
+use tenure_lab::server::RedisCluster;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_node_grants_a_lock_that_it_would_not_renew() {

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use serde_json::json;
 use tenure::{ErrorKind, Released, Retry, Tenure};
-use tenure_testkit::patience::HANG;
-use tenure_testkit::server::{Data, EtcdOptions, EtcdServer, can_run};
+use tenure_lab::patience::HANG;
+use tenure_lab::server::{Data, EtcdOptions, EtcdServer, can_run};
 
 use crate::support::etcd::{acquire, settle};
 use crate::support::*;

@@ -17,11 +17,11 @@ use tenure::fence::http::FenceLayer;
 use tenure::fence::sql::Fence;
 use tenure::fence::{FenceError, Guard, Mark, MemoryGuard, Stamp};
 use tenure::{ErrorKind, Key};
-use tenure_testkit::examples;
-use tenure_testkit::raw::Value;
-use tenure_testkit::server::{
+use tenure_lab::raw::redis::Value;
+use tenure_lab::server::{
     MariadbOptions, MariadbServer, PostgresOptions, PostgresServer, RedisOptions, RedisServer,
 };
+use tenure_testkit::examples;
 
 use crate::support::{Killed, command};
 

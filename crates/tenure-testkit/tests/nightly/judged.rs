@@ -9,16 +9,16 @@ use tempfile::TempDir;
 use tenure::engine::redis::{self, cluster, redlock};
 use tenure::engine::{etcd, zookeeper};
 use tenure::{Background, Tenure, refresh_interval};
-use tenure_testkit::harness::{Harness as _, RedlockHarness};
-use tenure_testkit::judge::{Event, Expectations, MachineClock, Recorder, Watched, What, judge};
-use tenure_testkit::proxy::{Direction, Jute, Opaque, Proxy, Resp};
-use tenure_testkit::register::Register;
-use tenure_testkit::server::etcd::{bytes, number};
-use tenure_testkit::server::{
+use tenure_lab::judge::{Event, Expectations, MachineClock, Recorder, Watched, What, judge};
+use tenure_lab::proxy::{Direction, Jute, Opaque, Proxy, Resp};
+use tenure_lab::register::Register;
+use tenure_lab::server::etcd::{bytes, number};
+use tenure_lab::server::{
     Data, EtcdServer, RedisServer, Server, Store, WatchedRedis, ZookeeperOptions, ZookeeperServer,
 };
-use tenure_testkit::stalls;
-use tenure_testkit::work::{Protected, Worker, longest_term};
+use tenure_lab::stalls;
+use tenure_lab::work::{Protected, Worker, longest_term};
+use tenure_testkit::harness::{Harness as _, RedlockHarness};
 use tokio::task::JoinSet;
 
 use crate::support::command;

@@ -5,14 +5,14 @@ use std::sync::{Arc, MutexGuard};
 
 use tenure::engine;
 use tenure::unpoisoned::Mutex;
-use tenure_testkit::broken::Broken;
+use tenure_lab::broken::Broken;
+use tenure_lab::proxy::{Http2, Jute, Opaque, Pg, Protocol, Proxy, Resp};
 use tenure_testkit::cas::CellServer;
 use tenure_testkit::harness::{
     CasHarness, EtcdHarness, Harness, MemoryHarness, MysqlHarness, PostgresHarness, PostgresSessionHarness,
     RedisHarness, RedlockHarness, SqliteHarness, ZookeeperHarness,
 };
 use tenure_testkit::late::{Open, PairReport, Report, Sweep};
-use tenure_testkit::proxy::{Http2, Jute, Opaque, Pg, Protocol, Proxy, Resp};
 
 use crate::pairs;
 

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use tempfile::TempDir;
 use tenure::{ErrorKind, Lease, LossCause, Released, Tenure};
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::server::{PgBouncer, PostgresOptions, PostgresServer, Process, can_run};
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::server::{PgBouncer, PostgresOptions, PostgresServer, Process, can_run};
 
 use crate::support::*;
 use crate::wrong_clock::{add_until, worker};

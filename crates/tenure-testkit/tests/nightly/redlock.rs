@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use tenure::{ErrorKind, Moment, Released, Retry, Tenure};
+use tenure_lab::patience::HANG;
+use tenure_lab::raw::redis::Value;
+use tenure_lab::server::{Data, RedisOptions, RedisServer};
 use tenure_testkit::harness::RedlockHarness;
-use tenure_testkit::patience::HANG;
-use tenure_testkit::raw::Value;
-use tenure_testkit::server::{Data, RedisOptions, RedisServer};
 
 use crate::cluster::{acquire, in_time};
 use crate::support::*;

@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use tenure::{ErrorKind, Lease, Released, Retry, Tenure};
-use tenure_testkit::patience::until;
-use tenure_testkit::raw::Value;
-use tenure_testkit::server::{RedisOptions, RedisServer, Sentinel, WatchedRedis};
+use tenure_lab::patience::until;
+use tenure_lab::raw::redis::Value;
+use tenure_lab::server::{RedisOptions, RedisServer, Sentinel, WatchedRedis};
 
 use crate::support::*;
 

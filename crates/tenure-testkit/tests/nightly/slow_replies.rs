@@ -8,10 +8,10 @@ use futures_util::future::join_all;
 use tenure::engine::redis::Redis;
 use tenure::engine::redis::cluster::Cluster;
 use tenure::{Background, Lease, Released, Tenure};
+use tenure_lab::patience::{HANG, check_bound, until};
+use tenure_lab::proxy::{Direction, Opaque, Proxy, through};
+use tenure_lab::server::{RedisCluster, RedisOptions, RedisServer, Sentinel};
 use tenure_testkit::harness::{EtcdHarness, PostgresHarness, RedlockHarness, ZookeeperHarness};
-use tenure_testkit::patience::{HANG, check_bound, until};
-use tenure_testkit::proxy::{Direction, Opaque, Proxy, through};
-use tenure_testkit::server::{RedisCluster, RedisOptions, RedisServer, Sentinel};
 
 const SLOW_REPLY: Duration = Duration::from_millis(700);
 

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use rand::Rng;
 use tenure::Token;
-use tenure_testkit::proxy::{Direction, Proxy, Resp};
-use tenure_testkit::server::{RedisOptions, RedisServer};
+use tenure_lab::proxy::{Direction, Proxy, Resp};
+use tenure_lab::server::{RedisOptions, RedisServer};
 
 use crate::support::command;
 

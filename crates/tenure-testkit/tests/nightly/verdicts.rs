@@ -1,8 +1,8 @@
 //! Tells a missed time bound from any other violation in a history that was recorded in real time.
 
-use tenure_testkit::judge::{Annotation, Expectations, History, Verdict, judge, late_holders, saved};
-use tenure_testkit::patience::{MAX_DELAY, miss_bound};
-use tenure_testkit::stalls::keep_history;
+use tenure_lab::judge::{Annotation, Expectations, History, Verdict, judge, late_holders, saved};
+use tenure_lab::patience::{MAX_DELAY, miss_bound};
+use tenure_lab::stalls::keep_history;
 
 /// A history has missed only a time bound if it is sound once short delays are allowed, and has no two holders.
 #[track_caller]

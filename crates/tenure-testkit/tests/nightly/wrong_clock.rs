@@ -4,8 +4,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use tenure_testkit::register::Counter;
-use tenure_testkit::server::{Process, clock_library};
+use tenure_lab::register::Counter;
+use tenure_lab::server::{Process, clock_library};
 
 use crate::support::wait_for;
 

@@ -5,9 +5,9 @@ mod expiry;
 use std::time::Duration;
 
 use tenure::{ErrorKind, Moment, Tenure};
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::proxy::{Direction, Opaque, Proxy};
-use tenure_testkit::server::{Data, ZookeeperEnsemble, ZookeeperOptions, ZookeeperServer};
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::proxy::{Direction, Opaque, Proxy};
+use tenure_lab::server::{Data, ZookeeperEnsemble, ZookeeperOptions, ZookeeperServer};
 
 use crate::support::*;
 

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use libtest_mimic::{Arguments, Trial};
 use serde_json::json;
-use tenure_testkit::register::Counter;
+use tenure_lab::register::Counter;
 
 use self::programs::PEERS;
 use self::setup::{SECONDS, SOON, Setup};
@@ -27,7 +27,7 @@ const CASES: [Case; 3] = [
 const OF_ELECTIONS: Case = ("both_see_the_same_leader", both_see_the_same_leader);
 
 fn main() -> ExitCode {
-    let require_all = tenure_testkit::server::all_are_required();
+    let require_all = tenure_lab::server::all_are_required();
     let mut trials = Vec::new();
     for peer in &PEERS {
         let missing = peer.store.missing().or_else(peer.missing);

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::LazyLock;
 
-use tenure_testkit::server::{EtcdServer, ZookeeperServer};
+use tenure_lab::server::{EtcdServer, ZookeeperServer};
 
 /// The store that a program uses.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde_json::Value;
 use tempfile::TempDir;
 use tenure::Tenure;
-use tenure_testkit::server::{EtcdOptions, EtcdServer, ZookeeperOptions, ZookeeperServer};
+use tenure_lab::server::{EtcdOptions, EtcdServer, ZookeeperOptions, ZookeeperServer};
 
 use crate::programs::{Peer, Store};
 use crate::support::{Killed, connect, etcd, wait_for};

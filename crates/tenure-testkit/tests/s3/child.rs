@@ -48,7 +48,7 @@ impl Machine {
     /// Like [`new`](Machine::new), but with the server's root keys in the environment.
     pub(crate) fn with_root_keys(minio: &Minio) -> Machine {
         let mut machine = Machine::new(minio);
-        let keys = tenure_testkit::server::MinioServer::credentials();
+        let keys = tenure_lab::server::MinioServer::credentials();
         machine.set("AWS_ACCESS_KEY_ID", keys.user.unwrap()).set("AWS_SECRET_ACCESS_KEY", keys.password);
         machine
     }

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use tenure::ErrorKind;
+use tenure_lab::server::{MinioServer, free_port};
 use tenure_testkit::harness::CasDeployment;
-use tenure_testkit::server::{MinioServer, free_port};
 
 use crate::deployment::{Minio, PROBE};
 use crate::front::{Front, Request, reply, s3_error};

@@ -7,9 +7,9 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::json;
 use tenure::{Credentials, ErrorKind, Tenure};
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::server::MinioServer;
 use tenure_testkit::harness::CasDeployment;
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::server::MinioServer;
 
 use crate::child::Machine;
 use crate::deployment::Minio;

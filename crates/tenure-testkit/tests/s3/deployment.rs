@@ -6,9 +6,9 @@ use std::sync::{Arc, LazyLock};
 
 use tenure::Guarantees;
 use tenure::engine::{Connect, known, s3};
+use tenure_lab::proxy::{Http1, Proxy};
+use tenure_lab::server::{Data, MinioOptions, MinioServer};
 use tenure_testkit::harness::{CasDeployment, RawCell, RawHolder};
-use tenure_testkit::proxy::{Http1, Proxy};
-use tenure_testkit::server::{Data, MinioOptions, MinioServer};
 
 /// The beginning of the names of the objects with which clients check the store's conditions.
 pub(crate) const PROBE: &str = "_tenure-probe";

@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tenure::ErrorKind;
+use tenure_lab::server::MinioOptions;
 use tenure_testkit::harness::CasDeployment;
-use tenure_testkit::server::MinioOptions;
 
 use crate::deployment::Minio;
 use crate::front::{Front, s3_error};

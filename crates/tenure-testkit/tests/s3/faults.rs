@@ -4,9 +4,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Instant;
 
 use tenure::{Background, ErrorKind, Released};
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::proxy::Direction;
 use tenure_testkit::harness::CasDeployment;
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::proxy::Direction;
 
 use crate::child::{KEY, Machine};
 use crate::deployment::Minio;

@@ -6,8 +6,8 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
+use tenure_lab::proxy::{Direction, Http1, Protocol};
 use tenure_testkit::harness::CasDeployment;
-use tenure_testkit::proxy::{Direction, Http1, Protocol};
 
 use crate::deployment::{Minio, PROBE};
 

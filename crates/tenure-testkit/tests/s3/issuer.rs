@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use serde_json::json;
-use tenure_testkit::server::MinioServer;
+use tenure_lab::server::MinioServer;
 
 use crate::deployment::Minio;
 use crate::front::{Front, Request, reply};

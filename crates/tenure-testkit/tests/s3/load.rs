@@ -5,9 +5,9 @@ use std::time::Instant;
 
 use futures_util::{StreamExt, stream};
 use tenure::{DEFAULT_TTL, Lease};
+use tenure_lab::server::MinioOptions;
 use tenure_testkit::harness::{CasDeployment, CasHarness};
 use tenure_testkit::late::Sweep;
-use tenure_testkit::server::MinioOptions;
 
 use crate::deployment::Minio;
 

@@ -35,7 +35,7 @@ use futures_util::future::LocalBoxFuture;
 use libtest_mimic::{Arguments, Failed, Trial};
 use tenure::unpoisoned::ignore_poison;
 use tenure::{Error, ErrorKind, Released, Tenure};
-use tenure_testkit::server::MinioServer;
+use tenure_lab::server::MinioServer;
 
 /// A test's path and its function.
 type Test = (&'static str, fn() -> LocalBoxFuture<'static, ()>);

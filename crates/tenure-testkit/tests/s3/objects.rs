@@ -3,8 +3,8 @@
 use tenure::engine::cas::{CellStore, Write, Written, cell_name};
 use tenure::engine::s3::S3Store;
 use tenure::{Background, ErrorKind, Released};
+use tenure_lab::patience::HANG;
 use tenure_testkit::harness::CasDeployment;
-use tenure_testkit::patience::HANG;
 
 use crate::deployment::Minio;
 use crate::front::{Front, Request, reply};

@@ -4,8 +4,8 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use tenure::ErrorKind;
+use tenure_lab::patience::{HANG, until};
 use tenure_testkit::harness::CasDeployment;
-use tenure_testkit::patience::{HANG, until};
 
 use crate::deployment::Minio;
 use crate::front::{Front, s3_error};

@@ -1,8 +1,8 @@
 //! The endpoint, the region, TLS, proxies and permissions.
 
 use tenure::{ErrorKind, Tenure};
+use tenure_lab::server::{Data, MinioOptions, MinioServer};
 use tenure_testkit::harness::CasDeployment;
-use tenure_testkit::server::{Data, MinioOptions, MinioServer};
 
 use crate::child::Machine;
 use crate::deployment::Minio;

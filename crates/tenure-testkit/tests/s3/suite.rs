@@ -6,8 +6,8 @@ mod front;
 
 use std::process::ExitCode;
 
+use tenure_lab::server::{MinioOptions, MinioServer};
 use tenure_testkit::harness::{CasHarness, Harness, Need};
-use tenure_testkit::server::{MinioOptions, MinioServer};
 use tenure_testkit::suite::{self, Contender};
 
 use self::deployment::Minio;

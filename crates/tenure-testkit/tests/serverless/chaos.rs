@@ -6,7 +6,7 @@ use std::time::Duration;
 use tenure::engine::memory::Memory;
 use tenure::engine::{AcquireRequest, Engine, Mode, Renewed, Woken};
 use tenure::{Background, ErrorKind, Key, Owner};
-use tenure_testkit::chaos::{Chaos, Faults};
+use tenure_lab::chaos::{Chaos, Faults};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use tenure::engine::{Mode, Released};
 use tenure::{Key, Moment, Owner};
-use tenure_testkit::judge::{Event, Expectations, History, Violation, What};
+use tenure_lab::judge::{Event, Expectations, History, Violation, What};
 
 /// Builds a history of one key. Times are in milliseconds.
 #[derive(Clone, Default)]

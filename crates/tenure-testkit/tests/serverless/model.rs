@@ -7,7 +7,7 @@ use std::sync::Arc;
 use tenure::Background;
 use tenure::engine::Engine;
 use tenure::engine::memory::{Census, Memory};
-use tenure_testkit::broken::Broken;
+use tenure_lab::broken::Broken;
 use tenure_testkit::suite::model::{Played, play};
 
 const SEEDS: u64 = 100;

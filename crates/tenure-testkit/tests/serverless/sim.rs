@@ -1,7 +1,7 @@
 //! Simulates the real core over the memory engine with many seeds. Each broken engine must be detected.
 
-use tenure_testkit::broken::Broken;
-use tenure_testkit::sim::Simulation;
+use tenure_lab::broken::Broken;
+use tenure_lab::sim::Simulation;
 
 use crate::simulator::{Run, Simulator, simulator_tests};
 

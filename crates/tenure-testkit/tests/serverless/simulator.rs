@@ -3,8 +3,8 @@
 use std::fmt::Debug;
 use std::ops::Range;
 
-use tenure_testkit::judge::{History, Verdict};
-use tenure_testkit::patience::rounds;
+use tenure_lab::judge::{History, Verdict};
+use tenure_lab::patience::rounds;
 
 /// The result of a run of either simulator.
 pub(crate) struct Run {

@@ -4,7 +4,7 @@ mod contention;
 mod disagreement;
 mod distance;
 
-use tenure_testkit::sim::votes::{Voting, Wrong};
+use tenure_lab::sim::votes::{Voting, Wrong};
 
 use crate::simulator::{Run, Simulator, simulator_tests};
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use tenure::engine::{Url, tls_settings};
 use tenure::{Builder, Credentials, ErrorKind, Retry, Tenure};
-use tenure_testkit::patience::{HANG, until};
+use tenure_lab::patience::{HANG, until};
 
 use crate::support::in_time;
 

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tenure::{Lease, Tenure};
-use tenure_testkit::server::etcd::{bytes, number};
-use tenure_testkit::server::{EtcdOptions, EtcdServer, can_run};
+use tenure_lab::server::etcd::{bytes, number};
+use tenure_lab::server::{EtcdOptions, EtcdServer, can_run};
 
 use super::in_time;
 

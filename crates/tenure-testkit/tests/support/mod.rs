@@ -10,9 +10,9 @@ use std::process::Child;
 use std::time::{Duration, Instant};
 
 use tenure::{Lease, Lock, LossCause, Tenure, Token};
-use tenure_testkit::patience::{HANG, pause};
-use tenure_testkit::raw::Value;
-use tenure_testkit::server::{RedisServer, Server, Store};
+use tenure_lab::patience::{HANG, pause};
+use tenure_lab::raw::redis::Value;
+use tenure_lab::server::{RedisServer, Server, Store};
 use tenure_testkit::suite::assert_loss_reported_in_time;
 
 pub(crate) use self::clients::*;

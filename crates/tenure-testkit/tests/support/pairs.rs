@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tenure::engine;
+use tenure_lab::proxy::{Http2, Jute, Opaque, Protocol, Proxy};
 use tenure_testkit::harness::{EtcdHarness, Harness, MysqlHarness, ZookeeperHarness};
 use tenure_testkit::late::{Open, PairReport, Sweep};
-use tenure_testkit::proxy::{Http2, Jute, Opaque, Protocol, Proxy};
 
 /// Sweeps a single server. `url_at` returns the URL for the address of a proxy.
 pub(crate) fn sweep(

@@ -2,7 +2,7 @@
 
 use tenure::engine::Ends;
 use tenure::{Builder, Error, ErrorKind};
-use tenure_testkit::patience::HANG;
+use tenure_lab::patience::HANG;
 use tokio::runtime::{self, Runtime};
 
 use crate::support::in_time;

@@ -7,7 +7,7 @@
 #![allow(dead_code)]
 
 use tempfile::TempDir;
-use tenure_testkit::patience::rounds;
+use tenure_lab::patience::rounds;
 use tokio::net::TcpSocket;
 
 /// Text that must never be printed.

@@ -281,7 +281,7 @@ mod server_tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn the_raw_client_works_against_etcd() {
-        let server = tenure_testkit::server::EtcdServer::start(Default::default()).unwrap();
+        let server = tenure_lab::server::EtcdServer::start(Default::default()).unwrap();
         let etcd = Etcd::of(&format!("etcd://{}", server.address()), "tenure-bench:1:").unwrap();
         until_counted(|span| etcd.raw(4, span)).await;
         until_counted(|span| etcd.service(2, span)).await;

@@ -102,7 +102,7 @@ pub(super) async fn until_counted<M: Future<Output = Result<Load>>>(
         if load.grants > 0 && load.fewest > 0 {
             return load;
         }
-        assert!(begun.elapsed() < tenure_testkit::patience::HANG, "nothing was counted");
+        assert!(begun.elapsed() < tenure_lab::patience::HANG, "nothing was counted");
     }
 }
 

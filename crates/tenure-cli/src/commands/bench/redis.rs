@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tenure::engine::{Url, dial};
 use tenure::unpoisoned::Mutex;
-use tenure_testkit::proxy::{Direction, Protocol, Proxy, Resp, Verdict};
+use tenure_lab::proxy::{Direction, Protocol, Proxy, Resp, Verdict};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};

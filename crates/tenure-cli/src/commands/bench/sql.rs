@@ -244,7 +244,7 @@ mod server_tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn the_raw_client_works_against_mysql() {
-        let server = tenure_testkit::server::MariadbServer::start(Default::default()).unwrap();
+        let server = tenure_lab::server::MariadbServer::start(Default::default()).unwrap();
         let sql = of(&server.url(), "tenure-bench:1:").unwrap();
         sql.prepare().await.unwrap();
         until_counted(|span| sql.raw(4, span)).await;
@@ -258,7 +258,7 @@ mod server_tests {
     /// Covers both kinds of baselines and a notification, and checks that no table is left.
     #[tokio::test(flavor = "multi_thread")]
     async fn the_raw_client_works_against_postgres() {
-        let server = tenure_testkit::server::PostgresServer::start(Default::default()).unwrap();
+        let server = tenure_lab::server::PostgresServer::start(Default::default()).unwrap();
         for parameters in ["", "?hold=session"] {
             let sql = of(&format!("{}{parameters}", server.url()), "tenure-bench:1:").unwrap();
             sql.prepare().await.unwrap();

@@ -212,7 +212,7 @@ mod tests {
 
 #[cfg(all(test, feature = "_server-tests"))]
 mod server_tests {
-    use tenure_testkit::server::{ZookeeperOptions, ZookeeperServer};
+    use tenure_lab::server::{ZookeeperOptions, ZookeeperServer};
 
     use super::super::load::until_counted;
     use super::*;

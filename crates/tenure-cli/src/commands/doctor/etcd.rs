@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tenure::engine::Url;
 use tenure::engine::etcd::revokes_renewed_leases;
 use tenure::{ErrorKind, Key, Tenure};
-use tenure_raw::http::{Reply, Request};
+use tenure_lab::raw::http::{Reply, Request};
 
 use super::check::Check;
 use super::finding::{Finding, Level};

@@ -1,7 +1,7 @@
 //! Finds out whether another application keeps its keys in the Redis database of the locks.
 
 use tenure::engine::Url;
-use tenure_raw::redis::{Raw, Value};
+use tenure_lab::raw::redis::{Raw, Value};
 
 use super::Result;
 use super::check::Check;

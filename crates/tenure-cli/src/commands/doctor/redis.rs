@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use tenure::engine::Url;
-use tenure_raw::redis::{Raw, Value};
+use tenure_lab::raw::redis::{Raw, Value};
 
 use super::check::Check;
 use super::clock::{Reading, check_skew};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tenure::engine::Url;
-use tenure_raw::zookeeper::{Zk, word_over};
+use tenure_lab::raw::zookeeper::{Zk, word_over};
 
 use super::Result;
 use super::check::Check;

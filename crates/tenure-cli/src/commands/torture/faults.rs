@@ -8,9 +8,9 @@ use clap::ValueEnum;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
-use tenure_testkit::judge::What;
-use tenure_testkit::proxy::Direction;
-use tenure_testkit::server::Data;
+use tenure_lab::judge::What;
+use tenure_lab::proxy::Direction;
+use tenure_lab::server::Data;
 
 use super::deployment::Server;
 use super::pool::WorkerPool;

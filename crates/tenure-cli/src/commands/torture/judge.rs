@@ -8,8 +8,8 @@ use std::time::Duration;
 use clap::Args;
 use serde::{Deserialize, Serialize};
 use tenure::refresh_interval;
-use tenure_testkit::judge::{Expectations, History, saved};
-use tenure_testkit::work::longest_term;
+use tenure_lab::judge::{Expectations, History, saved};
+use tenure_lab::work::longest_term;
 
 use super::history_lines::HistoryLines;
 use super::report::{self, Format};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use tenure_testkit::server::{
+use tenure_lab::server::{
     EtcdServer, KubernetesServer, MariadbOptions, MariadbServer, MinioOptions, MinioServer, PostgresOptions,
     PostgresServer, RedisOptions, RedisServer, ReplicatedMariadb, ReplicatedPostgres, ReplicatedRedis,
     ZookeeperEnsemble, ZookeeperOptions, ZookeeperServer,

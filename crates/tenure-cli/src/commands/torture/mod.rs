@@ -31,8 +31,8 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use rand::RngExt;
 use tenure::Guarantees;
-use tenure_testkit::broken::Broken;
-use tenure_testkit::judge::Annotation;
+use tenure_lab::broken::Broken;
+use tenure_lab::judge::Annotation;
 
 use self::deployment::Deployment;
 use self::faults::{Fault, Injector};

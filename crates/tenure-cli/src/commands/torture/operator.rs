@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender, TryRecvError};
 use std::time::{Duration, Instant};
 
-use tenure_testkit::judge::{Annotation, Recorder, What};
-use tenure_testkit::server::OperationError;
+use tenure_lab::judge::{Annotation, Recorder, What};
+use tenure_lab::server::OperationError;
 
 use super::deployment::Deployment;
 use super::faults::Fault;

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use tenure::{ErrorKind, Retry, Tenure};
-use tenure_testkit::judge::{History, What};
+use tenure_lab::judge::{History, What};
 
 use super::faults::Injector;
 use super::operator::{Operator, Schedule};

@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 use tenure::Moment;
-use tenure_testkit::judge::leases::leases;
-use tenure_testkit::judge::{Event, History, MachineClock, Recorder, What, saved};
-use tenure_testkit::proxy::Proxy;
-use tenure_testkit::server::{Process, set_clock, use_clock};
+use tenure_lab::judge::leases::leases;
+use tenure_lab::judge::{Event, History, MachineClock, Recorder, What, saved};
+use tenure_lab::proxy::Proxy;
+use tenure_lab::server::{Process, set_clock, use_clock};
 
 use super::deployment::Deployment;
 use super::full_disk::LogRelay;

@@ -1,6 +1,6 @@
 //! Which of the requested faults a run can inject.
 
-use tenure_testkit::server::clock_library;
+use tenure_lab::server::clock_library;
 
 use super::faults::Fault;
 use super::local::Local;

@@ -8,8 +8,8 @@ use std::time::Instant;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde_json::json;
-use tenure_testkit::broken::Broken;
-use tenure_testkit::sim::{Report, Setup, Simulation, on_redis};
+use tenure_lab::broken::Broken;
+use tenure_lab::sim::{Report, Setup, Simulation, on_redis};
 
 use super::report::violation;
 use super::{Result, Torture};

@@ -13,11 +13,11 @@ use serde::{Deserialize, Serialize};
 use tenure::engine::Engine;
 use tenure::engine::redis::{Redis, cluster::Cluster, redlock::Redlock};
 use tenure::{Background, ErrorKind, Key, Lock, Tenure};
-use tenure_testkit::judge::{Recorder, saved};
-use tenure_testkit::proxy::{Opaque, Proxy, through};
-use tenure_testkit::register::{Counter, Journal, Register};
-use tenure_testkit::work::{FailedRuns, Pace, Protected, Worker, longest_term};
-use tenure_testkit::{patience, stalls};
+use tenure_lab::judge::{Recorder, saved};
+use tenure_lab::proxy::{Opaque, Proxy, through};
+use tenure_lab::register::{Counter, Journal, Register};
+use tenure_lab::work::{FailedRuns, Pace, Protected, Worker, longest_term};
+use tenure_lab::{patience, stalls};
 use tokio::task::JoinSet;
 
 use super::kind::Kind;

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use tenure_testkit::server::{set_clock, use_clock};
+use tenure_lab::server::{set_clock, use_clock};
 
 use super::*;
 

@@ -1,6 +1,6 @@
 //! The commands of an operator, run as a privileged user against a primary that was demoted.
 
-use tenure_testkit::server::MariadbServer;
+use tenure_lab::server::MariadbServer;
 
 use super::superuser_url;
 use crate::support::{Launch, tenure};

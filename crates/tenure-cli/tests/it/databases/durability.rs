@@ -1,6 +1,6 @@
 //! `doctor` approves no setting under which a crash or a failover can lose a grant.
 
-use tenure_testkit::server::{MariadbOptions, MariadbServer, PostgresOptions, PostgresServer};
+use tenure_lab::server::{MariadbOptions, MariadbServer, PostgresOptions, PostgresServer};
 
 use super::superuser_url;
 use crate::examined::{assert_levels, examined};

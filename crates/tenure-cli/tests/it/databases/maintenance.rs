@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure_testkit::server::{MariadbServer, PgBouncer, PostgresServer};
+use tenure_lab::server::{MariadbServer, PgBouncer, PostgresServer};
 
 use super::UNTIL_GO;
 use crate::examined::{assert_levels, examined};

@@ -2,8 +2,8 @@
 
 use std::net::SocketAddr;
 
-use tenure_testkit::patience::{self, HANG};
-use tenure_testkit::server::{MariadbOptions, MariadbServer};
+use tenure_lab::patience::{self, HANG};
+use tenure_lab::server::{MariadbOptions, MariadbServer};
 use tokio::io::{AsyncReadExt as _, copy_bidirectional};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 

@@ -4,8 +4,8 @@ use std::io::Write as _;
 use std::process::Command;
 
 use serde_json::{Value, json};
-use tenure_testkit::proxy::{Opaque, Proxy, Verdict};
-use tenure_testkit::server::{MariadbServer, PostgresServer};
+use tenure_lab::proxy::{Opaque, Proxy, Verdict};
+use tenure_lab::server::{MariadbServer, PostgresServer};
 
 use super::superuser_url;
 use crate::examined::{assert_levels, examined};

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use sqlx::{Connection as _, Executor as _, MySqlConnection, PgConnection, Row as _};
 use tenure::{Error, Tenure};
-use tenure_testkit::server::{MariadbOptions, MariadbServer, PostgresOptions, PostgresServer};
+use tenure_lab::server::{MariadbOptions, MariadbServer, PostgresOptions, PostgresServer};
 
 use crate::examined::examined;
 use crate::support::{Launch, init, tenure, with_long_timeout};

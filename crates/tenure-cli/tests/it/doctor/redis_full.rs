@@ -1,8 +1,8 @@
 //! The commands of an operator on Redis servers whose memory is used up, and that other applications use too.
 
+use tenure_lab::raw::redis::Value;
+use tenure_lab::server::{Member, RedisOptions, RedisServer};
 use tenure_testkit::harness::RedlockHarness;
-use tenure_testkit::raw::Value;
-use tenure_testkit::server::{Member, RedisOptions, RedisServer};
 
 use crate::examined::{assert_levels, examined};
 use crate::support::{Launch, redis, tenure};

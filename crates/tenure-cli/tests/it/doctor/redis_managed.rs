@@ -4,7 +4,7 @@ use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::thread;
 
-use tenure_testkit::server::RedisServer;
+use tenure_lab::server::RedisServer;
 
 use crate::examined::{assert_levels, examined};
 use crate::support::{Launch, redis, tenure};

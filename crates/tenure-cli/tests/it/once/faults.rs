@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::process::Signal;
 use serde_json::json;
-use tenure_testkit::proxy::{Proxy, Resp, Verdict};
+use tenure_lab::proxy::{Proxy, Resp, Verdict};
 
 use super::last_run;
 use crate::piped::Piped;

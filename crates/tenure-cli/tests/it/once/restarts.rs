@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use rustix::process::Signal;
-use tenure_testkit::server::{Data, RedisOptions};
+use tenure_lab::server::{Data, RedisOptions};
 
 use super::now;
 use crate::support::{End, Launch, Setup, tenure, until};

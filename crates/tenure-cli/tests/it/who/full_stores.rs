@@ -1,9 +1,9 @@
 //! The operator's commands on etcd and ZooKeeper when their quota is used up.
 
 use serde_json::json;
-use tenure_testkit::raw::zookeeper::Lives;
-use tenure_testkit::server::etcd::bytes;
-use tenure_testkit::server::{EtcdOptions, EtcdServer, ZookeeperOptions, ZookeeperServer};
+use tenure_lab::raw::zookeeper::Lives;
+use tenure_lab::server::etcd::bytes;
+use tenure_lab::server::{EtcdOptions, EtcdServer, ZookeeperOptions, ZookeeperServer};
 
 use crate::examined::{assert_levels, examined};
 use crate::piped::Piped;

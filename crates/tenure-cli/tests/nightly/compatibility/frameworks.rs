@@ -1,7 +1,7 @@
 //! The Python package under web servers and Celery, and its fences with real database drivers.
 
+use tenure_lab::patience::HANG;
 use tenure_testkit::examples;
-use tenure_testkit::patience::HANG;
 
 use crate::support::{Launch, Setup, shell};
 

@@ -9,10 +9,10 @@ mod contention;
 mod scenarios;
 
 use tempfile::TempDir;
-use tenure_testkit::harness::{RedisHarness, RedlockHarness};
-use tenure_testkit::server::{
+use tenure_lab::server::{
     EtcdServer, MariadbServer, PostgresServer, RedisServer, WatchedRedis, ZookeeperServer,
 };
+use tenure_testkit::harness::{RedisHarness, RedlockHarness};
 
 use self::client::{Client, Fleet};
 use crate::support::{Launch, with_long_timeout};

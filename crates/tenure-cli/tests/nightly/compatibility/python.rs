@@ -1,8 +1,8 @@
 //! The Python package with other stores and interpreters.
 
+use tenure_lab::patience::HANG;
+use tenure_lab::server::RedisCluster;
 use tenure_testkit::examples;
-use tenure_testkit::patience::HANG;
-use tenure_testkit::server::RedisCluster;
 
 use crate::support::{Launch, Setup, shell};
 

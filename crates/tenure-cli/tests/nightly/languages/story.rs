@@ -12,8 +12,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use rustix::process::Signal;
 use serde_json::Value;
-use tenure_testkit::proxy::{Opaque, Proxy};
-use tenure_testkit::server::RedisOptions;
+use tenure_lab::proxy::{Opaque, Proxy};
+use tenure_lab::server::RedisOptions;
 
 use crate::support::{Launch, Running, Setup, tenure, until};
 use crate::{SOURCES, go_program, with_tenure};

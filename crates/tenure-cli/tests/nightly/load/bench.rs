@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use serde_json::Value;
-use tenure_testkit::patience::figures_count;
+use tenure_lab::patience::figures_count;
 
 use crate::support::{End, Launch, Setup, tenure, until};
 
@@ -230,7 +230,7 @@ fn a_server_crash_is_reported() {
 
 #[test]
 fn invalid_input_is_rejected_with_a_reason() {
-    let free = format!("127.0.0.1:{}", tenure_testkit::server::free_port().unwrap());
+    let free = format!("127.0.0.1:{}", tenure_lab::server::free_port().unwrap());
     for (words, code, reason) in [
         (&["bench", "nonsense:"][..], 64, "no engine is known for \"nonsense:\""),
         (&["bench", "redis://"], 64, "host"),

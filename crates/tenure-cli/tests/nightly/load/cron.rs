@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use rustix::process::Signal;
-use tenure_testkit::server::{PostgresOptions, PostgresServer, clock_library};
+use tenure_lab::server::{PostgresOptions, PostgresServer, clock_library};
 
 use crate::support::{Launch, Running, Setup, init, tenure, until, until_within};
 

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::try_join_all;
 use rustix::process::Signal;
-use tenure_testkit::patience::check_bound;
-use tenure_testkit::proxy::{Direction, Opaque, Proxy};
+use tenure_lab::patience::check_bound;
+use tenure_lab::proxy::{Direction, Opaque, Proxy};
 
 use crate::support::http::{address_after, request};
 use crate::support::{Launch, Setup, tenure};

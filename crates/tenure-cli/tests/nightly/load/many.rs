@@ -1,7 +1,7 @@
 //! Many commands that compete for one key in a database.
 
-use tenure_testkit::patience::HANG;
-use tenure_testkit::server::{MariadbOptions, MariadbServer, PostgresOptions, PostgresServer};
+use tenure_lab::patience::HANG;
+use tenure_lab::server::{MariadbOptions, MariadbServer, PostgresOptions, PostgresServer};
 
 use crate::support::{Setup, init};
 

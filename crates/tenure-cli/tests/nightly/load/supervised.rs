@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader, BufWriter, Write as _};
 use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
-use tenure_testkit::proxy::{Direction, Opaque, Proxy};
+use tenure_lab::proxy::{Direction, Opaque, Proxy};
 
 use crate::support::{Launch, Running, Setup, runs, tenure, until_queued};
 

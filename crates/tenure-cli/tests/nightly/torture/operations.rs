@@ -2,7 +2,7 @@
 
 use rustix::process::Signal;
 use serde_json::Value;
-use tenure_testkit::server::{OperationError, ReplicatedMariadb};
+use tenure_lab::server::{OperationError, ReplicatedMariadb};
 
 use crate::support::{Launch, tenure, until};
 use crate::tortured::sound_report;

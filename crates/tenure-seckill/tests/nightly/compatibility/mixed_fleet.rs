@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use tenure_testkit::server::RedisServer;
+use tenure_lab::server::RedisServer;
 
 use crate::releases;
 use crate::support::served::{Served, report, seckill, serve_with, wait_until};

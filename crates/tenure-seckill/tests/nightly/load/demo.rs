@@ -6,7 +6,7 @@ use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
-use tenure_testkit::server::EtcdServer;
+use tenure_lab::server::EtcdServer;
 
 use crate::browser::shows;
 use crate::buyer_page::visit;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use tenure_testkit::server::{MariadbServer, PostgresServer};
+use tenure_lab::server::{MariadbServer, PostgresServer};
 
 use super::{Server, Store, command};
 

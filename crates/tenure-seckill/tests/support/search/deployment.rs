@@ -8,13 +8,13 @@ use std::time::Duration;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
+use tenure_lab::proxy::{Opaque, Proxy, Resp};
+use tenure_lab::server::{EtcdServer, RedisServer};
 use tenure_seckill::books::{Books, Guard};
 use tenure_seckill::cache::RedisCache;
 use tenure_seckill::reconcile;
 use tenure_seckill::service::{Layers, Service};
 use tenure_seckill::turns::{Locks, Turns};
-use tenure_testkit::proxy::{Opaque, Proxy, Resp};
-use tenure_testkit::server::{EtcdServer, RedisServer};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::support::retries::open_books;

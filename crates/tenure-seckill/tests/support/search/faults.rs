@@ -6,8 +6,8 @@ use futures_util::future::join_all;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
+use tenure_lab::proxy::{Direction, Message, Proxy, Verdict};
 use tenure_seckill::sale::Name;
-use tenure_testkit::proxy::{Direction, Message, Proxy, Verdict};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
 

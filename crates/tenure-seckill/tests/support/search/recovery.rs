@@ -3,8 +3,8 @@
 use std::time::Instant;
 
 use futures_util::future::join_all;
+use tenure_lab::patience::{HANG, pause};
 use tenure_seckill::sale::{Name, State, Wish};
-use tenure_testkit::patience::{HANG, pause};
 use tokio::time::sleep;
 
 use super::checker::{Finding, Kind};

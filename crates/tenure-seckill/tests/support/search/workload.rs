@@ -10,10 +10,10 @@ use futures_util::future::join_all;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
+use tenure_lab::patience::HANG;
 use tenure_seckill::now_ms;
 use tenure_seckill::sale::{Basket, Name, Order, Sale, State, Terms, Wish};
 use tenure_seckill::service::{Refusal, Service};
-use tenure_testkit::patience::HANG;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 

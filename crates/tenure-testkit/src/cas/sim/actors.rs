@@ -7,6 +7,7 @@ use futures_util::future::join_all;
 use tenure::engine::Mode;
 use tenure::engine::cas::CellStore as _;
 use tenure::{ErrorKind, Key, Lease, LossCause, Result};
+use tenure_lab::judge::{Annotation, Attempt, Outcome, What};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -14,7 +15,6 @@ use super::foreign;
 use super::link::Health;
 use super::mistakes::Mistake;
 use super::world::{Process, World};
-use crate::judge::{Annotation, Attempt, Outcome, What};
 
 const MUTEX_KEY: &str = "mutex";
 const ELECTION_KEY: &str = "election";

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use tenure::engine::Mode;
 use tenure::{Key, Moment, Owner};
+use tenure_lab::judge::What;
 use tokio::time::{Instant, sleep};
 
 use super::actors::RUN_TIME;
 use super::world::World;
 use crate::cas::LeaseStore;
-use crate::judge::What;
 
 const TTL: Duration = Duration::from_secs(6);
 /// How long the candidate relies on one renewal.

@@ -14,6 +14,7 @@ use tenure::engine::cas::{CasEngine, CellStore, Options, Profile, Reading, Write
 use tenure::engine::{AcquireRequest, Answer, Cursor, Engine, Grant, LockEntry, Released, Renewed, View};
 use tenure::unpoisoned::Mutex;
 use tenure::{Background, Key, Owner, Result};
+use tenure_lab::forward_to_inner;
 use tokio::time::Instant;
 
 use super::link::Link;

@@ -4,7 +4,7 @@
 //! run up to 1% fast or slow, and their wall clocks may be wrong. A janitor deletes idle cells. With an odd seed, the
 //! store shows its holder, and programs that behave like client-go compete for two of the keys.
 //!
-//! The [history checker](crate::judge) tests exclusion, tokens and run-once jobs. Two more checks follow at the end:
+//! The [history checker](tenure_lab::judge) tests exclusion, tokens and run-once jobs. Two more checks follow at the end:
 //!
 //! - `nothing_left`: a key whose TTL outlasts the run has no entry, although its acquires were cancelled and failed.
 //! - `dead_holder_freed`: after the TTL and the takeover delay, a new process gets every other key with one attempt.
@@ -22,14 +22,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
+use tenure_lab::judge::{Event, Expectations, History, INVARIANTS, Verdict, Violation, What};
+use tenure_lab::sim::on_a_paused_clock;
 use tokio::time::sleep;
 
 use self::actors::{EXPIRING_KEYS, EXTENDED_TTL, LASTING_KEY};
 pub use self::mistakes::Mistake;
 use self::world::World;
 use super::StoreFaults;
-use crate::judge::{Event, Expectations, History, INVARIANTS, Verdict, Violation, What};
-use crate::sim::on_a_paused_clock;
 
 /// The invariants that apply to what the actors record.
 const CHECKED: [&str; 4] = ["tokens_grow", "exclusion", "run_once", "nothing_left"];

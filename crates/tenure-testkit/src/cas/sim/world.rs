@@ -11,12 +11,12 @@ use serde_json::Value;
 use tenure::engine::cas::Cell;
 use tenure::unpoisoned::Mutex;
 use tenure::{Background, Clock, Moment, Tenure};
+use tenure_lab::judge::Recorder;
 use tokio::time::Instant;
 
 use super::link::Link;
 use super::mistakes::{self, Mistake};
 use crate::cas::{FaultyStore, LeaseStore, MemoryStore, StoreFaults};
-use crate::judge::Recorder;
 
 /// The store's time when a run starts.
 const EPOCH: Duration = Duration::from_secs(1_800_000_000);

@@ -19,6 +19,8 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use tenure::Key;
+use tenure_lab::judge::Verdict;
+use tenure_lab::proxy::Proxy;
 use tokio::time::timeout;
 
 use self::case::{Case, Hold, has_pushes};
@@ -27,8 +29,6 @@ use super::report::{judge_safety, write_failures};
 use super::stage::{Open, Route, Stage};
 use super::{CASE_TIMEOUT, CONCURRENT_CASES, Sweep};
 use crate::harness::Harness;
-use crate::judge::Verdict;
-use crate::proxy::Proxy;
 
 /// The subject's request timeout. Even the half of it that etcd's renewals get is longer than any message is held.
 const TIMEOUT: Duration = Duration::from_secs(20);

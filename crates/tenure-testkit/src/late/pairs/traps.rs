@@ -4,10 +4,10 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use tenure::Key;
+use tenure_lab::proxy::{Caught, Kind, Message, Proxy, Trap};
 use tokio::time::{sleep, timeout};
 
 use super::case::{Case, Hold, Order, Target};
-use crate::proxy::{Caught, Kind, Message, Proxy, Trap};
 
 /// How long a delivery is awaited. It does not complete while the other message is ahead of it on its connection.
 const DELIVERY_WAIT: Duration = Duration::from_millis(200);

@@ -4,9 +4,8 @@ use std::collections::VecDeque;
 
 use tenure::Key;
 use tenure::engine::{Busy, LockEntry, Mode};
+use tenure_lab::judge::fits;
 use tokio::time::Instant;
-
-use crate::judge::fits;
 
 /// The expected state of one key.
 pub(super) struct KeyModel {

@@ -15,11 +15,11 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use tenure::engine::{AcquireRequest, Answer, Engine, Grant, LockEntry, Mode, Released, Renewed, Woken};
 use tenure::{Ends, ErrorKind, Owner, Wakes};
+use tenure_lab::judge::fits;
 use tokio::time::{Instant, sleep_until};
 
 use super::Played;
 use super::reference::{KeyModel, Participant};
-use crate::judge::fits;
 use crate::suite::tools::keys::key;
 use crate::suite::tools::requests::{has_token_per_entry, poll_for_grant, renew, wait_for_handoff};
 

@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use tenure::engine::LockEntry;
 use tenure::{Error, ErrorKind, Key, Lease, Moment};
+use tenure_lab::patience::HANG;
 
 use super::clients::assert_refused;
 use super::polling::eventually;
 use crate::harness::Harness;
-use crate::patience::HANG;
 
 /// Asserts that an error leaves the outcome of its request unknown.
 #[track_caller]

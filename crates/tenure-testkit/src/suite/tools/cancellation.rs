@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tenure::{Error, ErrorKind, Lock};
+use tenure_lab::patience::HANG;
 use tokio::task::JoinSet;
 
 use super::clients::within;
 use super::keys::LONG_TTL;
-use crate::patience::HANG;
 
 /// The time after the start of a request that a sweep covers.
 const SWEEP_DURATION: Duration = Duration::from_millis(5);

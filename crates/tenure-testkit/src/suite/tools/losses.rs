@@ -4,10 +4,10 @@ use std::ops::Range;
 use std::time::Duration;
 
 use tenure::{Lease, LossCause, Moment};
+use tenure_lab::patience::{HANG, deadlines_count, miss_bound};
+use tenure_lab::stalls;
 
 use super::clients::within;
-use crate::patience::{HANG, deadlines_count, miss_bound};
-use crate::stalls;
 
 /// When a holder learned of its loss, and when it could not run.
 #[derive(Debug)]

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use tenure::Tenure;
 use tenure::engine::Url;
+use tenure_lab::patience::figures_count;
+use tenure_lab::proxy::{Proxy, Verdict};
 
 use super::keys::stored_name;
 use crate::harness::{Harness, IS_ANSWERED};
-use crate::patience::figures_count;
-use crate::proxy::{Proxy, Verdict};
 
 pub(crate) fn proxy(h: &dyn Harness) -> &Proxy {
     h.faults().expect("the case needs faults").line()

@@ -7,11 +7,11 @@ use futures_util::{StreamExt, stream};
 use rand::Rng;
 use tenure::engine::{AcquireRequest, Busy, Engine, Grant, LockEntry, Mode, Released, Renewed, Woken};
 use tenure::{Guarantees, Key, Owner, Wakes};
+use tenure_lab::patience::HANG;
 
 use super::clients::{busy_of, grant_of, within};
 use super::polling::eventually;
 use crate::harness::Harness;
-use crate::patience::HANG;
 
 /// The limit on concurrent requests in a case that needs many locks.
 const MAX_CONCURRENT_ACQUIRES: usize = 32;

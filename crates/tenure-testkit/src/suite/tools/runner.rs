@@ -10,12 +10,12 @@ use futures_util::FutureExt;
 use libtest_mimic::{Completion, Failed};
 use tenure::Error;
 use tenure::unpoisoned::Mutex;
+use tenure_lab::patience::{figures_count, miss_bound};
+use tenure_lab::server::tail;
 
 use super::unsupported::assert_unsupported;
 use crate::guise::{Disguised, Guise};
 use crate::harness::{Harness, IS_ANSWERED, Need};
-use crate::patience::{figures_count, miss_bound};
-use crate::server::tail;
 use crate::suite::{Case, Contender, DISRUPTS_SERVER, Mark};
 
 /// The timeout of a case. Each wait inside a case has a shorter one.

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use tenure::engine::Released;
 use tenure::{Error, ErrorKind, Key, Lease, Lock, Tenure, Wakes};
+use tenure_lab::patience::HANG;
 use tokio::task::{JoinHandle, JoinSet};
 
 use super::clients::within;
 use super::keys::LONG_TTL;
 use super::polling::{eventually, settle};
-use crate::patience::HANG;
 
 /// Acquires a free key with a TTL so short that a stall can outlast it. It retries if the grant arrives too
 /// late.

@@ -4,8 +4,9 @@
 
 use std::collections::HashSet;
 
+use tenure_lab::judge::What;
+
 use super::{Evidence, Violation, name};
-use crate::judge::What;
 
 /// Looks for a lease that was valid while the store lacked its lock.
 pub(super) fn unbacked(evidence: &Evidence<'_>) -> Option<Violation> {

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use tenure::engine::Mode;
 use tenure::{Moment, Owner};
+use tenure_lab::judge::{Annotation, Attempt, Event, Outcome, What, fits};
 
 use super::{Evidence, Violation};
-use crate::judge::{Annotation, Attempt, Event, Outcome, What, fits};
 use crate::wire::store::Role;
 
 /// Looks for a try that was turned away from a key that it could have had.

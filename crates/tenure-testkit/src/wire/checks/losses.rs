@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use tenure::{LossCause, Moment};
+use tenure_lab::judge::What;
+use tenure_lab::judge::leases::Lease;
+use tenure_lab::sim::workload::LeaseEnd;
 
 use super::{Evidence, Violation, name};
-use crate::judge::What;
-use crate::judge::leases::Lease;
-use crate::sim::workload::LeaseEnd;
 
 /// How long a client may take to send a renewal that is due. The first one after a handoff is delayed by 5 ms.
 const RENEWAL_DELAY: Duration = Duration::from_millis(10);

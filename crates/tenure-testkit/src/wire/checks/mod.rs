@@ -16,15 +16,15 @@ use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use tenure::{Moment, Owner};
+use tenure_lab::judge::history::Renewal;
+use tenure_lab::judge::leases::{Lease, leases};
+use tenure_lab::judge::{Event, History, INVARIANTS, LeaseId, What};
+use tenure_lab::sim::World;
+use tenure_lab::sim::workload::LeaseEnd;
 
 use super::ledger::{Cause, Ledger};
 use super::plan::{Fault, Plan};
 use super::{Deployment, Finding};
-use crate::judge::history::Renewal;
-use crate::judge::leases::{Lease, leases};
-use crate::judge::{Event, History, INVARIANTS, LeaseId, What};
-use crate::sim::World;
-use crate::sim::workload::LeaseEnd;
 
 /// How long a Redis connection may take to detect that its server's role has changed.
 const IDENTITY_TRUSTED_FOR: Duration = Duration::from_secs(10);

@@ -2,8 +2,9 @@
 
 use std::collections::HashMap;
 
+use tenure_lab::judge::What;
+
 use super::{Evidence, Violation, name};
-use crate::judge::What;
 use crate::wire::store::Role;
 
 /// Looks for a lease of an owner whose handoff its client had released as unwanted. That release could as well have

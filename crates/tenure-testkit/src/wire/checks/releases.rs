@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use tenure::Moment;
 use tenure::engine::Released;
+use tenure_lab::judge::What;
+use tenure_lab::judge::leases::Lease;
+use tenure_lab::sim::workload::LeaseEnd;
 
 use super::{Evidence, Violation, any_between, name};
-use crate::judge::What;
-use crate::judge::leases::Lease;
-use crate::sim::workload::LeaseEnd;
 use crate::wire::ledger::Cause;
 use crate::wire::store::Role;
 

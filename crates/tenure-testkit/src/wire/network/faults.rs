@@ -6,11 +6,11 @@
 use std::time::Duration;
 
 use rand::Rng;
+use tenure_lab::judge::What;
+use tenure_lab::server::Data;
 use tokio::time::{Instant, sleep};
 
 use super::{Network, Payload};
-use crate::judge::What;
-use crate::server::Data;
 use crate::wire::Deployment;
 use crate::wire::ledger::Cause;
 use crate::wire::plan::{Fault, pick};

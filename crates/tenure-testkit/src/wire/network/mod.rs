@@ -25,6 +25,8 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tenure::Moment;
 use tenure::unpoisoned::Mutex;
+use tenure_lab::judge::{Recorder, What};
+use tenure_lab::sim::NOBODY;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, ReadHalf, WriteHalf};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, sleep_until};
@@ -34,8 +36,6 @@ use super::pause::ClientClock;
 use super::plan::Plan;
 use super::run::Tracing;
 use super::store::{Direction, Message, Role, Route, Store};
-use crate::judge::{Recorder, What};
-use crate::sim::NOBODY;
 
 /// The capacity of a stream. No run fills it.
 const STREAM_BYTES: usize = 1 << 20;

@@ -16,11 +16,11 @@ use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::time::Duration;
 
 use tenure::Key;
+use tenure_lab::server::{Data, PostgresOptions, PostgresServer};
 
 use self::protocol::{Backend, NOTIFICATION, SYNC, TERMINATE};
 use super::plan::Plan;
 use super::store::{Change, Direction, EPOCH, Entry, EntryId, Message, Role, Route, Store};
-use crate::server::{Data, PostgresOptions, PostgresServer};
 
 const PREPARE_ENTRIES: &str = "prepare entries as
     select key, 'holder', encode(owner, 'hex'), until from tenure.keys where owner is not null

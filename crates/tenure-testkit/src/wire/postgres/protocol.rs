@@ -4,7 +4,8 @@ use std::io::{self, BufReader, Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
-use crate::patience::HANG;
+use tenure_lab::patience::HANG;
+
 use crate::wire::store::Direction;
 
 /// The request that only makes the server report that it is ready.

@@ -15,13 +15,13 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tenure::Key;
+use tenure_lab::server::Data;
 
 pub(super) use self::cluster::Cluster;
 use self::server::{Server, Socket};
 use super::Deployment;
 use super::plan::Plan;
 use super::store::{Change, Direction, EPOCH, Entry, EntryId, Message, Role, Route, Store};
-use crate::server::Data;
 
 /// How far the clocks of Redlock's servers are apart at most, in milliseconds. The engine tolerates 10 s.
 const MAX_SKEW_MILLIS: u64 = 4000;

@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, recv};
 use tempfile::TempDir;
+use tenure_lab::patience::{HANG, pause};
+use tenure_lab::server::{Process, RedisServer, tail};
 
 use super::resp;
-use crate::patience::{HANG, pause};
-use crate::server::{Process, RedisServer, tail};
 use crate::wire::store::EPOCH;
 
 const READ_BYTES: usize = 4096;

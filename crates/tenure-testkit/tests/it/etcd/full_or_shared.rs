@@ -10,9 +10,9 @@ use futures_util::future::join_all;
 use serde_json::json;
 use tenure::engine::{AcquireRequest, Mode, Record};
 use tenure::{ErrorKind, Key, Owner, Released, Tenure};
-use tenure_testkit::proxy::{Opaque, Proxy, Verdict};
-use tenure_testkit::server::etcd::bytes;
-use tenure_testkit::server::{EtcdOptions, EtcdServer};
+use tenure_lab::proxy::{Opaque, Proxy, Verdict};
+use tenure_lab::server::etcd::bytes;
+use tenure_lab::server::{EtcdOptions, EtcdServer};
 
 use super::client;
 use super::run_once::runs;

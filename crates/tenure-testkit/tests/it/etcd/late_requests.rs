@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use tenure::engine::{AcquireRequest, Answer, Engine, LockEntry, Mode, Record, Renewed, Woken, etcd};
 use tenure::{Background, Key};
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::server::etcd::text;
-use tenure_testkit::server::{EtcdOptions, EtcdServer};
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::server::etcd::text;
+use tenure_lab::server::{EtcdOptions, EtcdServer};
 
 use super::relay::{LateRequest, Relay};
 use crate::support::etcd::*;

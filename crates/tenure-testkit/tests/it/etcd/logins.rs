@@ -7,8 +7,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use serde_json::json;
 use tenure::{ErrorKind, Tenure};
-use tenure_testkit::proxy::{Direction, Http2, Proxy, Verdict};
-use tenure_testkit::server::EtcdOptions;
+use tenure_lab::proxy::{Direction, Http2, Proxy, Verdict};
+use tenure_lab::server::EtcdOptions;
 
 use crate::support::etcd::server;
 use crate::support::{LONG, connect};

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::proxy::{Direction, Opaque, Proxy};
-use tenure_testkit::server::EtcdOptions;
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::proxy::{Direction, Opaque, Proxy};
+use tenure_lab::server::EtcdOptions;
 
 use super::relay::Relay;
 use crate::support::etcd::server;

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use serde_json::json;
 use tenure::{Begun, ErrorKind, Key, LastRun, Once, Tenure};
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::server::etcd::{bytes, number, text};
-use tenure_testkit::server::{EtcdOptions, EtcdServer, free_port};
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::server::etcd::{bytes, number, text};
+use tenure_lab::server::{EtcdOptions, EtcdServer, free_port};
 
 use super::client;
 use super::front::{Front, Http};

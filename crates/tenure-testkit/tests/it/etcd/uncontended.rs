@@ -7,9 +7,9 @@ use futures_util::future::join_all;
 use serde_json::json;
 use tenure::engine::{AcquireRequest, Answer, Engine, Mode, etcd};
 use tenure::{Background, Key, Released};
-use tenure_testkit::proxy::{Direction, Http2, Proxy, Verdict};
-use tenure_testkit::server::etcd::bytes;
-use tenure_testkit::server::{EtcdOptions, EtcdServer};
+use tenure_lab::proxy::{Direction, Http2, Proxy, Verdict};
+use tenure_lab::server::etcd::bytes;
+use tenure_lab::server::{EtcdOptions, EtcdServer};
 
 use crate::support::etcd::*;
 

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tenure::engine::{AcquireRequest, Mode};
 use tenure::{Key, Owner};
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::proxy::{Direction, Opaque, Proxy, Verdict};
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::proxy::{Direction, Opaque, Proxy, Verdict};
 
 use super::two_clients;
 use crate::support::etcd::*;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use tenure::{ErrorKind, Outage, Policy, Released};
-use tenure_testkit::server::{EtcdOptions, EtcdServer, can_run, free_port};
+use tenure_lab::server::{EtcdOptions, EtcdServer, can_run, free_port};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};

@@ -11,7 +11,7 @@ use tenure::engine::Mode;
 use tenure::fence::sql::{Check, Database as _, Dialect, script};
 use tenure::fence::{FenceError, Mark, Stamp};
 use tenure::reexports::tokio_postgres::{self, NoTls, error::SqlState};
-use tenure_testkit::patience::{HANG, until};
+use tenure_lab::patience::{HANG, until};
 
 use super::databases::{Kind, TestDb};
 use super::{enter, mark, stamp_of, writer};

@@ -8,7 +8,7 @@ use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode};
 use sqlx::{AssertSqlSafe, Connection, MySql, Pool, Postgres, Sqlite};
 use tenure::Token;
 use tenure::fence::sql::{Database, Fence};
-use tenure_testkit::server::{MariadbOptions, MariadbServer, PostgresOptions, PostgresServer};
+use tenure_lab::server::{MariadbOptions, MariadbServer, PostgresOptions, PostgresServer};
 
 /// A database, with the server or folder that must outlive its connections.
 pub(super) struct TestDb<DB: Database> {

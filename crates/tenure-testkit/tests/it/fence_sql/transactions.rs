@@ -8,9 +8,9 @@ use sqlx::{Connection as _, MySql, Pool, Postgres, Sqlite};
 use tenure::engine::Mode;
 use tenure::fence::sql::Fence;
 use tenure::fence::{FenceError, Guard as _, Mark};
-use tenure_testkit::patience::HANG;
-use tenure_testkit::proxy::{Direction, Pg, Proxy, Verdict};
-use tenure_testkit::server::{PostgresOptions, PostgresServer};
+use tenure_lab::patience::HANG;
+use tenure_lab::proxy::{Direction, Pg, Proxy, Verdict};
+use tenure_lab::server::{PostgresOptions, PostgresServer};
 
 use super::databases::{Kind, TestDb, dedicated_connection, pool};
 use super::{mark, stamp_of, writer};

@@ -1,6 +1,6 @@
 //! Installs the procedures the way an administrator does: as the superuser, who can write despite `read_only`.
 
-use tenure_testkit::server::{MariadbOptions, MariadbServer};
+use tenure_lab::server::{MariadbOptions, MariadbServer};
 
 /// A revision of the procedures.
 #[derive(Clone, Copy, Debug)]

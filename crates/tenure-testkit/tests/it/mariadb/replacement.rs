@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use sqlx::mysql::MySqlConnection;
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _};
 use tenure::{ErrorKind, Released};
-use tenure_testkit::server::{MariadbOptions, MariadbServer};
+use tenure_lab::server::{MariadbOptions, MariadbServer};
 
 use super::installation::{Procedures, log_position, superuser_url, with_binary_log};
 use super::{ALONE, claim, client, release, send, tenure, with_schema};

@@ -5,7 +5,7 @@ use tenure::engine::Mode;
 use tenure::fence::Stamp;
 use tenure::fence::sql::Fence;
 use tenure::{ErrorKind, Key};
-use tenure_testkit::server::{MariadbOptions, MariadbServer};
+use tenure_lab::server::{MariadbOptions, MariadbServer};
 
 use super::installation::{Procedures, with_binary_log};
 use super::{client, tenure, with_schema};
@@ -71,7 +71,7 @@ async fn mariadb_with_read_only_storage_is_no_primary() {
 /// A Galera node rejects every query while it is not synchronized with its cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mariadb_that_rejects_queries_as_a_galera_node_is_unavailable() {
-    let port = tenure_testkit::server::free_port().unwrap();
+    let port = tenure_lab::server::free_port().unwrap();
     let listen = format!("wsrep-provider-options=gmcast.listen_addr=tcp://127.0.0.1:{port};gcache.size=4M");
     let galera = [
         "wsrep-on=ON",

@@ -6,8 +6,8 @@ use rand::{Rng as _, SeedableRng as _};
 use sqlx::Executor as _;
 use sqlx::mysql::MySqlConnection;
 use tenure::Tenure;
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::server::MariadbServer;
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::server::MariadbServer;
 
 use super::{SECOND, client, prepared, send};
 use crate::support::take_a_turn;

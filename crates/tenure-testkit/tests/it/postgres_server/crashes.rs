@@ -6,8 +6,8 @@ use futures_util::future::join_all;
 use rustix::process::{Pid, Signal, kill_process};
 use sqlx::{Connection as _, Executor as _, PgConnection};
 use tenure::Tenure;
-use tenure_testkit::patience::HANG;
-use tenure_testkit::server::{Data, PostgresServer};
+use tenure_lab::patience::HANG;
+use tenure_lab::server::{Data, PostgresServer};
 
 use super::with_schema;
 use crate::support::{connect, take_a_turn, wait_for};

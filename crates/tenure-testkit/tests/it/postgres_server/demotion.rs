@@ -1,7 +1,7 @@
 //! A primary that is made read-only for a switchover, while connections to it stay open.
 
 use tenure::ErrorKind;
-use tenure_testkit::patience::{HANG, until};
+use tenure_lab::patience::{HANG, until};
 
 use super::with_schema;
 use crate::support::{assert_refused, connect};

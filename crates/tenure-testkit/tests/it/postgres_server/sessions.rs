@@ -6,9 +6,9 @@ use std::time::Duration;
 use sqlx::postgres::PgConnection;
 use sqlx::{Connection as _, Executor as _};
 use tenure::{ErrorKind, Lease, Tenure};
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::proxy::{Direction, Opaque, Proxy};
-use tenure_testkit::server::PostgresServer;
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::proxy::{Direction, Opaque, Proxy};
+use tenure_lab::server::PostgresServer;
 
 use super::with_schema;
 use crate::support::{connect, in_time, release_all};

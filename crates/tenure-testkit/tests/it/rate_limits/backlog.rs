@@ -1,6 +1,6 @@
 //! More names than a server can decide concurrently.
 
-use tenure_testkit::proxy::Direction;
+use tenure_lab::proxy::Direction;
 use tokio::time::sleep;
 
 use super::*;

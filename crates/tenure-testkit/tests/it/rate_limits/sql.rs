@@ -13,7 +13,7 @@ const CREATE_ROWS: &str = "insert into tenure_rates (name) values ('updated'), (
 async fn names_share_requests(harness: &dyn Harness) {
     let tenure = connect(with_parameter(harness, "timeout=60s")).await;
     let proxy = harness.faults().unwrap().line();
-    proxy.delay(tenure_testkit::proxy::Direction::Reply, SECOND / 100);
+    proxy.delay(tenure_lab::proxy::Direction::Reply, SECOND / 100);
     let before = proxy.reads();
     // Each name has its own settings, so a reply that reached another name would show.
     join_all((1..=500).map(async |burst| {

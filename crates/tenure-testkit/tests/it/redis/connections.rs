@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 
 use tenure::engine::redis::DEFAULT_REQUEST_LIMIT as LIMIT;
 use tenure::engine::{LockEntry, Released, Woken};
-use tenure_testkit::proxy::{Proxy, Resp, Verdict};
-use tenure_testkit::server::Member;
+use tenure_lab::proxy::{Proxy, Resp, Verdict};
+use tenure_lab::server::Member;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;

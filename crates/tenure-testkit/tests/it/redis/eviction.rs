@@ -1,7 +1,7 @@
 //! A client acquires no lock on a server that reports that it evicts keys.
 
+use tenure_lab::server::Member;
 use tenure_testkit::harness::RedlockHarness;
-use tenure_testkit::server::Member;
 
 use super::*;
 use crate::support::{LONG, connect, hosts, take_a_turn};

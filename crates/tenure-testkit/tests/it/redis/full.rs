@@ -1,8 +1,8 @@
 //! Servers whose memory is used up, and databases that other applications use too, in every form of deployment.
 
 use tenure::Released;
+use tenure_lab::server::{Member, Sentinel};
 use tenure_testkit::harness::RedlockHarness;
-use tenure_testkit::server::{Member, Sentinel};
 
 use super::*;
 use crate::support::{acquiring, connect, hosts};

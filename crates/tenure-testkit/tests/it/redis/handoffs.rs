@@ -2,7 +2,7 @@
 //! it.
 
 use tenure::engine::Woken;
-use tenure_testkit::server::Member;
+use tenure_lab::server::Member;
 
 use super::*;
 use crate::support::connect;

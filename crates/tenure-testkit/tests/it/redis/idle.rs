@@ -1,7 +1,7 @@
 //! A client that has been idle uses its connection as it is, even if the server has become slow meanwhile.
 
+use tenure_lab::proxy::Direction;
 use tenure_testkit::harness::{Harness, RedisHarness};
-use tenure_testkit::proxy::Direction;
 
 use super::*;
 

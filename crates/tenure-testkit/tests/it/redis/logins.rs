@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use tenure::engine::Credentials;
 use tenure::{Error, Released};
-use tenure_testkit::server::Sentinel;
+use tenure_lab::server::Sentinel;
 
 use super::*;
 use crate::support::take_a_turn;

@@ -2,7 +2,7 @@
 
 use futures_util::future::join_all;
 use tenure::engine::{Answer, LockEntry, RateRequest, RateTake, Released};
-use tenure_testkit::proxy::{Proxy, Resp, Verdict};
+use tenure_lab::proxy::{Proxy, Resp, Verdict};
 
 use super::*;
 

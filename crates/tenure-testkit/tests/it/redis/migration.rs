@@ -1,6 +1,6 @@
 //! Locks in a cluster slot that takes longer to migrate than their TTL.
 
-use tenure_testkit::server::Member;
+use tenure_lab::server::Member;
 
 use super::*;
 use crate::support::connect;

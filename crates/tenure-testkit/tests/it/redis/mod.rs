@@ -23,9 +23,9 @@ use std::time::{Duration, Instant};
 use tenure::engine::redis::{Options, Redis};
 use tenure::engine::{AcquireRequest, Engine, Mode, Record, Renewed};
 use tenure::{Background, ErrorKind, Tenure};
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::raw::Value;
-use tenure_testkit::server::{Data, RedisOptions, RedisServer};
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::raw::redis::Value;
+use tenure_lab::server::{Data, RedisOptions, RedisServer};
 
 use crate::requests::*;
 use crate::support::{assert_error, assert_refused, busy_of, command, grant_of, in_time};

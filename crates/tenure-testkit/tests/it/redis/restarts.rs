@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 
 use tenure::{Key, Lease, LossCause, Outage, Policy};
-use tenure_testkit::patience::{check_bound, promised};
-use tenure_testkit::proxy::{Opaque, Proxy};
-use tenure_testkit::server::{Member, MovingAddress, RedisCluster, WatchedRedis};
+use tenure_lab::patience::{check_bound, promised};
+use tenure_lab::proxy::{Opaque, Proxy};
+use tenure_lab::server::{Member, MovingAddress, RedisCluster, WatchedRedis};
 
 use super::*;
 use crate::support::{acquiring, connect, take_a_turn};

@@ -1,8 +1,8 @@
 //! Servers that change their role while clients stay connected, and sentinels that are pointed at another server.
 
+use tenure_lab::raw::redis::Raw;
+use tenure_lab::server::Sentinel;
 use tenure_testkit::harness::RedlockHarness;
-use tenure_testkit::raw::Raw;
-use tenure_testkit::server::Sentinel;
 
 use super::*;
 use crate::support::{acquiring, connect, hosts};

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use tenure::Owner;
-use tenure_testkit::proxy::{Proxy, Resp, Verdict};
+use tenure_lab::proxy::{Proxy, Resp, Verdict};
 
 use super::*;
 

@@ -2,7 +2,7 @@
 
 use futures_util::future::join_all;
 use tenure::engine::Answer;
-use tenure_testkit::proxy::{Direction, Proxy, Resp};
+use tenure_lab::proxy::{Direction, Proxy, Resp};
 
 use super::*;
 

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use tenure::engine::zookeeper::Credentials;
 use tenure::{ErrorKind, Outage, Policy, Tenure};
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::proxy::{Jute, Proxy};
-use tenure_testkit::raw::zookeeper::{Lives, Zk};
-use tenure_testkit::server::ZookeeperServer;
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::proxy::{Jute, Proxy};
+use tenure_lab::raw::zookeeper::{Lives, Zk};
+use tenure_lab::server::ZookeeperServer;
 
 use super::{client, server};
 use crate::support::*;

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use tenure::{Begun, Tenure};
-use tenure_testkit::proxy::Direction;
+use tenure_lab::proxy::Direction;
 
 use super::ensemble::Ensemble;
 use super::{client, server};

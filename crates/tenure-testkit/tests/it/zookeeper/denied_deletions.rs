@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use tenure::engine::Renewed;
 use tenure::{ErrorKind, Tenure};
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::proxy::{Jute, Proxy, Verdict};
-use tenure_testkit::raw::zookeeper::Lives;
-use tenure_testkit::server::ZookeeperServer;
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::proxy::{Jute, Proxy, Verdict};
+use tenure_lab::raw::zookeeper::Lives;
+use tenure_lab::server::ZookeeperServer;
 
 use super::{client, engine, server};
 use crate::requests::Requests as _;

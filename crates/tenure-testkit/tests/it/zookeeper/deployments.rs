@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tenure::{Begun, ErrorKind, Retry};
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::proxy::{Direction, Jute, Proxy, Verdict};
-use tenure_testkit::raw::zookeeper::Lives;
-use tenure_testkit::server::{Data, ZookeeperOptions, ZookeeperServer};
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::proxy::{Direction, Jute, Proxy, Verdict};
+use tenure_lab::raw::zookeeper::Lives;
+use tenure_lab::server::{Data, ZookeeperOptions, ZookeeperServer};
 
 use super::{client, server};
 use crate::support::*;

@@ -1,8 +1,8 @@
 //! A leader, and an observer that receives the leader's transactions through a proxy.
 
 use tempfile::TempDir;
-use tenure_testkit::proxy::{Opaque, Proxy};
-use tenure_testkit::server::{ZookeeperOptions, ZookeeperServer, free_port};
+use tenure_lab::proxy::{Opaque, Proxy};
+use tenure_lab::server::{ZookeeperOptions, ZookeeperServer, free_port};
 
 pub(super) struct Ensemble {
     pub(super) leader: ZookeeperServer,

@@ -1,7 +1,7 @@
 //! The entries in a key's queue: their tokens, the entries of other programs, and expired sessions.
 
 use tenure::{Clock, Moment};
-use tenure_testkit::proxy::Kind;
+use tenure_lab::proxy::Kind;
 
 use super::ensemble::Ensemble;
 use super::*;

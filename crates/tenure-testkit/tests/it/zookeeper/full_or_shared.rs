@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use tenure::{ErrorKind, Key, Released};
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::raw::zookeeper::{Lives, Zk};
-use tenure_testkit::server::{ZookeeperOptions, ZookeeperServer};
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::raw::zookeeper::{Lives, Zk};
+use tenure_lab::server::{ZookeeperOptions, ZookeeperServer};
 
 use super::{client, server};
 use crate::support::*;

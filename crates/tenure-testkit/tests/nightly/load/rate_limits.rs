@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 use futures_util::{StreamExt as _, stream};
 use sqlx::{Connection as _, Executor as _, MySqlConnection, PgConnection};
 use tenure::Tenure;
+use tenure_lab::patience::check_bound;
 use tenure_testkit::harness::{
     Harness, MemoryHarness, MysqlHarness, PostgresHarness, RedisHarness, SqliteHarness,
 };
-use tenure_testkit::patience::check_bound;
 
 const HOUR: Duration = Duration::from_secs(3600);
 

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use tenure::Moment;
-use tenure_testkit::patience::{HANG, check_bound, until};
-use tenure_testkit::server::{
+use tenure_lab::patience::{HANG, check_bound, until};
+use tenure_lab::server::{
     EtcdOptions, EtcdServer, PostgresOptions, PostgresServer, RedisOptions, RedisServer,
 };
 use tokio::time::sleep;

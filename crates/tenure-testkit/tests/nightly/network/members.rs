@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde_json::json;
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::server::{EtcdOptions, EtcdServer, ZookeeperOptions, ZookeeperServer};
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::server::{EtcdOptions, EtcdServer, ZookeeperOptions, ZookeeperServer};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::hosts::{ADDRESSES, Hosts, NAME, PORT, isolated};

@@ -7,12 +7,10 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use tempfile::TempDir;
 use tenure::{Moment, Tenure, refresh_interval};
-use tenure_testkit::judge::{
-    Expectations, MachineClock, Recorder, What, exclusion, no_stale_write, tokens_grow,
-};
-use tenure_testkit::patience::{HANG, check_bound, until};
-use tenure_testkit::register::Register;
-use tenure_testkit::work::{Protected, Worker, longest_term};
+use tenure_lab::judge::{Expectations, MachineClock, Recorder, What, exclusion, no_stale_write, tokens_grow};
+use tenure_lab::patience::{HANG, check_bound, until};
+use tenure_lab::register::Register;
+use tenure_lab::work::{Protected, Worker, longest_term};
 use tokio::task::JoinSet;
 
 use super::hosts::{CLIENTS, Hosts};

@@ -4,8 +4,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use tenure::{Begun, ErrorKind};
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::server::{EtcdOptions, EtcdServer, Process, free_port};
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::server::{EtcdOptions, EtcdServer, Process, free_port};
 
 use crate::support::etcd::server;
 use crate::support::*;

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use tenure::engine::{AcquireRequest, Mode, Renewed, zookeeper};
 use tenure::{Background, Key};
-use tenure_testkit::patience::{HANG, until};
-use tenure_testkit::proxy::{Direction, Jute, Proxy};
-use tenure_testkit::server::{ZookeeperOptions, ZookeeperServer};
+use tenure_lab::patience::{HANG, until};
+use tenure_lab::proxy::{Direction, Jute, Proxy};
+use tenure_lab::server::{ZookeeperOptions, ZookeeperServer};
 
 use crate::support::*;
 

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tenure::{ErrorKind, Outage, Policy};
-use tenure_testkit::judge::{MachineClock, Outcome, Recorder, What};
-use tenure_testkit::register::Counter;
-use tenure_testkit::work::{Pace, Protected, Worker};
+use tenure_lab::judge::{MachineClock, Outcome, Recorder, What};
+use tenure_lab::register::Counter;
+use tenure_lab::work::{Pace, Protected, Worker};
 use tokio::time::sleep;
 
 use super::script::WriteFault;

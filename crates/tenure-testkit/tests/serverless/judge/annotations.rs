@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tenure::engine::Mode;
-use tenure_testkit::judge::{Annotation, Outcome, What, judge, saved};
+use tenure_lab::judge::{Annotation, Outcome, What, judge, saved};
 
 use super::{Script, expectations, held_until_100, ms};
 

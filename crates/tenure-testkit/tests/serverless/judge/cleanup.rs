@@ -1,7 +1,7 @@
 //! Cleanup (R2, R3): a released lock entry never reappears, and the store is empty after a run.
 
 use tenure::engine::Mode;
-use tenure_testkit::judge::{What, gone_is_gone, nothing_left};
+use tenure_lab::judge::{What, gone_is_gone, nothing_left};
 
 use super::{Script, ms, owner};
 

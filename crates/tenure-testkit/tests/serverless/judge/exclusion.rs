@@ -1,7 +1,7 @@
 //! Mutual exclusion (R1): two conflicting leases are never valid at the same time.
 
 use tenure::engine::Mode;
-use tenure_testkit::judge::{What, exclusion};
+use tenure_lab::judge::{What, exclusion};
 
 use super::{Script, held_until_100, permits};
 

@@ -1,7 +1,7 @@
 //! Fencing (R17): the register rejects a write that follows the write of a newer holder.
 
 use tenure::engine::Mode;
-use tenure_testkit::judge::no_stale_write;
+use tenure_lab::judge::no_stale_write;
 
 use super::{Script, held_until_100};
 

@@ -1,7 +1,7 @@
 //! FIFO order (R8): if the engine guarantees it, nobody overtakes a waiter that refreshes its entry.
 
 use tenure::engine::Mode;
-use tenure_testkit::judge::{Expectations, fifo};
+use tenure_lab::judge::{Expectations, fifo};
 
 use super::{Script, expectations, permits};
 

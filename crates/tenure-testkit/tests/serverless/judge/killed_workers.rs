@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use tenure::engine::memory::Memory;
 use tenure::{Background, Clock, Key, Moment, Tenure};
-use tenure_testkit::judge::{Event, History, Recorder, What, loss_told};
-use tenure_testkit::register::Counter;
-use tenure_testkit::work::{FailedRuns, Pace, Protected, Worker};
+use tenure_lab::judge::{Event, History, Recorder, What, loss_told};
+use tenure_lab::register::Counter;
+use tenure_lab::work::{FailedRuns, Pace, Protected, Worker};
 
 use super::expectations;
 

@@ -1,7 +1,7 @@
 //! Only its own pause excuses a holder that is notified after the next conflicting grant.
 
 use tenure::engine::Mode;
-use tenure_testkit::judge::{Annotation, What, late_holders, saved};
+use tenure_lab::judge::{Annotation, What, late_holders, saved};
 
 use super::{Script, held_until_100, ms, permits};
 

@@ -1,6 +1,6 @@
 //! Linearizability: each request to the protected register takes effect at a single instant.
 
-use tenure_testkit::judge::{Violation, What, linearizable};
+use tenure_lab::judge::{Violation, What, linearizable};
 
 use super::{Script, expectations};
 

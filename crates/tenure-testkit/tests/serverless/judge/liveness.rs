@@ -1,7 +1,7 @@
 //! Liveness (R7, R13): every attempt ends, and it ends within a time bound if no fault is active.
 
 use tenure::engine::Mode;
-use tenure_testkit::judge::{Outcome, What, served};
+use tenure_lab::judge::{Outcome, What, served};
 
 use super::{Script, permits};
 

@@ -1,7 +1,7 @@
 //! Loss notification (R2): a holder is notified of a loss before its stated validity ends.
 
 use tenure::engine::Mode;
-use tenure_testkit::judge::{What, loss_told};
+use tenure_lab::judge::{What, loss_told};
 
 use super::{Script, held_until_100};
 

@@ -2,8 +2,8 @@
 
 use tenure::Key;
 use tenure::engine::{Mode, Released};
-use tenure_testkit::judge::saved::{line, read};
-use tenure_testkit::judge::{Event, Outcome, What};
+use tenure_lab::judge::saved::{line, read};
+use tenure_lab::judge::{Event, Outcome, What};
 
 use super::{ms, owner};
 

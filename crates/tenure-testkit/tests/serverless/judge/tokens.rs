@@ -1,7 +1,7 @@
 //! Increasing tokens (R6): each grant of a key has a larger fencing token than the previous one.
 
 use tenure::engine::Mode;
-use tenure_testkit::judge::tokens_grow;
+use tenure_lab::judge::tokens_grow;
 
 use super::Script;
 

@@ -1,6 +1,6 @@
 //! No thundering herd (R7): a release wakes only the waiters that it admits.
 
-use tenure_testkit::judge::{Expectations, no_herd};
+use tenure_lab::judge::{Expectations, no_herd};
 
 use super::{Script, expectations};
 

@@ -7,8 +7,8 @@ use futures_util::future::join_all;
 use tenure::engine::redis::redlock::Redlock;
 use tenure::engine::redis::redlock::protocol::Voter;
 use tenure::{Background, Tenure};
-use tenure_testkit::chaos::{ChaosVoter, Faults};
-use tenure_testkit::sim::votes::{self, Channels};
+use tenure_lab::chaos::{ChaosVoter, Faults};
+use tenure_lab::sim::votes::{self, Channels};
 use tokio::time::{Instant, sleep};
 
 const MS: Duration = Duration::from_millis(1);

@@ -9,7 +9,7 @@ use tenure::engine::redis::redlock::Redlock;
 use tenure::engine::redis::redlock::protocol::{Bid, Held, Listener, Return, Says, Voter, Votes};
 use tenure::engine::{AcquireRequest, Answer, Holder, Mode, Page};
 use tenure::{Background, Error, ErrorKind, Key, Owner, Result, Tenure};
-use tenure_testkit::sim::votes::{self, Channels};
+use tenure_lab::sim::votes::{self, Channels};
 use tokio::time::sleep;
 
 const TTL: Duration = Duration::from_secs(60);

@@ -9,7 +9,7 @@ use tenure::engine::redis::redlock::Redlock;
 use tenure::engine::redis::redlock::protocol::{Bid, Held, Listener, Removal, Return, Voter, Votes};
 use tenure::engine::{Holder, Page};
 use tenure::{Background, Key, Result, Tenure};
-use tenure_testkit::sim::votes::{self, Channels};
+use tenure_lab::sim::votes::{self, Channels};
 use tokio::time::{Instant, sleep};
 
 const MS: Duration = Duration::from_millis(1);

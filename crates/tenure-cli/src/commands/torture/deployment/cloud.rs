@@ -2,8 +2,8 @@
 
 use std::io;
 
-use tenure_testkit::proxy::{Opaque, Proxy};
-use tenure_testkit::server::{Data, KubernetesServer, MinioServer, OperationError};
+use tenure_lab::proxy::{Opaque, Proxy};
+use tenure_lab::server::{Data, KubernetesServer, MinioServer, OperationError};
 
 use super::{Deployment, Server, unsupported};
 use crate::commands::torture::faults::Fault;

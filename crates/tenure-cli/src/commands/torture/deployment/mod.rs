@@ -11,8 +11,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use tenure_testkit::proxy::Proxy;
-use tenure_testkit::server::{
+use tenure_lab::proxy::Proxy;
+use tenure_lab::server::{
     Data, EtcdServer, KubernetesServer, MariadbServer, MinioServer, OperationError, PostgresServer,
     RedisServer, ZookeeperServer,
 };

@@ -5,7 +5,7 @@
 use std::io;
 use std::time::Duration;
 
-use tenure_testkit::server::{
+use tenure_lab::server::{
     Data, OperationError, PRIMARY, RedisCluster, RedisServer, ReplicatedRedis, WatchedRedis,
 };
 

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use tenure_testkit::server::{
+use tenure_lab::server::{
     MariadbServer, OperationError, PostgresServer, ReplicatedMariadb, ReplicatedPostgres,
 };
 

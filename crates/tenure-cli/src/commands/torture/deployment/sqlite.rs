@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use tempfile::TempDir;
 use tenure::engine::sqlite;
-use tenure_testkit::server::{ForeignWrite, OperationError};
+use tenure_lab::server::{ForeignWrite, OperationError};
 
 use super::{Deployment, Server, unsupported};
 use crate::commands::torture::faults::Fault;

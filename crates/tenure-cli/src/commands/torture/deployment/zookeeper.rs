@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use tenure_testkit::server::{Data, OperationError, ZookeeperEnsemble, ZookeeperServer};
+use tenure_lab::server::{Data, OperationError, ZookeeperEnsemble, ZookeeperServer};
 
 use super::{Deployment, Server, erased, followers, pause, unsupported, url_of};
 use crate::commands::torture::faults::Fault;

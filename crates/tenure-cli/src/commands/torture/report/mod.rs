@@ -8,7 +8,7 @@ use std::io::Write as _;
 use std::path::Path;
 
 use serde_json::{Value, json};
-use tenure_testkit::judge::{History, Verdict, judge as verdict_on};
+use tenure_lab::judge::{History, Verdict, judge as verdict_on};
 
 use self::statistics::Statistics;
 use super::judge::RunInfo;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tenure::Moment;
-use tenure_testkit::judge::leases::{Lease, leases};
-use tenure_testkit::judge::{History, Verdict, What};
+use tenure_lab::judge::leases::{Lease, leases};
+use tenure_lab::judge::{History, Verdict, What};
 
 use super::Report;
 use crate::commands::torture::format_counts;

@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use tenure::engine::Mode;
-use tenure_testkit::judge::leases::leases;
-use tenure_testkit::judge::{Annotation, History, Outcome, What, exclusion};
+use tenure_lab::judge::leases::leases;
+use tenure_lab::judge::{Annotation, History, Outcome, What, exclusion};
 
 use crate::output::latency::Latencies;
 

@@ -7,8 +7,8 @@ use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
 use tempfile::TempDir;
-use tenure_testkit::patience::HANG;
-use tenure_testkit::server::{
+use tenure_lab::patience::HANG;
+use tenure_lab::server::{
     MariadbOptions, MariadbServer, PostgresOptions, PostgresServer, RedisOptions, RedisServer,
 };
 

@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use serde_json::Value;
-use tenure_testkit::server::Data;
+use tenure_lab::server::Data;
 
 use crate::support::served::{Served, command_of, free_port, report, serve_with};
 use crate::support::{Database, redis};

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
 use tenure::LossCause;
-use tenure_testkit::server::{RedisOptions, RedisServer};
+use tenure_lab::server::{RedisOptions, RedisServer};
 
 use crate::support::{acquiring, lost_in_time};
 

@@ -1,9 +1,9 @@
 //! The simulator's workload on a real server. Its request timeout of 250 ms tolerates no other load.
 
-use tenure_testkit::broken::Broken;
+use tenure_lab::broken::Broken;
+use tenure_lab::server::{RedisOptions, RedisServer};
+use tenure_lab::sim::{Setup, on_redis};
 use tenure_testkit::seeds;
-use tenure_testkit::server::{RedisOptions, RedisServer};
-use tenure_testkit::sim::{Setup, on_redis};
 
 use crate::verdicts::assert_sound;
 

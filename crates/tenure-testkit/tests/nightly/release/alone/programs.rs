@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use tempfile::TempDir;
-use tenure_testkit::server::RedisServer;
+use tenure_lab::server::RedisServer;
 
 use crate::package::{Package, cargo, root};
 
@@ -76,8 +76,7 @@ fn a_program_can_link_the_oldest_supported_binding() {
 /// Cargo's own verification takes the other crates from a temporary registry. It caches them by version, so a second
 /// run would compile against the crates of the first.
 fn unpack_and_build_packages() -> TempDir {
-    const CRATES: [&str; 6] =
-        ["tenure", "tenure-cli", "tenure-kubernetes", "tenure-measure", "tenure-raw", "tenure-testkit"];
+    const CRATES: [&str; 5] = ["tenure", "tenure-cli", "tenure-kubernetes", "tenure-lab", "tenure-measure"];
     let selection = CRATES.map(|name| ["--package", name]);
     cargo(&root(), &[&["package", "--no-verify", "--allow-dirty"], selection.as_flattened()].concat());
     let unpacked = TempDir::new().unwrap();

@@ -12,10 +12,7 @@
 //!
 //! [`service`] combines the layers, [`http`] exposes them, and [`reconcile`] repairs the cache after a crash.
 //!
-//! # Stability
-//!
-//! The public items of version 0.1.1 stay compatible. Items added after it are internal to the `seckill` command
-//! and its tests. They are hidden from this documentation, and may change in any release.
+//! This library exists for the `seckill` command and its tests. Any release may change its API.
 
 pub mod admission;
 mod batcher;

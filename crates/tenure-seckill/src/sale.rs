@@ -211,7 +211,6 @@ pub struct Line {
 
 /// An item of which fewer units are available than a buyer asked for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Shortage {
     /// The item's name.
     pub item: Name,

@@ -75,7 +75,6 @@ impl Admission {
     }
 
     /// Replaces the blocklist. This takes long for a large list, so it must not run on an asynchronous runtime.
-    #[doc(hidden)]
     pub fn replace_denied(&self, buyers: HashSet<Name>) {
         let previous = self.denied.swap(Arc::new(in_lower_case(buyers)));
         // The last owner frees the list, and that must not be a request.

@@ -61,7 +61,6 @@ impl BooksError {
     }
 
     /// Whether the operation gave up waiting for another transaction's lock.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_lock_timeout(&self) -> bool {
         matches!(self, BooksError::Failed(error) if is_lock_timeout(error))

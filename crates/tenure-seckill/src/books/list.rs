@@ -151,12 +151,6 @@ impl Books {
         Ok(orders)
     }
 
-    /// Returns the buyers who have an order that has ended.
-    pub(crate) async fn former_buyers(&self, sale: &Name) -> Result<Vec<String>, BooksError> {
-        let text = "select distinct buyer from seckill_orders where sale = ? and live is null";
-        self.with_timeout(self.fetch(query!(self, text, sale.as_str()), read_text)).await
-    }
-
     /// Returns the buyers who have any order.
     pub(crate) async fn customers(&self, sale: &Name) -> Result<Vec<String>, BooksError> {
         let text = "select distinct buyer from seckill_orders where sale = ?";

@@ -86,7 +86,6 @@ impl Books {
     }
 
     /// Does what [`prepare`](Books::prepare) has left undone because of a missing key, once all keys exist.
-    #[doc(hidden)]
     pub async fn finish_preparing(&self) {
         while self.lacks_keys.load(Ordering::SeqCst) {
             sleep(KEY_CHECK_INTERVAL).await;
@@ -214,7 +213,6 @@ impl Books {
     }
 
     /// Returns the address, the login and the TLS settings of the current server, for a separate pool.
-    #[doc(hidden)]
     #[must_use]
     pub fn connect_options(&self) -> AnyConnectOptions {
         AnyConnectOptions::clone(&self.pool.connect_options())
@@ -246,7 +244,7 @@ impl Books {
                 self.run_script(statement).await?;
             }
         }
-        // The default keeps the statements of released nodes valid.
+        // The default fills the existing rows, and the inserts that omit the column.
         for column in ADDED_STOCK_COLUMNS.into_iter().filter(|column| is_missing(column)) {
             self.change_table(format!(
                 "alter table seckill_stock add column {column} bigint not null default 0"

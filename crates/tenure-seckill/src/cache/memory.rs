@@ -8,7 +8,7 @@ use tenure::unpoisoned::Mutex;
 use tokio::time::Instant;
 
 use super::{
-    Cache, CacheError, Contents, Correction, Decision, KeyCheck, Known, LeaseRequest, MAX_RENEWAL_MS, Open,
+    Cache, CacheError, Contents, Correction, Decision, KeyCheck, LeaseRequest, MAX_RENEWAL_MS, Open,
     RejectionLease, Reservation, Snapshot, Stock, Taken,
 };
 use crate::books::Truth;
@@ -309,7 +309,7 @@ impl CachedSale {
             available: self.available.clone(),
             buyers: self.buyers.len(),
             changes: self.changes,
-            generation: Some(self.generation),
+            generation: self.generation,
             epoch: None,
         }
     }
@@ -357,10 +357,6 @@ impl MemoryCache {
 
 #[async_trait]
 impl Cache for MemoryCache {
-    async fn take(&self, wish: &Wish) -> Result<Taken, CacheError> {
-        Ok(self.reserve(wish).await?.taken)
-    }
-
     async fn reserve(&self, wish: &Wish) -> Result<Decision, CacheError> {
         Ok(self.decide(wish, KeyCheck::Done))
     }
@@ -453,10 +449,6 @@ impl Cache for MemoryCache {
         Ok(())
     }
 
-    async fn known(&self, sale: &Name) -> Result<Option<Known>, CacheError> {
-        Ok(self.snapshot(sale).await?.map(Known::from))
-    }
-
     async fn stock(&self, sale: &Name) -> Result<Option<Stock>, CacheError> {
         Ok(self.with_sale(sale, |sale| sale.stock()))
     }
@@ -491,10 +483,6 @@ impl Cache for MemoryCache {
         Ok(())
     }
 
-    async fn load(&self, sale: &Sale, truth: &Truth, changes: Option<i64>) -> Result<bool, CacheError> {
-        Ok(self.replace(sale, truth, &[], changes))
-    }
-
     async fn install(&self, contents: &Contents, changes: Option<i64>) -> Result<bool, CacheError> {
         Ok(self.replace(&contents.sale, &contents.truth, &contents.customers, changes))
     }
@@ -512,13 +500,9 @@ impl Cache for MemoryCache {
         Ok(self.with_sale(sale, |sale| (sale.opens_at, sale.closes_at)))
     }
 
-    async fn keep(&self, sale: &Sale) -> Result<(), CacheError> {
-        self.replace_hours(sale, None).await.map(drop)
-    }
-
-    async fn replace_hours(&self, sale: &Sale, generation: Option<i64>) -> Result<bool, CacheError> {
+    async fn replace_hours(&self, sale: &Sale, generation: i64) -> Result<bool, CacheError> {
         let replace = |cached: &mut CachedSale| {
-            if generation.is_some_and(|seen| seen != cached.generation) {
+            if generation != cached.generation {
                 return false;
             }
             cached.opens_at = sale.opens_at;

@@ -21,16 +21,15 @@ use async_trait::async_trait;
 
 pub use self::memory::MemoryCache;
 pub use self::redis::RedisCache;
-#[doc(hidden)]
-pub use self::state::{Contents, LeaseRequest, LoadLock, RejectionLease};
-pub use self::state::{Correction, Decision, Known, Open, Reservation, Snapshot, Stock, Taken};
+pub use self::state::{
+    Contents, Correction, Decision, Known, LeaseRequest, LoadLock, Open, RejectionLease, Reservation,
+    Snapshot, Stock, Taken,
+};
 use crate::books::{Books, BooksError, ShopId, Truth};
 use crate::sale::{Line, Name, Order, Sale, Wish};
 
 /// Retries renew a reservation for this long after it was made, so that no buyer can hold units forever.
 const MAX_RENEWAL_MS: i64 = 60_000;
-/// The most names in one call of [`Cache::add_former_buyers`].
-pub(crate) const FORMER_BUYERS_PER_CALL: usize = 1000;
 
 /// Whether a former buyer's idempotency key must be looked up in the database before units are reserved for it.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -69,8 +68,7 @@ pub struct CacheError(pub String);
 
 /// A store for the counts of sales.
 ///
-/// A cache that relies on the default methods cannot oversell. It can stay wrong for longer, and its rejections have
-/// less detail.
+/// The default methods for shops, epochs and lost replies describe a cache that belongs to one process.
 #[async_trait]
 pub trait Cache: Send + Sync {
     /// Tells the cache which shop uses it, so that it can keep this shop's sales apart from those of others.
@@ -78,37 +76,29 @@ pub trait Cache: Send + Sync {
 
     /// Atomically checks that the sale is open, that the buyer has no units yet and that enough are left, and reserves
     /// them.
-    async fn take(&self, wish: &Wish) -> Result<Taken, CacheError>;
+    async fn reserve(&self, wish: &Wish) -> Result<Decision, CacheError>;
 
-    /// Like [`take`](Cache::take), with the details of a rejection.
-    async fn reserve(&self, wish: &Wish) -> Result<Decision, CacheError> {
-        Ok(Decision { is_in_flight: true, ..Decision::new(self.take(wish).await?) })
+    /// Like [`reserve`](Cache::reserve), but returns only the outcome.
+    async fn take(&self, wish: &Wish) -> Result<Taken, CacheError> {
+        Ok(self.reserve(wish).await?.taken)
     }
 
     /// Like [`reserve`](Cache::reserve), but decides nothing if the buyer may have an order that has ended.
-    #[doc(hidden)]
-    async fn reserve_unless_former(&self, wish: &Wish) -> Result<Decision, CacheError> {
-        self.reserve(wish).await
-    }
+    async fn reserve_unless_former(&self, wish: &Wish) -> Result<Decision, CacheError>;
 
-    /// Lets a node reject orders by itself for a moment. By default, nodes ask the cache every time.
-    #[doc(hidden)]
+    /// Lets a node reject orders by itself for a moment.
     async fn lease(
         &self,
-        _sale: &Name,
-        _request: &LeaseRequest<'_>,
-    ) -> Result<Option<RejectionLease>, CacheError> {
-        Ok(None)
-    }
+        sale: &Name,
+        request: &LeaseRequest<'_>,
+    ) -> Result<Option<RejectionLease>, CacheError>;
 
     /// Whether the cache stores epochs, which it needs if several nodes share it or if it can lose data.
-    #[doc(hidden)]
     fn has_epochs(&self) -> bool {
         false
     }
 
     /// Locks the replacement of the epoch `outdated` for the load with the ID `load`.
-    #[doc(hidden)]
     async fn lock_load(
         &self,
         _sale: &Name,
@@ -120,19 +110,16 @@ pub trait Cache: Send + Sync {
     }
 
     /// Releases that lock, if the load still holds it.
-    #[doc(hidden)]
     async fn unlock_load(&self, _sale: &Name, _load: u64) -> Result<(), CacheError> {
         Ok(())
     }
 
     /// Returns the cache's epoch, if it has had the request's reservation in every epoch from `admitted` on.
-    #[doc(hidden)]
     async fn reservation_epoch(&self, _wish: &Wish, _admitted: i64) -> Result<Option<i64>, CacheError> {
         Ok(None)
     }
 
     /// Whether the latest request for a reservation got no reply at all. The fault may then be this node's alone.
-    #[doc(hidden)]
     fn has_lost_a_reply(&self) -> bool {
         false
     }
@@ -146,16 +133,12 @@ pub trait Cache: Send + Sync {
     async fn undo(&self, sale: &Name, open: &Open) -> Result<bool, CacheError>;
 
     /// Keeps a reservation for a buyer who was told to retry. Its age then counts from `shift_ms` after now, which may
-    /// be negative. By default the reservation keeps its age.
-    async fn renew(&self, _sale: &Name, _open: &Open, _shift_ms: i64) -> Result<(), CacheError> {
-        Ok(())
-    }
+    /// be negative.
+    async fn renew(&self, sale: &Name, open: &Open, shift_ms: i64) -> Result<(), CacheError>;
 
     /// Like [`renew`](Cache::renew), for a request that certainly created no order. The buyer's next request takes the
     /// reservation over, even with another idempotency key or basket.
-    async fn park(&self, sale: &Name, open: &Open, shift_ms: i64) -> Result<(), CacheError> {
-        self.renew(sale, open, shift_ms).await
-    }
+    async fn park(&self, sale: &Name, open: &Open, shift_ms: i64) -> Result<(), CacheError>;
 
     /// Returns a value that changes whenever the counts are loaded from the database, or `None` if the sale is unknown.
     /// Call it before the change in the database that [`add`](Cache::add) then repeats.
@@ -171,93 +154,66 @@ pub trait Cache: Send + Sync {
         filled: i64,
     ) -> Result<(), CacheError>;
 
-    /// Like [`add`](Cache::add), for units that the operator removed. By default the reconciler removes them later.
-    async fn withdraw(&self, _sale: &Name, _lines: &[Line], _filled: i64) -> Result<(), CacheError> {
-        Ok(())
-    }
+    /// Like [`add`](Cache::add), for units that the operator removed.
+    async fn withdraw(&self, sale: &Name, lines: &[Line], filled: i64) -> Result<(), CacheError>;
 
     /// Like [`withdraw`](Cache::withdraw), for an order that a late payment has revived. It also restores the buyer
-    /// with the order's idempotency key, which by default the reconciler does.
-    #[doc(hidden)]
-    async fn revive(&self, order: &Order, _request: &Name, filled: i64) -> Result<(), CacheError> {
-        self.withdraw(&order.sale, &order.lines, filled).await
-    }
+    /// with the order's idempotency key.
+    async fn revive(&self, order: &Order, request: &Name, filled: i64) -> Result<(), CacheError>;
 
     /// Returns the counts and reservations of a sale, or `None` if it is unknown.
-    async fn known(&self, sale: &Name) -> Result<Option<Known>, CacheError>;
+    async fn snapshot(&self, sale: &Name) -> Result<Option<Snapshot>, CacheError>;
+
+    /// Like [`snapshot`](Cache::snapshot), without the lines of the reservations.
+    async fn known(&self, sale: &Name) -> Result<Option<Known>, CacheError> {
+        Ok(self.snapshot(sale).await?.map(Known::from))
+    }
 
     /// Returns only the counts, which stays cheap when there are many reservations. Fails if they may be stale.
-    async fn stock(&self, sale: &Name) -> Result<Option<Stock>, CacheError> {
-        Ok(self.snapshot(sale).await?.map(|snapshot| snapshot.stock))
-    }
-
-    /// Like [`known`](Cache::known), with the lines of each reservation.
-    async fn snapshot(&self, sale: &Name) -> Result<Option<Snapshot>, CacheError> {
-        Ok(self.known(sale).await?.map(Snapshot::from))
-    }
+    async fn stock(&self, sale: &Name) -> Result<Option<Stock>, CacheError>;
 
     /// Returns the buyers who have a reservation or a live order, each with the idempotency key.
     async fn buyers(&self, sale: &Name) -> Result<BTreeMap<String, String>, CacheError>;
 
     /// Returns the buyers who have a reservation or any order, including one that has ended.
-    async fn customers(&self, sale: &Name) -> Result<HashSet<String>, CacheError> {
-        Ok(self.buyers(sale).await?.into_keys().collect())
-    }
+    async fn customers(&self, sale: &Name) -> Result<HashSet<String>, CacheError>;
 
     /// Remembers buyers who have had an order that ended, so that repeating its request still returns that order.
-    async fn add_former_buyers(&self, _sale: &Name, _buyers: &[String]) -> Result<(), CacheError> {
-        Ok(())
-    }
+    async fn add_former_buyers(&self, sale: &Name, buyers: &[String]) -> Result<(), CacheError>;
 
     /// Replaces the sale's data if its change count is still `changes`, where `None` stands for an unknown sale.
-    /// Returns whether it did.
-    async fn load(&self, sale: &Sale, truth: &Truth, changes: Option<i64>) -> Result<bool, CacheError>;
+    /// Returns whether it did. A cache with epochs takes over the customers and the epoch even if the sale has changed.
+    async fn install(&self, contents: &Contents, changes: Option<i64>) -> Result<bool, CacheError>;
 
-    /// Like [`load`](Cache::load). A cache with epochs takes over the customers and the epoch even if the
-    /// sale has changed.
-    #[doc(hidden)]
-    async fn install(&self, contents: &Contents, changes: Option<i64>) -> Result<bool, CacheError> {
-        let is_loaded = self.load(&contents.sale, &contents.truth, changes).await?;
-        for names in contents.customers.chunks(FORMER_BUYERS_PER_CALL) {
-            self.add_former_buyers(&contents.sale.id, names).await?;
-        }
-        Ok(is_loaded)
+    /// Like [`install`](Cache::install), without former buyers and without an epoch. Benchmarks and tests use it.
+    async fn load(&self, sale: &Sale, truth: &Truth, changes: Option<i64>) -> Result<bool, CacheError> {
+        let contents = Contents {
+            sale: sale.clone(),
+            truth: truth.clone(),
+            customers: Vec::new(),
+            epoch: None,
+            hold: Duration::ZERO,
+        };
+        self.install(&contents, changes).await
     }
 
     /// Corrects counts and keeps the reservations, if the [`Stock::generation`] is unchanged. Returns whether it
-    /// corrected any, which by default it does not.
+    /// corrected any.
     async fn correct(
         &self,
-        _sale: &Name,
-        _generation: i64,
-        _corrections: &[Correction],
-    ) -> Result<bool, CacheError> {
-        Ok(false)
-    }
+        sale: &Name,
+        generation: i64,
+        corrections: &[Correction],
+    ) -> Result<bool, CacheError>;
 
-    /// Returns when a sale opens and closes. With the default, `None`, the reconciler does not repair the hours.
-    async fn hours(&self, _sale: &Name) -> Result<Option<(i64, i64)>, CacheError> {
-        Ok(None)
-    }
+    /// Returns when a sale opens and closes, or `None` if it is unknown.
+    async fn hours(&self, sale: &Name) -> Result<Option<(i64, i64)>, CacheError>;
 
-    /// Updates the hours of a known sale. By default the sale is loaded again with its own counts, which has no effect
-    /// if a purchase comes in between.
-    async fn keep(&self, sale: &Sale) -> Result<(), CacheError> {
-        let Some(known) = self.known(&sale.id).await? else { return Ok(()) };
-        let truth = Truth { available: known.available, buyers: self.buyers(&sale.id).await? };
-        self.load(sale, &truth, Some(known.changes)).await.map(drop)
-    }
+    /// Updates the hours of a known sale, if the [`Stock::generation`] is unchanged. Returns whether it did.
+    async fn replace_hours(&self, sale: &Sale, generation: i64) -> Result<bool, CacheError>;
 
-    /// Like [`keep`](Cache::keep), if the [`Stock::generation`] is unchanged. Returns whether it was.
-    #[doc(hidden)]
-    async fn replace_hours(&self, sale: &Sale, _generation: Option<i64>) -> Result<bool, CacheError> {
-        self.keep(sale).await.map(|()| true)
-    }
-
-    /// Removes all data of a sale. By default the data stays until a later sale of the same name replaces it.
-    async fn forget(&self, _sale: &Name) -> Result<(), CacheError> {
-        Ok(())
-    }
+    /// Removes all data of a sale.
+    async fn forget(&self, sale: &Name) -> Result<(), CacheError>;
 
     /// Checks that the cache replies and accepts writes.
     async fn ping(&self) -> Result<(), CacheError>;

@@ -25,7 +25,6 @@ pub enum Taken {
 
 /// The outcome of [`Cache::reserve`](super::Cache::reserve).
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Decision {
     /// The outcome.
     pub taken: Taken,
@@ -115,7 +114,6 @@ impl Known {
 
 /// The counts of a sale in the cache.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Stock {
     /// The available units of each item.
     pub available: BTreeMap<String, i64>,
@@ -123,25 +121,23 @@ pub struct Stock {
     pub buyers: usize,
     /// A number that grows with every change.
     pub changes: i64,
-    /// A number that changes whenever units may have come back, if the cache tracks that.
-    pub generation: Option<i64>,
+    /// A number that changes whenever units may have come back, or the hours have changed.
+    pub generation: i64,
     /// As in a [`Decision`].
     pub(crate) epoch: Option<i64>,
 }
 
 /// A reservation with its units.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Reservation {
     /// The buyer, the idempotency key and the age.
     pub open: Open,
-    /// The reserved units. Empty if the cache does not report them.
+    /// The reserved units.
     pub lines: Vec<Line>,
 }
 
 /// The counts and reservations of a sale at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Snapshot {
     /// The counts.
     pub stock: Stock,
@@ -156,18 +152,8 @@ impl From<Snapshot> for Known {
     }
 }
 
-impl From<Known> for Snapshot {
-    fn from(Known { changes, available, buyers, open }: Known) -> Snapshot {
-        Snapshot {
-            stock: Stock { available, buyers, changes, generation: None, epoch: None },
-            reservations: open.into_iter().map(|open| Reservation { open, lines: Vec::new() }).collect(),
-        }
-    }
-}
-
 /// A new count for one item. It applies only if the count is still the one that was seen.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Correction {
     /// The item.
     pub item: String,
@@ -178,7 +164,6 @@ pub struct Correction {
 }
 
 /// Everything that a cache must know of a sale, which it receives in one step.
-#[doc(hidden)]
 pub struct Contents {
     pub(crate) sale: Sale,
     pub(crate) truth: Truth,
@@ -191,9 +176,9 @@ pub struct Contents {
 }
 
 /// The answer to a node that wants to give the cache a new epoch.
-#[doc(hidden)]
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum LoadLock {
+    /// This load holds the lock.
     Acquired,
     /// Another load is in progress.
     Busy,
@@ -202,7 +187,6 @@ pub enum LoadLock {
 }
 
 /// A node's request to reject orders by itself.
-#[doc(hidden)]
 pub struct LeaseRequest<'a> {
     /// The item that is short, or `None` if the sale is closed.
     pub(crate) item: Option<&'a Name>,
@@ -212,7 +196,6 @@ pub struct LeaseRequest<'a> {
 }
 
 /// The cache's promise to delay every new order that the node would reject.
-#[doc(hidden)]
 pub struct RejectionLease {
     /// It counts from before the request was sent. It is zero until the node has read all names.
     pub(crate) duration: Duration,

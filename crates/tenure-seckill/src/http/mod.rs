@@ -77,7 +77,6 @@ impl Api {
     }
 
     /// Creates an API that rejects unused input in reads too.
-    #[doc(hidden)]
     #[must_use]
     pub fn strict(app: App) -> Api {
         Api::with_strictness(app, Strictness::Strict)

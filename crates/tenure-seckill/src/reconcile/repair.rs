@@ -70,7 +70,7 @@ impl SaleRepair<'_> {
         {
             self.service.copy_hours(self.cache, id).await?;
         }
-        if let Some(epoch) = snapshot.stock.epoch.filter(|_| self.cache.has_epochs())
+        if let Some(epoch) = snapshot.stock.epoch
             && self.should_replace_epoch(Some(epoch)).await?
         {
             // One stuck item prevents a new epoch, but must not keep the other items' reservations from ending.
@@ -130,22 +130,11 @@ impl SaleRepair<'_> {
     /// Returns the reservations for which no write can commit any more. Their deadlines have passed, but a write that
     /// met its deadline holds its stock rows until its commit has ended.
     async fn settled<'r>(&self, abandoned: Vec<&'r Reservation>) -> Result<Vec<&'r Open>, RepairError> {
-        let books = self.service.books();
-        let id = &self.sale.id;
-        let items: Items = if abandoned.iter().any(|reservation| reservation.lines.is_empty()) {
-            books.available(id).await?.into_keys().collect()
-        } else {
-            abandoned
-                .iter()
-                .flat_map(|reservation| &reservation.lines)
-                .map(|line| line.item.to_string())
-                .collect()
-        };
-        let stuck = books.stuck_items(id, &items).await?;
-        let is_settled = |reservation: &&Reservation| match reservation.lines.as_slice() {
-            // The cache does not report the items, so any row may be the one.
-            [] => stuck.is_empty(),
-            lines => lines.iter().all(|line| !stuck.contains(line.item.as_str())),
+        let lines = abandoned.iter().flat_map(|reservation| &reservation.lines);
+        let items: Items = lines.map(|line| line.item.to_string()).collect();
+        let stuck = self.service.books().stuck_items(&self.sale.id, &items).await?;
+        let is_settled = |reservation: &&Reservation| {
+            reservation.lines.iter().all(|line| !stuck.contains(line.item.as_str()))
         };
         Ok(abandoned.into_iter().filter(is_settled).map(|reservation| &reservation.open).collect())
     }
@@ -189,8 +178,6 @@ impl SaleRepair<'_> {
         let mut agrees = known.agrees(&books.tally(id).await?);
         if agrees && self.comparison == Comparison::Names {
             agrees = cache::agrees(self.cache, books, id).await? != Some(false);
-            // Nodes of version 0.1.0 do not record the buyers whose orders they end.
-            self.service.load_former_buyers(self.cache, id).await?;
         }
         if agrees { Ok(()) } else { self.replace_counts(known).await }
     }
@@ -213,7 +200,6 @@ impl SaleRepair<'_> {
     }
 
     async fn correct_idle_items(&self, snapshot: &Snapshot) -> Result<(), RepairError> {
-        let Some(generation) = snapshot.stock.generation else { return Ok(()) };
         let id = &self.sale.id;
         let count_in = |stock: &Stock, item: &str| stock.available.get(item).copied().unwrap_or(0);
         let mut correct = self.service.books().available(id).await?;
@@ -242,7 +228,7 @@ impl SaleRepair<'_> {
         if corrections.iter().any(|correction| correction.correct < correction.seen) {
             self.service.load_customers(self.cache, id).await?;
         }
-        if self.cache.correct(id, generation, &corrections).await? {
+        if self.cache.correct(id, snapshot.stock.generation, &corrections).await? {
             self.record_new_counts("ADJUST", &seen, &correct).await?;
         }
         Ok(())

@@ -36,8 +36,8 @@ pub(super) enum FailedStore {
 }
 
 impl Service {
-    /// Loads a sale from the database, as [`Cache::load`] does. Returns what was loaded, if this call has replaced the
-    /// counts.
+    /// Loads a sale from the database, as [`Cache::install`] does. Returns what was loaded, if this call has replaced
+    /// the counts.
     pub(crate) async fn load_cache(
         &self,
         cache: &dyn Cache,

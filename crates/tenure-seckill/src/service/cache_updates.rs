@@ -2,11 +2,13 @@
 
 use super::{Refusal, Service};
 use crate::books::BooksError;
-use crate::cache::{Cache, CacheError, FORMER_BUYERS_PER_CALL};
+use crate::cache::{Cache, CacheError};
 use crate::sale::{Line, Name, Order};
 
 /// How often the hours are copied while the cache keeps changing.
 const MAX_HOURS_ATTEMPTS: u32 = 5;
+/// The most names in one call of [`Cache::add_former_buyers`].
+const FORMER_BUYERS_PER_CALL: usize = 1000;
 
 /// The database has the truth, so a failed update of the cache fails no request.
 pub(super) fn log_cache_failure(result: Result<(), CacheError>) {
@@ -106,23 +108,14 @@ impl Service {
         Ok(())
     }
 
-    pub(crate) async fn load_former_buyers(&self, cache: &dyn Cache, sale: &Name) -> Result<(), BooksError> {
-        add_former_buyers(cache, sale, &self.books().former_buyers(sale).await?).await;
-        Ok(())
-    }
-
     /// Makes the cache send every buyer who has an order to the database before it rejects them.
     ///
     /// A count that is too high means that the cache has missed orders. This must precede lowering the count, or their
     /// buyers would be told that the item is sold out when they repeat their requests.
     pub(crate) async fn load_customers(&self, cache: &dyn Cache, sale: &Name) -> Result<(), BooksError> {
-        add_former_buyers(cache, sale, &self.books().customers(sale).await?).await;
+        for buyers in self.books().customers(sale).await?.chunks(FORMER_BUYERS_PER_CALL) {
+            log_cache_failure(cache.add_former_buyers(sale, buyers).await);
+        }
         Ok(())
-    }
-}
-
-async fn add_former_buyers(cache: &dyn Cache, sale: &Name, buyers: &[String]) {
-    for chunk in buyers.chunks(FORMER_BUYERS_PER_CALL) {
-        log_cache_failure(cache.add_former_buyers(sale, chunk).await);
     }
 }

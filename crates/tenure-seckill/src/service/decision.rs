@@ -177,10 +177,7 @@ impl Attempt<'_> {
         } else {
             self.cache.reserve_unless_former(self.wish).await
         };
-        let mut decision = decision.map_err(|_| FailedStore::Cache)?;
-        // A user's wrapper passes on the decisions of Redis, but never gives it an epoch.
-        decision.epoch = decision.epoch.filter(|_| self.cache.has_epochs());
-        Ok(decision)
+        decision.map_err(|_| FailedStore::Cache)
     }
 
     /// Gives the cache the sale and a newer epoch than `epoch`, unless another request has tried that since `asked`.

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use tenure_lab::proxy::Direction;
+use tenure_seckill::cache::Taken;
 use tenure_seckill::sale::Order;
 use tenure_seckill::service::{Refusal, Service};
 use tokio::time::sleep;
 
 use crate::support::retries::{eventual_order, final_answer, start_reconciler};
 use crate::support::shop::{Shop, order_and_cancel, with_redis};
-use crate::support::{assert_sound, buy, name, open, tea, until, until_the_cache_agrees};
+use crate::support::{Database, assert_sound, buy, layers, name, open, tea, until, until_the_cache_agrees};
 
 /// Sells the only unit to eve, who cancels, and then to ann. Returns both orders.
 async fn sell_out(shop: &Shop) -> (Service, [Order; 2]) {
@@ -103,4 +104,32 @@ async fn a_repeat_gets_its_order_while_another_node_is_loading_the_flushed_cache
         assert_eq!(tokio::join!(final_answer(&slow_node, &late), repeat).0, Err(Refusal::SoldOut), "{shop}");
     })
     .await;
+}
+
+/// Version 0.1.0 stored neither an epoch nor former buyers. The missing epoch makes a node load them.
+#[tokio::test]
+async fn a_repeat_gets_its_order_from_a_cache_in_the_first_format() {
+    let shop = Shop::on_redis(Database::sqlite());
+    let uncached = open(layers(shop.database.books().await), 1).await;
+    let first = buy(&uncached, "eve").await.unwrap();
+    let cancelled = uncached.cancel(&first.number, &first.buyer).await.unwrap();
+    let live = buy(&uncached, "ann").await.unwrap();
+    let sale = uncached.books().sale(&name("s")).await.unwrap();
+    for command in [
+        &format!("HSET seckill:{{s}}:counts #opens {} #closes {}", sale.opens_at, sale.closes_at),
+        "HSET seckill:{s}:counts #changes 4 #filled 1700000000000000 tea 0",
+        "HSET seckill:{s}:buyers ann r",
+    ] {
+        shop.redis().raw(0).unwrap().demand(&Vec::from_iter(command.split(' '))).unwrap();
+    }
+    let node = Service::new(shop.layers().await);
+    let decision = node.cache().unwrap().reserve(&tea("eve")).await.unwrap();
+    assert!(
+        decision.taken == Taken::SoldOut && !decision.may_have_order,
+        "the cache knows eve: {decision:?}"
+    );
+
+    assert_eq!(final_answer(&node, &tea("eve")).await, Ok(cancelled));
+    assert_eq!(final_answer(&node, &tea("ann")).await, Ok(live));
+    assert_eq!(final_answer(&node, &tea("bob")).await, Err(Refusal::SoldOut));
 }

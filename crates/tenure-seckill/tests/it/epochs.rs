@@ -1,21 +1,15 @@
 //! Buyers still get final answers if a new epoch cannot be opened or loaded.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use tenure_lab::proxy::Verdict;
-use tenure_seckill::books::Truth;
-use tenure_seckill::cache::{Cache, CacheError, Decision, Known, Open, Taken};
 use tenure_seckill::reconcile;
-use tenure_seckill::sale::{Line, Name, Sale, Wish};
 use tenure_seckill::service::{Refusal, Service};
 use tokio::time::sleep;
 
 use crate::support::retries::{final_answer, open_books};
 use crate::support::shop::{Shop, with_redis};
-use crate::support::{Database, basket, on_redis, open, redis, sale, tea, wish, with_cache};
+use crate::support::{Database, basket, on_redis, open, sale, tea, wish, with_cache};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_winner_gets_an_order_although_the_newest_epoch_was_never_loaded() {
@@ -96,62 +90,4 @@ async fn the_reconciler_does_not_load_a_sale_that_its_node_is_creating() {
         () = create => {}
         () = reconcile => {}
     }
-}
-
-type Cached<T> = Result<T, CacheError>;
-
-/// A user's wrapper, written against ec28f570. It forwards the decisions of Redis, but knows nothing of epochs.
-struct Wrapper(Arc<dyn Cache>);
-
-#[async_trait]
-impl Cache for Wrapper {
-    async fn take(&self, wish: &Wish) -> Cached<Taken> {
-        self.0.take(wish).await
-    }
-
-    async fn reserve(&self, wish: &Wish) -> Cached<Decision> {
-        self.0.reserve(wish).await
-    }
-
-    async fn settle(&self, sale: &Name, open: &Open) -> Cached<()> {
-        self.0.settle(sale, open).await
-    }
-
-    async fn undo(&self, sale: &Name, open: &Open) -> Cached<bool> {
-        self.0.undo(sale, open).await
-    }
-
-    async fn filled(&self, sale: &Name) -> Cached<Option<i64>> {
-        self.0.filled(sale).await
-    }
-
-    async fn add(&self, sale: &Name, lines: &[Line], buyer: Option<&Name>, filled: i64) -> Cached<()> {
-        self.0.add(sale, lines, buyer, filled).await
-    }
-
-    async fn known(&self, sale: &Name) -> Cached<Option<Known>> {
-        self.0.known(sale).await
-    }
-
-    async fn buyers(&self, sale: &Name) -> Cached<BTreeMap<String, String>> {
-        self.0.buyers(sale).await
-    }
-
-    async fn load(&self, sale: &Sale, truth: &Truth, changes: Option<i64>) -> Cached<bool> {
-        self.0.load(sale, truth, changes).await
-    }
-
-    async fn ping(&self) -> Cached<()> {
-        self.0.ping().await
-    }
-}
-
-#[tokio::test]
-async fn a_wrapper_around_the_redis_cache_sells_out() {
-    let database = Database::sqlite();
-    let server = redis();
-    let cache = Arc::new(Wrapper(on_redis(&server).await));
-    let node = open(with_cache(database.books().await, cache), 1).await;
-    assert!(final_answer(&node, &tea("ann")).await.is_ok());
-    assert_eq!(final_answer(&node, &tea("bob")).await, Err(Refusal::SoldOut));
 }

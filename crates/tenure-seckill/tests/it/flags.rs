@@ -93,7 +93,7 @@ async fn a_large_sale_keeps_its_flags_through_cancellations_and_sends_each_name_
 
 #[tokio::test]
 async fn a_flag_spares_a_winner_whom_the_log_of_names_has_missed() {
-    // A released node leaves the log as it is. A failover can replace its last entries.
+    // A change that is not sealed leaves the log as it is. A failover can replace its last entries.
     for is_failover in [false, true] {
         let shop = Shop::on_redis(Database::sqlite());
         let (node, proxy) = shop.node_with_cache_proxy().await;

@@ -63,7 +63,8 @@ async fn the_operator_closes_and_reopens_a_sale_and_adjusts_its_stock() {
         assert!(matches!(service.change(&sale.id, &wrong).await, Err(Refusal::Invalid(_))));
 
         // Gives the cache outdated hours.
-        cache.keep(&closed).await.unwrap();
+        let generation = cache.stock(&sale.id).await.unwrap().unwrap().generation;
+        assert!(cache.replace_hours(&closed, generation).await.unwrap());
         reconcile::once(&service, std::time::Duration::MAX, false).await.unwrap();
         assert_eq!(cache.hours(&sale.id).await.unwrap(), Some((sale.opens_at, sale.closes_at)));
 

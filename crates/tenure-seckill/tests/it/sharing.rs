@@ -73,7 +73,7 @@ fn two_shops_with_one_cache_have_separate_counts() {
     assert!(log.text().contains("separate keys"), "{}", log.text());
     let shared =
         redis.raw(0).unwrap().demand(&["HGET", "seckill:{s}:counts", "tea"]).unwrap().text().unwrap();
-    assert_eq!(shared, "0", "the first shop keeps the keys that version 0.1.0 uses");
+    assert_eq!(shared, "0", "the first shop keeps the shared keys");
     // An order is answered before its reservation is settled, and the command compares nothing while one is open.
     wait_until("the orders are settled", || production.get("/sales/s/audit").1["cache_agrees"] == true);
     let audit = report(&seckill(&["audit", "s", "--db", &database.url(), "--cache", &url]).output().unwrap());

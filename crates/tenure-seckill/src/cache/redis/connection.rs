@@ -2,7 +2,6 @@
 //! breaks after the certificate files have changed.
 
 use std::fmt::Display;
-use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
@@ -27,8 +26,7 @@ static PROBE: LazyLock<Script> =
     LazyLock::new(|| Script::new("return redis.call('SET', KEYS[1], '', 'PX', 1)"));
 
 pub(super) struct Connection {
-    /// The public `RedisCache` must stay unwind safe. A panic during a reload leaves the previous client in place.
-    clients: AssertUnwindSafe<Reloading<Client>>,
+    clients: Reloading<Client>,
     timeout: Duration,
     current: Mutex<Current>,
 }
@@ -67,7 +65,7 @@ impl Connection {
         if read.is_err_and(|error| error.detail().is_some_and(|reply| reply.starts_with("unknown command"))) {
             return Err(CacheError("this server keeps no data; it may be a Sentinel".to_owned()));
         }
-        Ok(Connection { clients: AssertUnwindSafe(clients), timeout, current: Mutex::new(current) })
+        Ok(Connection { clients, timeout, current: Mutex::new(current) })
     }
 
     pub(super) fn timeout(&self) -> Duration {

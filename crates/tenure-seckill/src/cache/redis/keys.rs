@@ -12,7 +12,7 @@ pub(super) struct SaleKeys {
 }
 
 impl SaleKeys {
-    /// The keys that every version uses. They belong to the first shop that loads the sale.
+    /// The usual keys, which belong to the first shop that loads the sale.
     pub(super) fn shared(sale: &Name) -> SaleKeys {
         SaleKeys::with_prefix(&format!("seckill:{{{sale}}}"))
     }
@@ -30,8 +30,7 @@ impl SaleKeys {
         keys
     }
 
-    /// Returns the key of the lock for loading a new epoch. It is not a field of the counts, because versions up to
-    /// 0.1.1 take that hash for a loaded sale.
+    /// Returns the key of the lock for loading a new epoch.
     pub(super) fn load_lock(sale: &Name, shop: &str) -> String {
         format!("seckill:{{{sale}}}:loading:{shop}")
     }

@@ -21,7 +21,6 @@ elseif now < sale.closes then
 end
 
 if not log.is_complete then
-  if now < log.earliest_restart then return false end
   restart_log()
   seal(false)
 end

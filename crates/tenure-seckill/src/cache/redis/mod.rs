@@ -16,10 +16,10 @@ use self::batches::{Action, Batches};
 use self::connection::Connection;
 use self::keys::SaleKeys;
 use super::{
-    Cache, CacheError, Contents, Correction, Decision, KeyCheck, Known, LeaseRequest, LoadLock, Open,
-    RejectionLease, Reservation, Snapshot, Stock, Taken,
+    Cache, CacheError, Contents, Correction, Decision, KeyCheck, LeaseRequest, LoadLock, Open,
+    RejectionLease, Reservation, Snapshot, Stock,
 };
-use crate::books::{ShopId, Truth};
+use crate::books::ShopId;
 use crate::sale::{Line, Name, Order, Sale, Wish};
 use crate::{millis, now_ms};
 
@@ -84,14 +84,8 @@ impl RedisCache {
     ///
     /// # Errors
     /// If the URL is invalid.
-    #[doc(hidden)]
     pub fn client(url: &str) -> Result<redis::Client, CacheError> {
         Ok(redis::Client::clone(&connection::clients_of(url)?.last()))
-    }
-
-    /// Like [`Cache::forget`], without importing the trait.
-    pub async fn forget(&self, sale: &Name) -> Result<(), CacheError> {
-        self.run(&self.call(&FORGET, sale)).await.map(drop)
     }
 
     fn shop(&self) -> &str {
@@ -122,7 +116,7 @@ impl RedisCache {
                 %sale,
                 shop = self.shop(),
                 "a shop with another database has a sale of this name in the same cache, so this shop uses separate \
-                 keys; nodes of version 0.1.0 do not, and need a cache of their own"
+                 keys"
             );
         });
         Ok(SaleKeys::separate(sale, self.shop()))
@@ -157,7 +151,7 @@ fn number_or_nothing(number: Option<i64>) -> String {
 /// Converts the hash of counts. Returns `None` if the sale is not loaded.
 fn parse_stock(mut counts: BTreeMap<String, i64>, buyers: usize) -> Option<Stock> {
     let changes = *counts.get("#changes")?;
-    let generation = counts.get("#filled").map(|filled| filled + counts.get("#returns").unwrap_or(&0));
+    let generation = counts.get("#filled").unwrap_or(&0) + counts.get("#returns").unwrap_or(&0);
     let epoch = counts.get("#epoch").copied().or(Some(0));
     counts.retain(|field, _| !field.starts_with('#'));
     Some(Stock { available: counts, buyers, changes, generation, epoch })
@@ -188,10 +182,6 @@ fn parse_reservation(field: &str, value: &str, now: i64) -> Option<Reservation> 
 impl Cache for RedisCache {
     fn belongs_to(&self, shop: &ShopId) {
         self.0.shop.get_or_init(|| shop.clone());
-    }
-
-    async fn take(&self, wish: &Wish) -> Result<Taken, CacheError> {
-        Ok(self.take_in_batch(wish, KeyCheck::Done).await?.taken)
     }
 
     async fn reserve(&self, wish: &Wish) -> Result<Decision, CacheError> {
@@ -297,10 +287,6 @@ impl Cache for RedisCache {
         self.change_counts(&order.sale, deltas, Some(&order.buyer), Some(request), filled).await
     }
 
-    async fn known(&self, sale: &Name) -> Result<Option<Known>, CacheError> {
-        Ok(self.snapshot(sale).await?.map(Known::from))
-    }
-
     async fn stock(&self, sale: &Name) -> Result<Option<Stock>, CacheError> {
         let connection = &self.0.connection;
         connection.check_writable().await?;
@@ -349,17 +335,6 @@ impl Cache for RedisCache {
         self.run(self.call(&ADD_FORMER, sale).arg(buyers)).await.map(drop)
     }
 
-    async fn load(&self, sale: &Sale, truth: &Truth, changes: Option<i64>) -> Result<bool, CacheError> {
-        let contents = Contents {
-            sale: sale.clone(),
-            truth: truth.clone(),
-            customers: Vec::new(),
-            epoch: None,
-            hold: Duration::ZERO,
-        };
-        self.install(&contents, changes).await
-    }
-
     async fn install(&self, contents: &Contents, changes: Option<i64>) -> Result<bool, CacheError> {
         let Contents { sale, truth, customers, epoch, hold } = contents;
         let mut call = self.call(&LOAD, &sale.id);
@@ -405,18 +380,14 @@ impl Cache for RedisCache {
         Ok(opens.zip(closes))
     }
 
-    async fn keep(&self, sale: &Sale) -> Result<(), CacheError> {
-        self.replace_hours(sale, None).await.map(drop)
-    }
-
-    async fn replace_hours(&self, sale: &Sale, generation: Option<i64>) -> Result<bool, CacheError> {
+    async fn replace_hours(&self, sale: &Sale, generation: i64) -> Result<bool, CacheError> {
         let mut call = self.call(&SET_HOURS, &sale.id);
-        call.arg(sale.opens_at).arg(sale.closes_at).arg(retention(sale)).arg(number_or_nothing(generation));
+        call.arg(sale.opens_at).arg(sale.closes_at).arg(retention(sale)).arg(generation);
         self.run(&call).await
     }
 
     async fn forget(&self, sale: &Name) -> Result<(), CacheError> {
-        RedisCache::forget(self, sale).await
+        self.run(&self.call(&FORGET, sale)).await.map(drop)
     }
 
     async fn ping(&self) -> Result<(), CacheError> {

@@ -10,7 +10,7 @@
 --   former        set: the buyers who may have an order that `buyers` does not show, such as one that has ended
 --   names         hash: a log of everybody in `buyers` and `former`, so that a node fetches only the additions
 --
--- The metadata are integers, because released nodes read the whole hash as such:
+-- The metadata are integers, because nodes read the whole hash as such:
 --   #opens, #closes   the hours of the sale
 --   #changes          grows with every change
 --   #filled, #returns grow with every load, and whenever units may have come back or the hours have changed
@@ -20,10 +20,10 @@
 --   #lease:ITEM       until when nodes may reject orders for more than #ceiling:ITEM units by themselves
 --   #lease:           until when they may reject orders because the sale is closed
 --   #keys, #sealed    how many of the other three keys existed when #changes was #sealed
---   #revision         grows with every other change to the set of customers, and after each change by a released node
+--   #revision         grows with every other change to the set of customers, and after a change that was not sealed
 --
--- The log has the entries 1 to 'length', each as 'MICROSECONDS NAME …'. Released nodes do not write it, so it is
--- complete only while its 'version' matches the counts. 'restart' is the earliest time at which a lease may rebuild it.
+-- The log has the entries 1 to 'length', each as 'MICROSECONDS NAME …'. It is complete only while its 'version' matches
+-- the counts, and otherwise the next lease rebuilds it.
 local shop = ARGV[1]
 local owner = shop ~= '' and redis.call('GET', KEYS[6])
 -- A shop that has moved to separate keys keeps them, so that all of its nodes use the same counts.
@@ -54,17 +54,14 @@ end
 
 local function now_ms() return math.floor(now_us() / 1000) end
 
--- Returns a text that changes whenever any version may have added a customer.
+-- Returns a text that changes whenever a customer may have been added.
 local function version()
   local parts = redis.call('HMGET', counts, '#filled', '#changes', '#revision')
   return string.format('%s %s %s', parts[1] or '', parts[2] or '', parts[3] or '')
 end
 
-local stored_log = redis.call('HMGET', names, 'version', 'length', 'restart')
-local log = {
-  is_complete = stored_log[1] == version(), length = tonumber(stored_log[2]) or 0,
-  earliest_restart = tonumber(stored_log[3]) or 0,
-}
+local stored_log = redis.call('HMGET', names, 'version', 'length')
+local log = { is_complete = stored_log[1] == version(), length = tonumber(stored_log[2]) or 0 }
 local NAMES_PER_ENTRY = 1000
 
 local function append_to_log(list)
@@ -82,8 +79,8 @@ local function restart_log()
   log.is_complete, log.length = true, 0
   append_to_log(redis.call('HKEYS', buyers))
   append_to_log(redis.call('SMEMBERS', former))
-  -- While released nodes keep changing the sale, this pause leaves the server most of its time.
-  redis.call('HSET', names, 'restart', integer(now_ms() + math.max(log.length - 2, 0) * 50))
+  -- This creates the key even if there is no name yet, so that it can get its expiry.
+  redis.call('HSET', names, 'length', log.length)
   redis.call('PEXPIRE', names, math.max(redis.call('PTTL', counts), 60000))
 end
 
@@ -120,14 +117,12 @@ local function generation()
   return (parts[1] or 0) + (parts[2] or 0)
 end
 
--- A reservation is stored as 'SINCE BUYER ITEM QUANTITY …'. The reconciler of every version releases it a fixed time
--- after SINCE, so a renewal moves SINCE. Further facts have the form of a line whose item starts with '#', which
--- version 0.1.0 adds to an unused field when it releases the reservation:
+-- A reservation is stored as 'SINCE BUYER ITEM QUANTITY …'. The reconciler releases it a fixed time after SINCE, so a
+-- renewal moves SINCE. Further facts have the form of a line whose item starts with '#':
 --   '#moved N'   SINCE has moved by N milliseconds since the units were first reserved
 --   '#parked 1'  the buyer was told to retry, and the request created no order
 --   '#joined 1'  a second request with the same key has arrived, and may still be in flight
---   '#wait N'    the order must not be written until N milliseconds after the units were first reserved; version
---                0.1.2 takes this for a different basket, so it does not write the order either
+--   '#wait N'    the order must not be written until N milliseconds after the units were first reserved
 local function decode(text)
   local since, buyer, rest = string.match(text, '^(%S+) (%S+) (.*)$')
   local reservation = { since = tonumber(since), first = tonumber(since), wait = 0, buyer = buyer }

@@ -1,6 +1,6 @@
 -- Changes the hours of a known sale. ARGV from 2: the opening time, the closing time, the keys' TTL in milliseconds,
--- and the generation that was seen before the hours were read, or nothing.
-if not is_loaded or (ARGV[5] ~= '' and generation() ~= tonumber(ARGV[5])) then return 0 end
+-- and the generation that was seen before the hours were read.
+if not is_loaded or generation() ~= tonumber(ARGV[5]) then return 0 end
 redis.call('HSET', counts, '#opens', ARGV[2], '#closes', ARGV[3])
 -- This rejects every copy of the hours that was read earlier.
 redis.call('HINCRBY', counts, '#returns', 1)

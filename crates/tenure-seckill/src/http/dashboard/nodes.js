@@ -64,7 +64,6 @@ class Nodes {
         const alert = `The ${name.toLowerCase()} has been ${failures[0]}${where} since ${formatClock(change.at)}. ${effect}`;
         return { name, text: failures[0] + where, style: "bad", alert };
       }
-      // Nodes of earlier versions do not probe their stores.
       const states = running.map(node => node.stores?.[field]);
       if (!states.includes("ok")) return { name, text: states.includes("none") ? "not used" : "unknown", style: "" };
       const since = change && Date.now() - change.at < OUTAGE_MEMORY_MS ? ` since ${formatClock(change.at)}` : "";

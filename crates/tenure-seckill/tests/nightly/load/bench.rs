@@ -15,7 +15,6 @@ fn the_benchmark_reports_its_figures_and_removes_its_sales() {
     assert!(end.status.success(), "{end:?}");
     assert_eq!(printed["fairness"]["early_buyers"], 100, "{printed}");
     assert!(printed["orders"]["expired_per_second"].as_f64() > Some(0.0), "{printed}");
-    // Version 0.1.0 printed these.
     for figure in
         ["/taken_over_by_hand", "/http/over_empty", "/orders/peak_per_second", "/orders/p99_over_commit"]
     {

@@ -30,8 +30,7 @@ enum Command {
     Serve(serve::Serve),
     /// Send many buyers to a running service, and report the outcomes.
     Load(load::Load),
-    /// Measure latency, throughput, fairness and overload. This saturates the servers, so do not use those of a live
-    /// shop.
+    /// Measure latency, throughput and overload. This saturates the servers, so do not use those of a live shop.
     Bench(bench::Bench),
     /// Check the stock, orders and ledger of a sale, while it runs or afterwards.
     Audit(audit::Audit),

@@ -180,11 +180,7 @@ impl<'a> Session<'a> {
             Workload::PythonTasks(count) | Workload::Reused(count) => {
                 Request { library, workload: "reused", count, duration }
             }
-            Workload::Racing(count) => Request { library, workload: "racing", count, duration },
             Workload::CurrentRuntime => Request { library, workload: "free", count: 1, duration },
-            Workload::ContendedKeys(count) => {
-                Request { library, workload: "contended-keys", count, duration }
-            }
             Workload::RateOne => Request { library, workload: "rate-one", count: RATE_TASKS, duration },
             Workload::RateMany => Request { library, workload: "rate-many", count: RATE_TASKS, duration },
             Workload::RateDistant => {

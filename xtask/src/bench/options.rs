@@ -20,9 +20,7 @@ Subcommands:
 Rows:
   STORE/N             N tasks on separate keys
   STORE/contended     Eight clients on one key
-  STORE/contended-N   Four clients on each of N keys
   STORE/reused-N      N tasks that lock one key each
-  STORE/racing-N      Four clients with N tasks each, which race for new keys
   redis/current-runtime
                       One task on a single-threaded runtime, which also runs Tenure's requests
   redis/distant       One task, with 0.5 ms added to every round trip

@@ -16,7 +16,6 @@ fn columns(workload: Workload) -> &'static [(&'static str, &'static str)] {
         Workload::Tasks(_)
         | Workload::CurrentRuntime
         | Workload::Reused(_)
-        | Workload::Racing(_)
         | Workload::PythonThreads(_)
         | Workload::PythonTasks(_) => &[
             ("per_second", "Cycles/s"),
@@ -30,7 +29,7 @@ fn columns(workload: Workload) -> &'static [(&'static str, &'static str)] {
             ("client_cpu_us", "Client CPU, µs"),
             ("server_cpu_us", "Server CPU, µs"),
         ],
-        Workload::Contended | Workload::ContendedKeys(_) => &[
+        Workload::Contended => &[
             ("per_second", "Handoffs/s"),
             ("p99_ms", "p99 wait, ms"),
             ("max_ms", "Longest wait, ms"),

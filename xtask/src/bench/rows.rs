@@ -65,8 +65,6 @@ impl Peer {
             Workload::Tasks(tasks) if self.library == "shedlock" => tasks <= MAX_SHEDLOCK_TASKS,
             // The fair lock is slower than Redisson's default lock, and only contention shows what it gains.
             Workload::Tasks(..=MAX_TASKS_OF_ALL_PEERS) => self.library != "redisson-fair",
-            // An advisory lock needs a connection for each waiter, which is more than the server allows.
-            Workload::ContendedKeys(_) | Workload::Racing(_) => self.library == "rslock",
             _ => self.program == Program::Rust,
         }
     }
@@ -117,13 +115,9 @@ pub(super) enum Workload {
     Distant(u32),
     /// This many tasks of one client lock one key each.
     Reused(u32),
-    /// Several clients request the same new key at the same moment, each with this many tasks.
-    Racing(u32),
     /// One task on a single-threaded runtime, which also runs the requests.
     CurrentRuntime,
     Contended,
-    /// Each of this many keys has waiters in other clients.
-    ContendedKeys(u32),
     Handoff,
     /// A transaction with and without a fence.
     Fence,
@@ -235,9 +229,7 @@ fn parse(name: &str) -> Option<Row> {
         (store, "handoff") => (store, Workload::Handoff),
         (store @ ("sqlite" | "postgres" | "mysql"), "fence") => (store, Workload::Fence),
         (store, workload) => match workload.split_once('-') {
-            Some(("contended", keys)) => (store, Workload::ContendedKeys(positive(keys)?)),
             Some(("reused", tasks)) => (store, Workload::Reused(positive(tasks)?)),
-            Some(("racing", tasks)) => (store, Workload::Racing(positive(tasks)?)),
             _ => (store, Workload::Tasks(positive(workload)?)),
         },
     };
@@ -251,10 +243,8 @@ impl Row {
             Workload::Tasks(tasks) => format!("{}/{tasks}", self.store),
             Workload::Distant(_) => format!("{}/distant", self.store),
             Workload::Reused(tasks) => format!("{}/reused-{tasks}", self.store),
-            Workload::Racing(tasks) => format!("{}/racing-{tasks}", self.store),
             Workload::CurrentRuntime => format!("{}/current-runtime", self.store),
             Workload::Contended => format!("{}/contended", self.store),
-            Workload::ContendedKeys(keys) => format!("{}/contended-{keys}", self.store),
             Workload::Handoff => format!("{}/handoff", self.store),
             Workload::Fence => format!("{}/fence", self.store),
             Workload::Run => "command/run".to_owned(),
@@ -278,10 +268,8 @@ impl Row {
                 format!("{}, {} ms away", nearby.title(), DISTANCE.as_secs_f64() * 1e3)
             }
             Workload::Reused(tasks) => format!("{store}, reused keys: {tasks}"),
-            Workload::Racing(tasks) => format!("{store}, races for new keys: {tasks}"),
             Workload::CurrentRuntime => format!("{store}, 1 task on a single thread"),
             Workload::Contended => format!("{store}, contended"),
-            Workload::ContendedKeys(keys) => format!("{store}, {keys} contended keys"),
             Workload::Handoff => format!("{store}, handoff"),
             Workload::Fence => format!("{store}, fence"),
             Workload::Run => format!("`tenure run k -- true` on {store}"),
@@ -308,9 +296,7 @@ impl Row {
             Workload::Tasks(_)
             | Workload::Distant(_)
             | Workload::Reused(_)
-            | Workload::Racing(_)
             | Workload::Contended
-            | Workload::ContendedKeys(_)
             | Workload::RateOne
             | Workload::RateMany
             | Workload::RateWaiters
@@ -379,7 +365,7 @@ mod tests {
             "redis/many",
             "etcd/fence",
             "etcd/distant",
-            "mysql/contended-0",
+            "mysql/reused-0",
             "python/tasks-0",
             "memcached",
         ] {

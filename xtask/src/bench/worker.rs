@@ -35,7 +35,7 @@ pub(super) struct Request {
 impl Request {
     /// Whether the program sends requests to the store before the round, even if it is warm.
     fn needs_setup(&self) -> bool {
-        !["free", "reused", "threads", "contended", "contended-keys", "racing"].contains(&self.workload)
+        !["free", "reused", "threads", "contended"].contains(&self.workload)
             && !self.workload.starts_with("rate-")
     }
 

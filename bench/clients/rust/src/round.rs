@@ -5,17 +5,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
-use tokio::sync::Barrier;
 use tokio::task::JoinSet;
-use tokio::time::timeout_at;
 
 use crate::Result;
 use crate::libraries::Library;
 
 /// How long a contended lock is held.
 const HOLD_TIME: Duration = Duration::from_millis(1);
-/// How many clients contend for each key if there are several.
-pub(crate) const GROUP_SIZE: usize = 4;
 /// How many rate limits each task uses in turn if there are many. The Go program has the same value.
 const NAMES_PER_TASK: usize = 100;
 
@@ -27,11 +23,6 @@ pub(crate) enum Keys {
     OnePerTask,
     /// One key for all tasks, which hold it for `HOLD_TIME`.
     Shared,
-    /// One key for each group of `GROUP_SIZE` consecutive tasks. They release it immediately, because spinning on
-    /// many keys would occupy all cores.
-    OnePerGroup,
-    /// A new key for each such group in each cycle, which its tasks request at the same moment.
-    NewPerGroup,
     /// One rate limit for all tasks.
     OneName,
     /// `NAMES_PER_TASK` rate limits for each task.
@@ -51,8 +42,7 @@ pub(crate) async fn run<L: Library>(clients: Vec<L>, keys: Keys, duration: Durat
         keys,
         prefix: unique_prefix(),
         end: Instant::now() + duration,
-        last_holders: clients.chunks(GROUP_SIZE).map(|_| AtomicUsize::new(usize::MAX)).collect(),
-        barriers: clients.chunks(GROUP_SIZE).map(|group| Barrier::new(group.len())).collect(),
+        last_holder: AtomicUsize::new(usize::MAX),
     });
     let mut tasks = JoinSet::new();
     for (task, client) in clients.into_iter().enumerate() {
@@ -78,10 +68,8 @@ struct Round {
     keys: Keys,
     prefix: String,
     end: Instant,
-    /// The task that last held each contended key.
-    last_holders: Vec<AtomicUsize>,
-    /// Where the tasks of a group meet before they race for a new key.
-    barriers: Vec<Barrier>,
+    /// The task that last held the shared key.
+    last_holder: AtomicUsize,
 }
 
 impl Round {
@@ -94,12 +82,6 @@ impl Round {
                 Keys::OnePerTask => format!("{}-{task}", self.prefix),
                 Keys::Shared | Keys::OneName => self.prefix.clone(),
                 Keys::ManyNames => format!("{}-{task}-{}", self.prefix, tally.cycles % NAMES_PER_TASK),
-                Keys::OnePerGroup => format!("{}-{}", self.prefix, task / GROUP_SIZE),
-                Keys::NewPerGroup => {
-                    // After the end, the other tasks may have left.
-                    let _ = timeout_at(self.end.into(), self.barriers[task / GROUP_SIZE].wait()).await;
-                    format!("{}-{}-{}", self.prefix, task / GROUP_SIZE, tally.cycles)
-                }
             };
             let requested = Instant::now();
             client.with_lock(&key, || self.hold(task, requested, &mut tally)).await?;
@@ -109,14 +91,8 @@ impl Round {
 
     fn hold(&self, task: usize, requested: Instant, tally: &mut Tally) {
         let granted = Instant::now();
-        let last_holder = match self.keys {
-            Keys::NewEachCycle | Keys::OnePerTask | Keys::NewPerGroup | Keys::OneName | Keys::ManyNames => {
-                None
-            }
-            Keys::Shared => Some(&self.last_holders[0]),
-            Keys::OnePerGroup => Some(&self.last_holders[task / GROUP_SIZE]),
-        };
-        let is_new_holder = last_holder.is_none_or(|holder| holder.swap(task, Ordering::Relaxed) != task);
+        let is_new_holder =
+            self.keys != Keys::Shared || self.last_holder.swap(task, Ordering::Relaxed) != task;
         tally.cycles += 1;
         tally.counted += usize::from(is_new_holder && granted < self.end);
         tally.waits.push(granted - requested);

@@ -187,15 +187,9 @@ impl Run<'_> {
         let mix = self.generator.mix;
         let due = mix.due(request);
         let latency = received - due.min(sent);
-        if let Some(number) = mix.order_number(request) {
+        if mix.order_number(request).is_some() {
             let send_delay = sent.saturating_sub(due);
-            self.orders.borrow_mut().push(Sample {
-                number,
-                due,
-                latency,
-                send_delay,
-                succeeded: status == 201,
-            });
+            self.orders.borrow_mut().push(Sample { due, latency, send_delay, succeeded: status == 201 });
         } else if status == 409 {
             // The histogram grows as needed, so recording cannot fail.
             let _ = self.rejections.borrow_mut().record(micros(latency));

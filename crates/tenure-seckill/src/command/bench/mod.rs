@@ -2,9 +2,7 @@
 
 mod capacity;
 mod cpu;
-mod crowds;
 mod deductions;
-mod fairness;
 mod latency;
 mod max_rate;
 mod mixed;
@@ -54,12 +52,11 @@ pub(crate) struct Bench {
     #[arg(long, value_name = "FILE")]
     plot: Option<PathBuf>,
 
-    /// Run only these measurements, separated by commas. By default, all but max-rate run, which takes about eight
-    /// minutes.
+    /// Run only these measurements, separated by commas. By default, all but max-rate run, which takes minutes.
     #[arg(long, value_name = "NAMES", value_enum, value_delimiter = ',')]
     only: Vec<Measurement>,
 
-    /// Run cold, steady, peak, max-rate and order-cpu once with each of these guards, separated by commas.
+    /// Run steady, peak, max-rate and order-cpu once with each of these guards, separated by commas.
     #[arg(
         long,
         value_name = "GUARDS",
@@ -83,12 +80,8 @@ pub(crate) struct Bench {
     #[arg(long, value_name = "RATE")]
     per_buyer: Option<std::num::NonZeroU32>,
 
-    /// Start N new nodes for each guard in cold.
-    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
-    cold_starts: u32,
-
-    /// Apply each load of steady, peak, max-rate, order-cpu, rejections, crowds and cpu for SECONDS. By default, steady
-    /// and peak take 30 s, order-cpu 10 s, each round of max-rate 8 s, and each round of the others 3 s.
+    /// Apply each load of steady, peak, max-rate, order-cpu, rejections and cpu for SECONDS. By default, steady and peak
+    /// take 30 s, order-cpu 10 s, each round of max-rate 8 s, and each round of the others 3 s.
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=600))]
     duration: Option<u64>,
 }
@@ -96,8 +89,6 @@ pub(crate) struct Bench {
 /// The measurements, in the order in which they run. Latencies come first, while the tables have few dead rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum Measurement {
-    /// The latency of the first 1,000 winners of a new node, at 5,000 requests per second.
-    Cold,
     /// The latency of 1,000 winners within 0.2 s.
     Burst,
     /// The latency of 700 orders per second while a dashboard is open, and its floor.
@@ -108,13 +99,8 @@ enum Measurement {
     /// measured with one request per packet and with pipelining, each with and without the lock. This takes about
     /// twenty minutes for each guard.
     MaxRate,
-    /// The early buyers who lose during a stall of the database.
-    Fairness,
     /// Sold-out rejections per second.
     Rejections,
-    /// Orders before the opening, orders for more than is left, and reads of the stock, compared with sold-out
-    /// rejections.
-    Crowds,
     /// The CPU time per accepted order, at 700 orders per second.
     OrderCpu,
     /// The CPU time per accepted and per rejected request.
@@ -135,7 +121,7 @@ impl Bench {
             );
         }
         if !wrk::is_installed() {
-            tracing::warn!("wrk is not installed, so crowds and overload are skipped");
+            tracing::warn!("wrk is not installed, so overload is skipped");
         }
         let stores = Stores::connect(&self.db, &self.cache).await?;
         let report = tokio::select! {
@@ -204,12 +190,6 @@ impl Bench {
         let round = self.duration_or(rejections::DURATION);
         let default_guard = guard_name(Guard::default());
         match measurement {
-            Measurement::Cold => {
-                for guard in &self.guard {
-                    report["cold"][guard_name(*guard)] =
-                        latency::cold(stores, lock, *guard, self.cold_starts).await?;
-                }
-            }
             Measurement::Burst => {
                 report["burst"]["without_lock"] = latency::burst(stores, &node(None).await?).await?;
                 if lock.is_some() {
@@ -237,16 +217,10 @@ impl Bench {
                         self.max_rate(stores, *guard, PEAK_REQUESTS_PER_WRITE).await?;
                 }
             }
-            Measurement::Fairness => {
-                report["fairness"] = fairness::measure(stores, &node(lock).await?).await?
-            }
             Measurement::Rejections => {
                 report["http"] = rejections::throughput(stores, &node(lock).await?, round).await?
             }
-            Measurement::Crowds | Measurement::Overload if !wrk::is_installed() => {}
-            Measurement::Crowds => {
-                report["crowds"] = crowds::measure(stores, &node(lock).await?, round).await?
-            }
+            Measurement::Overload if !wrk::is_installed() => {}
             Measurement::OrderCpu => {
                 for guard in &self.guard {
                     report["order_cpu"][guard_name(*guard)] = self.order_cpu(stores, *guard).await?;

@@ -110,7 +110,7 @@ impl Node {
     pub(super) async fn create_sale(&self, stores: &Stores, units: u32) -> Result<String> {
         let sale = stores.new_sale_id();
         self.shop.create_sale(&sale, 1, stock(units)).await?;
-        self.open_connections().await;
+        self.shop.open_connections(WARM_CONNECTIONS).await;
         Ok(sale)
     }
 
@@ -120,10 +120,6 @@ impl Node {
         self.shop.create_sale_opening_at(sale, opens_at, 1, stock(units)).await?;
         sleep(Duration::from_millis(u64::try_from(opens_at - now_ms()).unwrap_or(0))).await;
         Ok(())
-    }
-
-    pub(super) async fn open_connections(&self) {
-        self.shop.open_connections(WARM_CONNECTIONS).await;
     }
 
     pub(super) fn buyers(&self, sale: &str, item: &str) -> Buyers {

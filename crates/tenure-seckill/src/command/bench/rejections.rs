@@ -13,9 +13,9 @@ use crate::Result;
 
 pub(super) const DURATION: Duration = Duration::from_secs(3);
 const TASKS: usize = 64;
-pub(super) const LATE_BUYERS: usize = 1000;
+const LATE_BUYERS: usize = 1000;
 
-pub(super) fn sold_out_orders(node: &Node, sale: &str, duration: Duration) -> Wrk {
+fn sold_out_orders(node: &Node, sale: &str, duration: Duration) -> Wrk {
     Wrk::orders(node, sale, SOLD_OUT_ITEM, LATE_BUYERS, duration)
 }
 

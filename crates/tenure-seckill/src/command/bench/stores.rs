@@ -1,7 +1,7 @@
-//! Direct access to the database and the cache: for the baselines, the stall, and the cleanup.
+//! Direct access to the database and the cache: for the baselines and the cleanup.
 
 use sqlx::any::AnyPoolOptions;
-use sqlx::{Any, AnyPool, AssertSqlSafe, Transaction};
+use sqlx::{AnyPool, AssertSqlSafe};
 use tenure::unpoisoned::Mutex;
 use tenure_seckill::books::{Books, Guard};
 use tenure_seckill::cache::{Cache, RedisCache};
@@ -151,13 +151,5 @@ impl Database {
                 .await?;
         }
         Ok(())
-    }
-
-    /// Locks the stock of a sale until the returned transaction ends.
-    pub(super) async fn lock_stock(&self, sale: &str) -> Result<Transaction<'static, Any>> {
-        let mut tx = self.pool.begin().await?;
-        let update = self.sql("update seckill_stock set version = version + 1 where sale = ?");
-        sqlx::query(update).bind(sale).execute(&mut *tx).await?;
-        Ok(tx)
     }
 }

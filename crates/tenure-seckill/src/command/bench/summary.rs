@@ -13,7 +13,6 @@ pub(super) fn table(report: &Value) -> String {
         max_rate_rows("requests/s", &report["max_rate_unpipelined"]),
         max_rate_rows("pipelined requests/s", &report["max_rate"]),
         other_rows(report),
-        crowd_rows(report),
     ]
     .concat();
     let lines: Vec<String> = rows
@@ -65,13 +64,6 @@ fn rows_by_guard(report: &Value) -> Vec<Row> {
         ));
         rows.push(failures(run));
     }
-    for (guard, run) in entries(&report["cold"]) {
-        rows.push((
-            format!("p99 of the first 1,000 winners of a new node ({guard})"),
-            format!("{} ms ({} to {})", ms(run, "/p99_us"), ms(run, "/min_p99_us"), ms(run, "/max_p99_us")),
-        ));
-        rows.push(failures(run));
-    }
     for (guard, run) in entries(&report["order_cpu"]) {
         rows.push((
             format!("the node's CPU per accepted order at 700/s ({guard})"),
@@ -97,20 +89,6 @@ fn max_rate_rows(unit: &str, by_guard: &Value) -> Vec<Row> {
         }
     }
     rows
-}
-
-fn crowd_rows(report: &Value) -> Vec<Row> {
-    let row = |(name, crowd): (&String, &Value)| {
-        let result = format!(
-            "{} ({} % of sold out); {} µs ({} x)",
-            count(crowd, "/per_second"),
-            figure(crowd, "/rate_over_sold_out", 100.0, 0),
-            figure(crowd, "/cpu_us/seckill", 1.0, 1),
-            figure(crowd, "/cpu_over_sold_out", 1.0, 2)
-        );
-        (format!("{}: requests/s; the node's CPU for each", name.replace('_', " ")), result)
-    };
-    entries(&report["crowds"]).map(row).collect()
 }
 
 fn other_rows(report: &Value) -> Vec<Row> {
@@ -155,7 +133,6 @@ fn other_rows(report: &Value) -> Vec<Row> {
                 ms("/overload_with_slow_database/slowest_operator_us")
             ),
         ),
-        ("first 100 buyers who lose in a 5 s stall".to_owned(), count("/fairness/early_buyers_lost")),
         (
             "sold-out rejections/s, over HTTP/1.1 with one request per packet".to_owned(),
             format!(

@@ -46,7 +46,6 @@ where
 
 /// One request of an open loop.
 pub(super) struct Sample {
-    pub(super) number: u32,
     /// The scheduled time, from the start of the loop.
     pub(super) due: Duration,
     /// The time to the answer from `due`, or from the start of the request if that was earlier.
@@ -84,7 +83,7 @@ where
             let sent = start.elapsed();
             let succeeded = work.await;
             let latency = start.elapsed() - due.min(sent);
-            Sample { number, due, latency, send_delay: sent.saturating_sub(due), succeeded }
+            Sample { due, latency, send_delay: sent.saturating_sub(due), succeeded }
         });
         while let Some(sample) = running.try_join_next() {
             samples.push(sample?);

@@ -1,5 +1,5 @@
 -- Configures wrk. The arguments are the method, the body, the requests per second, where 0 means unlimited, and a file
--- with one Authorization header per line. Each request uses the next line. With no line, the requests are anonymous.
+-- with one Authorization header per line. Each request uses the next line.
 local ffi = require('ffi')
 ffi.cdef('typedef struct { long seconds; long nanoseconds; } moment; int clock_gettime(int clock, moment *now);')
 local MONOTONIC = ffi.os == 'OSX' and 6 or 1
@@ -17,7 +17,6 @@ function init(arguments)
     local headers = { Authorization = authorization, ['Content-Type'] = 'application/json', ['Idempotency-Key'] = 'first' }
     requests[#requests + 1] = wrk.format(method, nil, headers, body)
   end
-  if #requests == 0 then requests[1] = wrk.format(method) end
   local sent = 0
   function request()
     sent = sent + 1

@@ -4,13 +4,10 @@ use std::process::{Command, Stdio};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use axum::http::Method;
 use tempfile::NamedTempFile;
 
 use super::node::{Node, one_unit_of};
 use crate::Result;
-use crate::command::client::{Http, Reply};
-use crate::command::shop::RETRY_TIMEOUT;
 
 const CONNECTIONS: usize = 64;
 
@@ -18,7 +15,7 @@ const CONNECTIONS: usize = 64;
 pub(super) struct Wrk {
     pub(super) method: &'static str,
     pub(super) url: String,
-    pub(super) body: String,
+    body: String,
     /// The requests use these `Authorization` headers in turn.
     authorizations: Vec<String>,
     pub(super) connections: usize,
@@ -56,28 +53,6 @@ impl Wrk {
             per_second: 0.0,
             duration,
         }
-    }
-
-    /// Reads a path as fast as possible, without credentials.
-    pub(super) fn anonymous_reads(node: &Node, path: &str, duration: Duration) -> Wrk {
-        Wrk {
-            method: "GET",
-            url: format!("{}{path}", node.url),
-            body: String::new(),
-            authorizations: Vec::new(),
-            connections: CONNECTIONS,
-            per_second: 0.0,
-            duration,
-        }
-    }
-
-    /// Sends one of the requests with this command's own client. Reading the responses in `wrk` would slow it down.
-    pub(super) async fn sample(&self) -> Result<Reply> {
-        let authorization = self.authorizations.first().map_or("", String::as_str);
-        let headers = [("authorization", authorization), ("idempotency-key", "first")];
-        let body = serde_json::from_str(&self.body).unwrap_or_default();
-        let method: Method = self.method.parse()?;
-        tokio::time::timeout(RETRY_TIMEOUT, Http::new().send(method, &self.url, &headers, &body)).await?
     }
 
     pub(super) async fn run(self) -> Result<Throughput> {

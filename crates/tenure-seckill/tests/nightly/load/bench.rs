@@ -1,7 +1,5 @@
 //! `seckill bench` runs to its end and leaves nothing behind. Its figures are not checked against goals.
 
-use std::process::Command;
-
 use crate::support::served::{report, seckill};
 use crate::support::{Database, redis, redis_url};
 
@@ -10,10 +8,9 @@ fn the_benchmark_reports_its_figures_and_removes_its_sales() {
     let database = Database::postgres();
     let redis = redis();
     let mut bench = seckill(&["bench", "--cache", &redis_url(&redis), "--db", &database.plain_url()]);
-    let end = bench.args(["--only", "fairness,rejections,orders,deductions"]).output().unwrap();
+    let end = bench.args(["--only", "rejections,orders,deductions"]).output().unwrap();
     let printed = report(&end);
     assert!(end.status.success(), "{end:?}");
-    assert_eq!(printed["fairness"]["early_buyers"], 100, "{printed}");
     assert!(printed["orders"]["expired_per_second"].as_f64() > Some(0.0), "{printed}");
     for figure in
         ["/taken_over_by_hand", "/http/over_empty", "/orders/peak_per_second", "/orders/p99_over_commit"]
@@ -24,20 +21,12 @@ fn the_benchmark_reports_its_figures_and_removes_its_sales() {
 }
 
 #[test]
-fn the_benchmark_measures_each_guard_a_new_node_and_each_crowd() {
+fn the_benchmark_measures_each_guard() {
     let database = Database::postgres();
     let redis = redis();
     let mut bench = seckill(&["bench", "--cache", &redis_url(&redis), "--db", &database.url()]);
-    bench.args([
-        "--only",
-        "cold,steady,peak,crowds,order-cpu,cpu",
-        "--lock",
-        "memory:",
-        "--peak-rate",
-        "3000",
-    ]);
-    let end =
-        bench.args(["--duration", "1", "--cold-starts", "1", "--sold-out-rate", "500"]).output().unwrap();
+    bench.args(["--only", "steady,peak,order-cpu,cpu", "--lock", "memory:", "--peak-rate", "3000"]);
+    let end = bench.args(["--duration", "1", "--sold-out-rate", "500"]).output().unwrap();
     assert!(end.status.success(), "{end:?}");
     let printed = report(&end);
     println!("{}{printed}", String::from_utf8_lossy(&end.stderr));
@@ -50,18 +39,11 @@ fn the_benchmark_measures_each_guard_a_new_node_and_each_crowd() {
         assert_measured(format!("/peak/{guard}/slowest_at_opening_us"));
         let peak = &printed["peak"][guard];
         assert!(peak["accepted"] == 700 && peak["audit"]["orders"] == 700, "{peak}");
-        assert_measured(format!("/cold/{guard}/p99_us"));
         assert_measured(format!("/order_cpu/{guard}/accepted"));
     }
     assert_eq!(printed["steady"], printed["steady_by_guard"]["decrement"]);
     assert_eq!(printed["steady"]["sold_out_offered_per_second"], 500);
     assert_eq!(printed["cpu_us"]["accepted"], printed["order_cpu"]["decrement"]["cpu_us"]);
-    // Without `wrk`, the benchmark skips the crowds.
-    if Command::new("wrk").arg("--version").output().is_ok() {
-        for crowd in ["sold_out", "before_opening", "more_than_left", "stock"] {
-            assert_measured(format!("/crowds/{crowd}/per_second"));
-        }
-    }
     assert_nothing_is_left(&database);
 }
 

@@ -8,7 +8,7 @@
 //! | [`cache`], behind a sold-out flag in each node | buyers who come too late or already have an order | the database rejects them |
 //! | the backlog limit of the [`service`] | requests that would wait too long | requests time out |
 //! | a lock for each buyer ([`turns`]) | nobody: a buyer's second request waits for the first | the database rejects the second |
-//! | the database ([`books`]) | every buyer, once nothing is left | there is no sale |
+//! | the [`database`] | every buyer, once nothing is left | there is no sale |
 //!
 //! [`service`] combines the layers, [`http`] exposes them, and [`reconcile`] repairs the cache after a crash.
 //!
@@ -16,10 +16,10 @@
 
 pub mod admission;
 mod batcher;
-pub mod books;
 mod breaker;
 pub mod cache;
 mod crash_points;
+pub mod database;
 pub mod http;
 pub mod reconcile;
 pub mod sale;

@@ -280,8 +280,7 @@ impl TryFrom<Vec<Line>> for Basket {
 
 /// A request to buy.
 #[derive(Clone, Debug)]
-#[doc(alias = "Purchase")]
-pub struct Wish {
+pub struct Purchase {
     /// The sale.
     pub sale: Name,
     /// The buyer.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tenure::{ErrorKind, Lease, Outage, Policy, Tenure};
 use tokio::sync::SetOnce;
 
-use crate::sale::Wish;
+use crate::sale::Purchase;
 
 /// After a few acquire requests without a reply, the circuit breaker opens for a second.
 const POLICY: Policy =
@@ -108,11 +108,11 @@ impl Turns {
     ///
     /// # Errors
     /// If the wait times out, or the store is unavailable.
-    pub async fn take(&self, wish: &Wish) -> Result<Lease, NoTurn> {
+    pub async fn take(&self, purchase: &Purchase) -> Result<Lease, NoTurn> {
         let Some(tenure) = self.0.get() else {
             return Err(NoTurn::Away("the lock store has not been reached yet".to_owned()));
         };
-        let key = format!("seckill/{}/{}", wish.sale, wish.buyer);
+        let key = format!("seckill/{}/{}", purchase.sale, purchase.buyer);
         let lock = tenure.mutex(key).ttl(TTL).class("seckill").policy(POLICY);
         lock.acquire_within(MAX_WAIT).await.map_err(|error| match error.kind() {
             ErrorKind::TimedOut | ErrorKind::Full => NoTurn::Busy,

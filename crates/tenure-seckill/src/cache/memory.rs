@@ -11,8 +11,8 @@ use super::{
     Cache, CacheError, Contents, Correction, Decision, KeyCheck, LeaseRequest, MAX_RENEWAL_MS, Open,
     RejectionLease, Reservation, Snapshot, Stock, Taken,
 };
-use crate::books::Truth;
-use crate::sale::{Basket, Line, Name, Order, Sale, Wish};
+use crate::database::Inventory;
+use crate::sale::{Basket, Line, Name, Order, Purchase, Sale};
 use crate::{millis, now_ms};
 
 /// A cache whose data ends with the process.
@@ -122,29 +122,30 @@ impl Reserved {
 }
 
 impl CachedSale {
-    fn reserve(&mut self, wish: &Wish, key_check: KeyCheck) -> Decision {
+    fn reserve(&mut self, purchase: &Purchase, key_check: KeyCheck) -> Decision {
         let closed = self.closed();
-        let stored_key = self.buyers.get(wish.buyer.as_str()).and_then(|key| key.parse::<Name>().ok());
-        let is_former = self.former_buyers.contains(wish.buyer.as_str());
+        let stored_key = self.buyers.get(purchase.buyer.as_str()).and_then(|key| key.parse::<Name>().ok());
+        let is_former = self.former_buyers.contains(purchase.buyer.as_str());
         let may_have_order = is_former || (stored_key.is_some() && closed.is_some());
         // A repeat of an order that has ended must reserve nothing, and only the database knows its key.
-        if may_have_order && key_check == KeyCheck::Required && stored_key.as_ref() != Some(&wish.request) {
+        if may_have_order && key_check == KeyCheck::Required && stored_key.as_ref() != Some(&purchase.request)
+        {
             return Decision { must_check_key: true, ..Decision::new(Taken::Already) };
         }
         if let Some(stored_key) = stored_key
-            && (closed.is_none() || stored_key == wish.request)
+            && (closed.is_none() || stored_key == purchase.request)
         {
-            return self.reserve_again(wish, stored_key);
+            return self.reserve_again(purchase, stored_key);
         }
-        if let Some(rejection) = closed.or_else(|| self.deduct(&wish.basket)) {
+        if let Some(rejection) = closed.or_else(|| self.deduct(&purchase.basket)) {
             return Decision { may_have_order, ..rejection };
         }
         self.store(
-            wish,
+            purchase,
             Reserved {
-                basket: wish.basket.clone(),
+                basket: purchase.basket.clone(),
                 created: Instant::now(),
-                delayed_until: self.rejected_until(&wish.basket),
+                delayed_until: self.rejected_until(&purchase.basket),
                 moved_ms: 0,
                 is_parked: false,
                 is_joined: false,
@@ -207,14 +208,14 @@ impl CachedSale {
         self.customers.add(buyer);
     }
 
-    fn reserve_again(&mut self, wish: &Wish, stored_key: Name) -> Decision {
-        let is_same_key = stored_key == wish.request;
+    fn reserve_again(&mut self, purchase: &Purchase, stored_key: Name) -> Decision {
+        let is_same_key = stored_key == purchase.request;
         let decision = Decision::new(if is_same_key { Taken::Again } else { Taken::Already });
-        let id = (wish.buyer.clone(), stored_key);
+        let id = (purchase.buyer.clone(), stored_key);
         let Some(mut reserved) = self.reservations.remove(&id) else { return decision };
         if !reserved.is_parked {
             // Only an identical request may use a reservation that is in flight.
-            let is_identical = is_same_key && reserved.basket == wish.basket;
+            let is_identical = is_same_key && reserved.basket == purchase.basket;
             let mut age = Duration::ZERO;
             if is_identical {
                 reserved.is_joined = true;
@@ -226,19 +227,19 @@ impl CachedSale {
             return Decision { is_in_flight: true, age, wait, ..Decision::new(taken) };
         }
         // A buyer who was told to retry keeps the place, even with another key or basket.
-        if reserved.basket != wish.basket {
+        if reserved.basket != purchase.basket {
             self.add(reserved.basket.lines(), 1);
-            if let Some(rejection) = self.deduct(&wish.basket) {
+            if let Some(rejection) = self.deduct(&purchase.basket) {
                 self.add(reserved.basket.lines(), -1);
                 self.reservations.insert(id, reserved);
                 return Decision { may_have_order: true, ..rejection };
             }
-            reserved.delayed_until = self.rejected_until(&wish.basket);
+            reserved.delayed_until = self.rejected_until(&purchase.basket);
         }
         let age = reserved.restart();
         let resumed =
-            Reserved { basket: wish.basket.clone(), is_parked: false, is_joined: false, ..reserved };
-        Decision { is_taken_over: !is_same_key, age, ..self.store(wish, resumed) }
+            Reserved { basket: purchase.basket.clone(), is_parked: false, is_joined: false, ..reserved };
+        Decision { is_taken_over: !is_same_key, age, ..self.store(purchase, resumed) }
     }
 
     /// Deducts a basket, or returns the rejection that names its first short item.
@@ -251,11 +252,11 @@ impl CachedSale {
         None
     }
 
-    fn store(&mut self, wish: &Wish, reserved: Reserved) -> Decision {
+    fn store(&mut self, purchase: &Purchase, reserved: Reserved) -> Decision {
         let wait = reserved.wait();
-        self.buyers.insert(wish.buyer.to_string(), wish.request.to_string());
-        self.reservations.insert((wish.buyer.clone(), wish.request.clone()), reserved);
-        self.customers.add(wish.buyer.as_str());
+        self.buyers.insert(purchase.buyer.to_string(), purchase.request.to_string());
+        self.reservations.insert((purchase.buyer.clone(), purchase.request.clone()), reserved);
+        self.customers.add(purchase.buyer.as_str());
         Decision { wait, ..Decision::new(Taken::Held) }
     }
 
@@ -325,13 +326,19 @@ impl MemoryCache {
         self.0.lock().get_mut(sale).map(work)
     }
 
-    fn decide(&self, wish: &Wish, key_check: KeyCheck) -> Decision {
-        self.with_sale(&wish.sale, |sale| sale.reserve(wish, key_check))
+    fn decide(&self, purchase: &Purchase, key_check: KeyCheck) -> Decision {
+        self.with_sale(&purchase.sale, |sale| sale.reserve(purchase, key_check))
             .unwrap_or(Decision::new(Taken::Unknown))
     }
 
     /// Replaces a sale unless it has changed. Its leases and former buyers stay.
-    fn replace(&self, sale: &Sale, truth: &Truth, customers: &[String], changes: Option<i64>) -> bool {
+    fn replace(
+        &self,
+        sale: &Sale,
+        inventory: &Inventory,
+        customers: &[String],
+        changes: Option<i64>,
+    ) -> bool {
         let mut sales = self.0.lock();
         if sales.get(&sale.id).map(|cached| cached.changes) != changes {
             return false;
@@ -342,9 +349,9 @@ impl MemoryCache {
         cached.changes += 1;
         cached.filled = cached.changes;
         cached.generation = cached.changes;
-        cached.available = truth.available.clone();
-        cached.buyers = truth.buyers.clone();
-        for buyer in truth.buyers.keys() {
+        cached.available = inventory.available.clone();
+        cached.buyers = inventory.buyers.clone();
+        for buyer in inventory.buyers.keys() {
             cached.customers.add(buyer);
         }
         for buyer in customers {
@@ -357,12 +364,12 @@ impl MemoryCache {
 
 #[async_trait]
 impl Cache for MemoryCache {
-    async fn reserve(&self, wish: &Wish) -> Result<Decision, CacheError> {
-        Ok(self.decide(wish, KeyCheck::Done))
+    async fn reserve(&self, purchase: &Purchase) -> Result<Decision, CacheError> {
+        Ok(self.decide(purchase, KeyCheck::Done))
     }
 
-    async fn reserve_unless_former(&self, wish: &Wish) -> Result<Decision, CacheError> {
-        Ok(self.decide(wish, KeyCheck::Required))
+    async fn reserve_unless_former(&self, purchase: &Purchase) -> Result<Decision, CacheError> {
+        Ok(self.decide(purchase, KeyCheck::Required))
     }
 
     async fn lease(
@@ -484,7 +491,7 @@ impl Cache for MemoryCache {
     }
 
     async fn install(&self, contents: &Contents, changes: Option<i64>) -> Result<bool, CacheError> {
-        Ok(self.replace(&contents.sale, &contents.truth, &contents.customers, changes))
+        Ok(self.replace(&contents.sale, &contents.inventory, &contents.customers, changes))
     }
 
     async fn correct(

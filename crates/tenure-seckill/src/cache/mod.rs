@@ -25,8 +25,8 @@ pub use self::state::{
     Contents, Correction, Decision, Known, LeaseRequest, LoadLock, Open, RejectionLease, Reservation,
     Snapshot, Stock, Taken,
 };
-use crate::books::{Books, BooksError, ShopId, Truth};
-use crate::sale::{Line, Name, Order, Sale, Wish};
+use crate::database::{Database, DatabaseError, Inventory, ShopId};
+use crate::sale::{Line, Name, Order, Purchase, Sale};
 
 /// Retries renew a reservation for this long after it was made, so that no buyer can hold units forever.
 const MAX_RENEWAL_MS: i64 = 60_000;
@@ -43,15 +43,19 @@ enum KeyCheck {
 ///
 /// # Errors
 /// If the database fails.
-pub async fn agrees(cache: &dyn Cache, books: &Books, sale: &Name) -> Result<Option<bool>, BooksError> {
+pub async fn agrees(
+    cache: &dyn Cache,
+    database: &Database,
+    sale: &Name,
+) -> Result<Option<bool>, DatabaseError> {
     let Ok(Some(known)) = cache.known(sale).await else { return Ok(None) };
     // Reading all buyers is expensive, and cannot change the result while there are reservations.
     if !known.open.is_empty() {
         return Ok(Some(false));
     }
     let Ok(buyers) = cache.buyers(sale).await else { return Ok(None) };
-    let truth = books.truth(sale).await?;
-    Ok(Some(known.agrees(&truth.tally()) && buyers == truth.buyers))
+    let inventory = database.inventory(sale).await?;
+    Ok(Some(known.agrees(&inventory.tally()) && buyers == inventory.buyers))
 }
 
 /// Formats counts for a message, such as "2 of cup, 7 of tea".
@@ -76,15 +80,15 @@ pub trait Cache: Send + Sync {
 
     /// Atomically checks that the sale is open, that the buyer has no units yet and that enough are left, and reserves
     /// them.
-    async fn reserve(&self, wish: &Wish) -> Result<Decision, CacheError>;
+    async fn reserve(&self, purchase: &Purchase) -> Result<Decision, CacheError>;
 
     /// Like [`reserve`](Cache::reserve), but returns only the outcome.
-    async fn take(&self, wish: &Wish) -> Result<Taken, CacheError> {
-        Ok(self.reserve(wish).await?.taken)
+    async fn take(&self, purchase: &Purchase) -> Result<Taken, CacheError> {
+        Ok(self.reserve(purchase).await?.taken)
     }
 
     /// Like [`reserve`](Cache::reserve), but decides nothing if the buyer may have an order that has ended.
-    async fn reserve_unless_former(&self, wish: &Wish) -> Result<Decision, CacheError>;
+    async fn reserve_unless_former(&self, purchase: &Purchase) -> Result<Decision, CacheError>;
 
     /// Lets a node reject orders by itself for a moment.
     async fn lease(
@@ -115,7 +119,11 @@ pub trait Cache: Send + Sync {
     }
 
     /// Returns the cache's epoch, if it has had the request's reservation in every epoch from `admitted` on.
-    async fn reservation_epoch(&self, _wish: &Wish, _admitted: i64) -> Result<Option<i64>, CacheError> {
+    async fn reservation_epoch(
+        &self,
+        _purchase: &Purchase,
+        _admitted: i64,
+    ) -> Result<Option<i64>, CacheError> {
         Ok(None)
     }
 
@@ -186,10 +194,15 @@ pub trait Cache: Send + Sync {
     async fn install(&self, contents: &Contents, changes: Option<i64>) -> Result<bool, CacheError>;
 
     /// Like [`install`](Cache::install), without former buyers and without an epoch. Benchmarks and tests use it.
-    async fn load(&self, sale: &Sale, truth: &Truth, changes: Option<i64>) -> Result<bool, CacheError> {
+    async fn load(
+        &self,
+        sale: &Sale,
+        inventory: &Inventory,
+        changes: Option<i64>,
+    ) -> Result<bool, CacheError> {
         let contents = Contents {
             sale: sale.clone(),
-            truth: truth.clone(),
+            inventory: inventory.clone(),
             customers: Vec::new(),
             epoch: None,
             hold: Duration::ZERO,

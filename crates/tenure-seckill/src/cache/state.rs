@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::books::{NewEpoch, Tally, Truth};
-use crate::sale::{Line, Name, Sale, Shortage, Wish};
+use crate::database::{Inventory, NewEpoch, Tally};
+use crate::sale::{Line, Name, Purchase, Sale, Shortage};
 
 /// The outcome of [`Cache::take`](super::Cache::take).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,8 +86,8 @@ pub struct Open {
 impl Open {
     /// Returns the reservation that a request has just made.
     #[must_use]
-    pub fn by(wish: &Wish) -> Open {
-        Open { buyer: wish.buyer.clone(), request: wish.request.clone(), age_ms: 0 }
+    pub fn by(purchase: &Purchase) -> Open {
+        Open { buyer: purchase.buyer.clone(), request: purchase.request.clone(), age_ms: 0 }
     }
 }
 
@@ -166,7 +166,7 @@ pub struct Correction {
 /// Everything that a cache must know of a sale, which it receives in one step.
 pub struct Contents {
     pub(crate) sale: Sale,
-    pub(crate) truth: Truth,
+    pub(crate) inventory: Inventory,
     /// The buyers who have any order.
     pub(crate) customers: Vec<String>,
     /// The epoch that was opened before the other fields were read, if one was.

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use tenure_seckill::books::{Books, Finding, Guard};
 use tenure_seckill::cache::{self, Cache, RedisCache};
+use tenure_seckill::database::{Database, Finding, Guard};
 use tenure_seckill::sale::Name;
 use tokio::time::sleep;
 
@@ -35,23 +35,23 @@ impl Audit {
              sqlite:seckill.sqlite for `seckill serve --dev`",
         )?;
         // An audit creates neither a file nor tables.
-        let books = Books::later(&only_existing(db), Guard::Decrement, 2)?;
-        books.find().await?;
+        let database = Database::later(&only_existing(db), Guard::Decrement, 2)?;
+        database.find().await?;
         let missing = |error| {
             format!("no sale {} was found: {error}; check its name, and --db or SECKILL_DB", self.sale)
         };
-        books.sale(&self.sale).await.map_err(missing)?;
-        let mut findings = books.audit(&self.sale).await?;
+        database.sale(&self.sale).await.map_err(missing)?;
+        let mut findings = database.audit(&self.sale).await?;
         let mut cache_agrees = None;
         if let Some(url) = self.cache.as_deref().filter(|url| url.contains(':')) {
             let cache = RedisCache::connect(url).await?;
             // A database that only version 0.1.0 has used has no identity, and its sales have the shared keys.
-            if books.identify().await.is_ok() {
-                cache.belongs_to(books.shop());
+            if database.identify().await.is_ok() {
+                cache.belongs_to(database.shop());
             }
-            cache_agrees = agrees(&cache, &books, &self.sale, &mut findings).await?;
+            cache_agrees = agrees(&cache, &database, &self.sale, &mut findings).await?;
         }
-        let totals = books.totals(&self.sale).await?;
+        let totals = database.totals(&self.sale).await?;
         println!("{}", totals.report(&findings, cache_agrees));
         Ok(findings.is_empty())
     }
@@ -73,14 +73,14 @@ fn only_existing(db: &str) -> String {
 /// Only a difference that persists without purchases is a finding.
 async fn agrees(
     cache: &RedisCache,
-    books: &Books,
+    database: &Database,
     sale: &Name,
     findings: &mut Vec<Finding>,
 ) -> Result<Option<bool>> {
     let start = Instant::now();
     let before = cache.known(sale).await?;
     loop {
-        if cache::agrees(cache, books, sale).await? == Some(true) {
+        if cache::agrees(cache, database, sale).await? == Some(true) {
             return Ok(Some(true));
         }
         let Some(known) = cache.known(sale).await?.filter(|known| known.open.is_empty()) else {
@@ -90,7 +90,7 @@ async fn agrees(
             if before.is_none_or(|before| before.changes != known.changes) {
                 return Ok(None);
             }
-            let tally = books.tally(sale).await?;
+            let tally = database.tally(sale).await?;
             let counted = cache::words(&known.available);
             let left = cache::words(&tally.available);
             let what = format!(

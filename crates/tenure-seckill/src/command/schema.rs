@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure_seckill::books::{Books, BooksError};
+use tenure_seckill::database::{Database, DatabaseError};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
@@ -15,43 +15,44 @@ const IDENTITY_INTERVAL: Duration = Duration::from_secs(2);
 ///
 /// # Errors
 /// Permanent errors, such as a rejected login.
-pub(super) async fn prepare(books: Books) -> Result<oneshot::Receiver<()>, BooksError> {
-    let failure = match books.prepare().await {
+pub(super) async fn prepare(database: Database) -> Result<oneshot::Receiver<()>, DatabaseError> {
+    let failure = match database.prepare().await {
         Err(error) if !error.is_away() => return Err(error),
         result => result.err(),
     };
     let (sender, prepared) = oneshot::channel();
     tokio::spawn(async move {
-        until_prepared(&books, failure).await;
+        until_prepared(&database, failure).await;
         let _ = sender.send(());
-        books.finish_preparing().await;
-        follow_identity(&books).await;
+        database.finish_preparing().await;
+        follow_identity(&database).await;
     });
     Ok(prepared)
 }
 
-async fn until_prepared(books: &Books, mut failure: Option<BooksError>) {
+async fn until_prepared(database: &Database, mut failure: Option<DatabaseError>) {
     let mut logged = String::new();
     while let Some(error) = failure {
         if std::mem::replace(&mut logged, error.to_string()) != logged {
             log_unprepared(&error);
         }
         sleep(if error.is_lock_timeout() { MIGRATION_INTERVAL } else { RECONNECT_INTERVAL }).await;
-        failure = books.prepare().await.inspect(|()| tracing::warn!("the database is available now")).err();
+        failure =
+            database.prepare().await.inspect(|()| tracing::warn!("the database is available now")).err();
     }
 }
 
 /// A restore or a starting node may replace the tables, and all nodes must use the same keys in the cache. A running
 /// node never creates missing tables, because they would collide with a restore.
-async fn follow_identity(books: &Books) {
-    while books.shop().get().is_some() {
+async fn follow_identity(database: &Database) {
+    while database.shop().get().is_some() {
         sleep(IDENTITY_INTERVAL).await;
         // Orders and the reconciler report a database that fails.
-        let _ = books.identify().await;
+        let _ = database.identify().await;
     }
 }
 
-fn log_unprepared(error: &BooksError) {
+fn log_unprepared(error: &DatabaseError) {
     if error.is_lock_timeout() {
         tracing::warn!(
             %error,

@@ -10,8 +10,8 @@ use clap::Args;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tenure::redact;
 use tenure_seckill::admission::{Admission, Network, Rules};
-use tenure_seckill::books::{Books, Guard};
 use tenure_seckill::cache::{Cache, MemoryCache, RedisCache};
+use tenure_seckill::database::{Database, Guard};
 use tenure_seckill::http::{Api, App};
 use tenure_seckill::reconcile;
 use tenure_seckill::service::{Layers, Service};
@@ -123,13 +123,13 @@ impl Serve {
             .into());
         }
         let secrets = if self.dev { secrets::for_development()? } else { secrets::from_environment()? };
-        let database = self.database()?;
-        self.log_stores(database);
+        let database_url = self.database_url()?;
+        self.log_stores(database_url);
         let metrics = PrometheusBuilder::new().install_recorder()?;
         tokio::spawn(run_metrics_upkeep(metrics.clone()));
         let admission = self.admission()?;
-        let books = Books::later(database, self.guard, self.writers + SPARE_CONNECTIONS)?;
-        let prepared = schema::prepare(books.clone()).await?;
+        let database = Database::later(database_url, self.guard, self.writers + SPARE_CONNECTIONS)?;
+        let prepared = schema::prepare(database.clone()).await?;
         let cache = self.connect_cache().await?;
         if cache.is_none() && self.lock.is_some() {
             tracing::warn!("without a cache, orders take no lock, so --lock has no effect on them");
@@ -141,7 +141,7 @@ impl Serve {
             cache,
             sold_out_for: Duration::from_millis(self.sold_out_for),
             turns: self.lock.as_ref().map(|_| Turns::new(locks.clone())),
-            books,
+            database,
             writers: (self.writers as usize, self.queue),
             patience: Duration::from_secs(self.patience),
         });
@@ -151,7 +151,7 @@ impl Serve {
         let node = service.clone();
         let reconciler = tokio::spawn(async move {
             if prepared.await.is_ok() {
-                tokio::join!(reconcile::run(node.clone(), node_locks), node.books().follow());
+                tokio::join!(reconcile::run(node.clone(), node_locks), node.database().follow());
             }
         });
 
@@ -214,7 +214,7 @@ impl Serve {
     }
 
     /// A production node has no default, because each node would sell the whole stock from its own file.
-    fn database(&self) -> Result<&str> {
+    fn database_url(&self) -> Result<&str> {
         self.db.as_deref().or(self.dev.then_some(DEV_DATABASE)).ok_or_else(|| {
             format!(
                 "no database is set; pass --db or set SECKILL_DB to the database that all nodes share, or to \

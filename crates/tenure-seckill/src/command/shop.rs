@@ -29,7 +29,7 @@ pub(super) struct Shop {
 }
 
 /// The final answer to a buyer.
-pub(super) struct Purchase {
+pub(super) struct PurchaseResult {
     pub(super) outcome: String,
     pub(super) order: Option<String>,
 }
@@ -164,7 +164,7 @@ impl Shop {
         buyer: u32,
         basket: &Value,
         on_retry: impl Fn(&str),
-    ) -> Purchase {
+    ) -> PurchaseResult {
         let start = Instant::now();
         let path = format!("/sales/{sale}/orders");
         let mut attempt = 0;
@@ -173,7 +173,7 @@ impl Shop {
             let outcome = reply.as_ref().map_or(NO_ANSWER, Reply::outcome);
             if !is_retryable(outcome) || start.elapsed() > RETRY_TIMEOUT {
                 let order = reply.as_ref().and_then(|reply| reply.body["number"].as_str());
-                return Purchase { outcome: outcome.to_owned(), order: order.map(str::to_owned) };
+                return PurchaseResult { outcome: outcome.to_owned(), order: order.map(str::to_owned) };
             }
             on_retry(outcome);
             let delay = reply.and_then(|reply| reply.retry_after);

@@ -13,7 +13,7 @@ use super::Shared;
 use super::auth::Operator;
 use super::extract::Parameters;
 use super::page::Page;
-use crate::books::SaleStatus;
+use crate::database::SaleStatus;
 use crate::now_ms;
 use crate::sale::Name;
 use crate::service::{ActivityReport, Probes};
@@ -63,7 +63,7 @@ pub(super) async fn figures(
     Parameters(query): Parameters<FiguresQuery>,
 ) -> Json<Figures> {
     let service = &context.service;
-    let sales = if query.sales == Some(false) { None } else { service.books().sale_statuses().await.ok() };
+    let sales = if query.sales == Some(false) { None } else { service.database().sale_statuses().await.ok() };
     let ids = match &sales {
         Some(sales) => sales.iter().map(|status| status.sale.id.clone()).collect(),
         None => service.activity_reports().into_keys().collect(),

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::auth::Operator;
 use super::extract::{PageSize, Parameters};
 use super::{Answer, Problem, Shared};
-use crate::books::Event;
+use crate::database::Event;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -45,7 +45,7 @@ pub(super) async fn list(
     }
     let position = after.unwrap_or(0);
     let (mut events, bounds) =
-        context.service.books().events(position - 1, size.with_lookahead() + 1).await?;
+        context.service.database().events(position - 1, size.with_lookahead() + 1).await?;
     let last_read = events.first().is_some_and(|event| event.position == position).then(|| events.remove(0));
     let last_read_at = last_read.map(|event| event.at);
     if position > bounds.deleted && after_at.is_some() && after_at != last_read_at {

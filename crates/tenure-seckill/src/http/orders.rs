@@ -13,8 +13,8 @@ use super::auth::{Caller, Operator};
 use super::body::{NoBody, receive_json};
 use super::extract::{OrderNumber, PageSize, Parameters, client_address, idempotency_key};
 use super::{Answer, Context, Problem, Shared, crowd};
-use crate::books::OrderFilter;
-use crate::sale::{self, Name, Order, Wish};
+use crate::database::OrderFilter;
+use crate::sale::{self, Name, Order, Purchase};
 
 /// An order as clients receive it.
 #[derive(Serialize)]
@@ -51,7 +51,7 @@ pub(super) async fn place(
     let address = client_address(context, peer, headers);
     let key = idempotency_key(headers);
     let basket = crowd::parse_basket(&receive_json(request).await?)?;
-    Ok(match context.service.purchase(Wish { sale, buyer, request: key?, basket }, address).await {
+    Ok(match context.service.purchase(Purchase { sale, buyer, request: key?, basket }, address).await {
         Ok(order) => (StatusCode::CREATED, Json(OrderView::from(order))).into_response(),
         Err(rejection) => crowd::reject(rejection, std::mem::take(request.headers_mut())),
     })
@@ -93,13 +93,13 @@ pub(super) async fn list(
     };
     let mut orders = match &caller {
         Caller::Operator => {
-            service.books().sale(&sale).await?;
-            service.books().find_orders(&sale, &filter).await?
+            service.database().sale(&sale).await?;
+            service.database().find_orders(&sale, &filter).await?
         }
         Caller::Buyer(buyer) if filter.buyer.is_none_or(|requested| requested == buyer) => {
             service.recent_terms(&sale).await?;
             let filter = OrderFilter { buyer: Some(buyer), ..filter };
-            service.with_buyer_connection(service.books().find_orders(&sale, &filter)).await?
+            service.with_buyer_connection(service.database().find_orders(&sale, &filter)).await?
         }
         Caller::Buyer(_) => {
             return Err(Problem::unauthorized("only the operator can list another buyer's orders"));
@@ -116,7 +116,7 @@ pub(super) async fn show(
 ) -> Answer<Json<OrderView>> {
     let order = match caller {
         Caller::Buyer(buyer) => context.service.order(&number, &buyer).await?,
-        Caller::Operator => context.service.books().order(&number).await?,
+        Caller::Operator => context.service.database().order(&number).await?,
     };
     Ok(Json(order.into()))
 }

@@ -7,7 +7,7 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
-use crate::books::BooksError;
+use crate::database::DatabaseError;
 use crate::sale::{Name, Sale, Shortage};
 use crate::service::{Evidence, Refusal, Rejection, retry_after_seconds};
 use crate::{now_ms, utc};
@@ -113,8 +113,8 @@ impl From<Refusal> for Problem {
     }
 }
 
-impl From<BooksError> for Problem {
-    fn from(error: BooksError) -> Problem {
+impl From<DatabaseError> for Problem {
+    fn from(error: DatabaseError) -> Problem {
         Refusal::from(error).into()
     }
 }

@@ -11,7 +11,7 @@ use super::auth::Operator;
 use super::body::{Body, NoBody};
 use super::extract::{PageSize, Parameters, Reader, idempotency_key};
 use super::{Answer, Context, Problem, Shared};
-use crate::books::{BooksError, Restock};
+use crate::database::{DatabaseError, Restock};
 use crate::sale::{Basket, Line, Name, Sale, Terms};
 use crate::service::Refusal;
 use crate::{now_ms, utc};
@@ -60,7 +60,8 @@ pub(super) async fn create(
     let sale = Sale { id, opens_at, closes_at, most_per_order, pay_within_ms };
     sale.validate().map_err(Problem::invalid)?;
     let stock = Basket::initial_stock(stock).map_err(|error| Problem::invalid(format!("stock: {error}")))?;
-    if closes_at <= now_ms() && matches!(service.books().sale(&sale.id).await, Err(BooksError::Unknown)) {
+    if closes_at <= now_ms() && matches!(service.database().sale(&sale.id).await, Err(DatabaseError::Unknown))
+    {
         return Err(Problem::invalid(format!("closes_at is {}, but must be in the future", utc(closes_at))));
     }
     let is_new = service.create(&sale, &stock).await?;
@@ -86,7 +87,7 @@ pub(super) async fn list(
     if !after.is_empty() && after.parse::<Name>().is_err() {
         return Err(Problem::invalid("after must be the value of next from the previous page"));
     }
-    let mut sales = context.service.books().sales_after(&after, size.with_lookahead()).await?;
+    let mut sales = context.service.database().sales_after(&after, size.with_lookahead()).await?;
     let next = size.cut(&mut sales).map(|sale| sale.id.clone());
     Ok(Json(json!({ "sales": sales, "next": next, "now": crate::now_ms() })))
 }
@@ -106,7 +107,7 @@ pub(super) async fn show(
     Path(sale): Path<Name>,
 ) -> Answer<Response> {
     let sale = match reader {
-        Reader::Operator => context.service.books().sale(&sale).await?,
+        Reader::Operator => context.service.database().sale(&sale).await?,
         Reader::Public => context.service.recent_terms(&sale).await?,
     };
     // A cached response would set the client's clock back by its age.

@@ -5,7 +5,7 @@ use metrics::gauge;
 use rand::seq::SliceRandom;
 
 use super::RepairError;
-use crate::books::Items;
+use crate::database::Items;
 use crate::sale::Name;
 use crate::service::Service;
 
@@ -17,10 +17,10 @@ const CONCURRENT_EXPIRIES: usize = 2;
 /// in a sale that may have further overdue orders.
 pub(super) async fn expire_overdue_orders(service: &Service, has_more: &mut bool) -> Result<(), RepairError> {
     let mut result = Ok(());
-    let overdue = service.books().overdue_items().await?;
+    let overdue = service.database().overdue_items().await?;
     // The gauge comes first, because it matters most while a round is slow.
     let oldest_ms =
-        if overdue.is_empty() { None } else { service.books().overdue_ages().await?.into_values().max() };
+        if overdue.is_empty() { None } else { service.database().overdue_ages().await?.into_values().max() };
     gauge!("seckill_overdue_seconds").set((oldest_ms.unwrap_or(0) / 1000) as f64);
     for (sale, items) in &overdue {
         result = result.and(expire_in_sale(service, sale, items, has_more).await);
@@ -34,17 +34,17 @@ async fn expire_in_sale(
     items: &Items,
     has_more: &mut bool,
 ) -> Result<(), RepairError> {
-    let books = service.books();
-    let stuck = books.stuck_items(sale, items).await?;
+    let database = service.database();
+    let stuck = database.stuck_items(sale, items).await?;
     if !stuck.is_empty() {
         tracing::warn!(%sale, items = ?stuck, "orders cannot expire while another transaction locks their stock rows");
     }
-    let mut overdue = books.overdue_in_sale(sale, &stuck, MAX_EXPIRIES_PER_SALE).await?;
+    let mut overdue = database.overdue_in_sale(sale, &stuck, MAX_EXPIRIES_PER_SALE).await?;
     // The other nodes have the same list, and would otherwise compete for each order.
     overdue.shuffle(&mut rand::rng());
     let is_full = i64::try_from(overdue.len()) == Ok(MAX_EXPIRIES_PER_SALE);
     let expire = |number: String| async move {
-        if books.is_order_locked(&number).await? {
+        if database.is_order_locked(&number).await? {
             return Ok(false);
         }
         service.expire(&number).await?;

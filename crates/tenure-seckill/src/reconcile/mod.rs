@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
 use self::repair::{Comparison, Observation, SaleRepair};
-use crate::books::BooksError;
 use crate::cache::CacheError;
+use crate::database::DatabaseError;
 use crate::now_ms;
 use crate::sale::{Name, Sale};
 use crate::service::{Refusal, Service};
@@ -35,7 +35,7 @@ const MAX_REST: Duration = Duration::from_secs(3);
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RepairError {
     #[error(transparent)]
-    Books(#[from] BooksError),
+    Database(#[from] DatabaseError),
     #[error(transparent)]
     Cache(#[from] CacheError),
     #[error("an overdue order could not be expired: {0}")]
@@ -127,7 +127,7 @@ impl<'a> Reconciler<'a> {
         } else if self.service.usable_cache().is_none() {
             return result;
         }
-        let sales = self.service.books().sales().await?;
+        let sales = self.service.database().sales().await?;
         if self.has_later_rounds {
             self.service.prepare_openings(&sales);
         }
@@ -153,7 +153,7 @@ impl<'a> Reconciler<'a> {
                     let observation = match repaired {
                         Ok(observation) => observation,
                         // The sale has been removed since this round began.
-                        Err(RepairError::Books(BooksError::Unknown)) => None,
+                        Err(RepairError::Database(DatabaseError::Unknown)) => None,
                         // An outage of the cache would cost one timeout for each sale.
                         Err(error @ RepairError::Cache(_)) => return result.and(Err(error)),
                         Err(error) => {
@@ -180,7 +180,7 @@ impl<'a> Reconciler<'a> {
 
     async fn prune_events(&self) -> Result<(), RepairError> {
         for _ in 0..MAX_PRUNE_STEPS {
-            if !self.service.books().prune_events().await? {
+            if !self.service.database().prune_events().await? {
                 break;
             }
         }

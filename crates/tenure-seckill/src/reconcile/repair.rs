@@ -12,8 +12,8 @@ use metrics::counter;
 use uuid::Uuid;
 
 use super::RepairError;
-use crate::books::Items;
 use crate::cache::{self, Cache, Correction, Known, Open, Reservation, Snapshot, Stock};
+use crate::database::Items;
 use crate::millis;
 use crate::sale::{Name, Sale};
 use crate::service::{LoadReason, MIN_LOAD_ALLOWANCE, Service};
@@ -100,7 +100,8 @@ impl SaleRepair<'_> {
         }
         // A comparison of the buyers reads all orders, so it is not repeated while neither side changes.
         let mut compared = self.previous.as_ref().and_then(|previous| previous.compared);
-        if compared < Some(self.comparison) || self.service.books().available(id).await? != stock.available {
+        if compared < Some(self.comparison) || self.service.database().available(id).await? != stock.available
+        {
             self.compare_whole_sale(snapshot.into()).await?;
             compared = Some(self.comparison);
         }
@@ -116,7 +117,7 @@ impl SaleRepair<'_> {
         if let Some(cached) = cached {
             seen.record(id, cached);
         }
-        let stored = self.service.books().epoch(id).await?;
+        let stored = self.service.database().epoch(id).await?;
         let is_entitled = match stored {
             // A single round is an operator's request for a repair.
             _ if !self.has_later_rounds => true,
@@ -132,7 +133,7 @@ impl SaleRepair<'_> {
     async fn settled<'r>(&self, abandoned: Vec<&'r Reservation>) -> Result<Vec<&'r Open>, RepairError> {
         let lines = abandoned.iter().flat_map(|reservation| &reservation.lines);
         let items: Items = lines.map(|line| line.item.to_string()).collect();
-        let stuck = self.service.books().stuck_items(&self.sale.id, &items).await?;
+        let stuck = self.service.database().stuck_items(&self.sale.id, &items).await?;
         let is_settled = |reservation: &&Reservation| {
             reservation.lines.iter().all(|line| !stuck.contains(line.item.as_str()))
         };
@@ -143,7 +144,7 @@ impl SaleRepair<'_> {
     async fn end_abandoned(&self, abandoned: &[&Open]) -> Result<(), RepairError> {
         let id = &self.sale.id;
         let buyers: Vec<&Name> = abandoned.iter().map(|open| &open.buyer).collect();
-        let orders = self.service.books().orders_of_buyers(id, &buyers).await?;
+        let orders = self.service.database().orders_of_buyers(id, &buyers).await?;
         // The cache must not forget a buyer who has an order, even one that has ended.
         let customers: Vec<String> =
             buyers.iter().filter(|buyer| orders.has_any(buyer)).map(ToString::to_string).collect();
@@ -173,11 +174,11 @@ impl SaleRepair<'_> {
     }
 
     async fn compare_whole_sale(&self, known: Known) -> Result<(), RepairError> {
-        let books = self.service.books();
+        let database = self.service.database();
         let id = &self.sale.id;
-        let mut agrees = known.agrees(&books.tally(id).await?);
+        let mut agrees = known.agrees(&database.tally(id).await?);
         if agrees && self.comparison == Comparison::Names {
-            agrees = cache::agrees(self.cache, books, id).await? != Some(false);
+            agrees = cache::agrees(self.cache, database, id).await? != Some(false);
         }
         if agrees { Ok(()) } else { self.replace_counts(known).await }
     }
@@ -186,7 +187,7 @@ impl SaleRepair<'_> {
     async fn replace_counts(&self, known: Known) -> Result<(), RepairError> {
         let reason = LoadReason::WrongCounts { changes: known.changes };
         match self.service.load_cache(self.cache, &self.sale.id, reason).await? {
-            Some(truth) => self.record_new_counts("ADJUST", &known.available, &truth.available).await,
+            Some(inventory) => self.record_new_counts("ADJUST", &known.available, &inventory.available).await,
             None => Ok(()),
         }
     }
@@ -194,7 +195,9 @@ impl SaleRepair<'_> {
     /// Gives the cache a newer epoch than `epoch`, and the sale if it lacks that.
     async fn rebuild(&self, epoch: Option<i64>) -> Result<(), RepairError> {
         match self.service.load_cache(self.cache, &self.sale.id, LoadReason::MissedOrders { epoch }).await? {
-            Some(truth) => self.record_new_counts("REBUILD", &BTreeMap::new(), &truth.available).await,
+            Some(inventory) => {
+                self.record_new_counts("REBUILD", &BTreeMap::new(), &inventory.available).await
+            }
             None => Ok(()),
         }
     }
@@ -202,7 +205,7 @@ impl SaleRepair<'_> {
     async fn correct_idle_items(&self, snapshot: &Snapshot) -> Result<(), RepairError> {
         let id = &self.sale.id;
         let count_in = |stock: &Stock, item: &str| stock.available.get(item).copied().unwrap_or(0);
-        let mut correct = self.service.books().available(id).await?;
+        let mut correct = self.service.database().available(id).await?;
         correct.retain(|item, _| {
             self.previous
                 .as_ref()
@@ -215,7 +218,7 @@ impl SaleRepair<'_> {
             return Ok(());
         }
         // An order that committed between the two reads above would be missing from both.
-        let stored_now = self.service.books().available(id).await?;
+        let stored_now = self.service.database().available(id).await?;
         correct.retain(|item, _| stored_now.get(item) == stored.get(item));
         let seen: BTreeMap<String, i64> =
             correct.keys().map(|item| (item.clone(), count_in(&snapshot.stock, item))).collect();
@@ -244,7 +247,7 @@ impl SaleRepair<'_> {
         };
         let relevant: Vec<&Reservation> = reservations.iter().filter(is_relevant).collect();
         let buyers: BTreeSet<&Name> = relevant.iter().map(|reservation| &reservation.open.buyer).collect();
-        let orders = self.service.books().orders_of_buyers(&self.sale.id, &Vec::from_iter(buyers)).await?;
+        let orders = self.service.database().orders_of_buyers(&self.sale.id, &Vec::from_iter(buyers)).await?;
         for Reservation { open, lines } in relevant {
             if orders.has_deducted(&open.buyer, &open.request) {
                 continue;
@@ -274,6 +277,6 @@ impl SaleRepair<'_> {
         counter!("seckill_repairs_total", "kind" => kind).increment(repairs as u64);
         let reason: String = reason.chars().filter(char::is_ascii).take(MAX_REASON_CHARS).collect();
         tracing::info!(%sale, kind, reason, "the cache was repaired");
-        Ok(self.service.books().repaired(sale, &Uuid::now_v7().to_string(), kind, &reason).await?)
+        Ok(self.service.database().repaired(sale, &Uuid::now_v7().to_string(), kind, &reason).await?)
     }
 }

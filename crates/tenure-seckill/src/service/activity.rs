@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::purchase::Outcome;
 use super::refusal::{Refusal, Rejection};
-use crate::books::Bought;
+use crate::database::Bought;
 use crate::now_ms;
 use crate::sale::{Basket, Name};
 

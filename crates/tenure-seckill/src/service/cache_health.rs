@@ -90,7 +90,7 @@ impl Service {
         let mut probes = self.follow_probes();
         while probes.changed().await.is_ok() {
             if self.cache_verdict() == Reach::Reachable
-                && let Err(error) = self.books().attest_the_cache().await
+                && let Err(error) = self.database().attest_the_cache().await
             {
                 tracing::debug!(%error, "the other nodes cannot learn that this one reaches the cache");
             }
@@ -169,7 +169,7 @@ async fn keep_probing(service: Weak<Inner>) {
             Some(_) if !cache.has_epochs() => Reach::Down,
             Some(_) => {
                 service.doubt_cache();
-                state.judge(service.books().ask_who_reaches_the_cache().await.ok())
+                state.judge(service.database().ask_who_reaches_the_cache().await.ok())
             }
         };
         let verdict = &service.0.cache_health.verdict;

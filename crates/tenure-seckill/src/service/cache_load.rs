@@ -11,8 +11,8 @@ use tokio::time::sleep;
 use super::Service;
 use super::cache_updates::log_cache_failure;
 use super::epoch::MAX_LEASE;
-use crate::books::{BooksError, NewEpoch, Truth};
 use crate::cache::{Cache, Contents, LoadLock};
+use crate::database::{DatabaseError, Inventory, NewEpoch};
 use crate::reconcile::RepairError;
 use crate::sale::Name;
 
@@ -43,7 +43,7 @@ impl Service {
         cache: &dyn Cache,
         id: &Name,
         reason: LoadReason,
-    ) -> Result<Option<Truth>, RepairError> {
+    ) -> Result<Option<Inventory>, RepairError> {
         match reason {
             LoadReason::WrongCounts { changes } => self.install(cache, id, Some(changes), None).await,
             LoadReason::MissedOrders { epoch } if cache.has_epochs() => {
@@ -51,7 +51,7 @@ impl Service {
             }
             LoadReason::MissedOrders { .. } => {
                 // A write of this node's previous process may still be in flight.
-                self.books().raise_barrier(id, None).await?;
+                self.database().raise_barrier(id, None).await?;
                 self.install(cache, id, None, None).await
             }
         }
@@ -65,7 +65,7 @@ impl Service {
         reason: LoadReason,
     ) -> Result<(), FailedStore> {
         match self.load_cache(cache, sale, reason).await {
-            Ok(_) | Err(RepairError::Books(BooksError::Unknown)) => Ok(()),
+            Ok(_) | Err(RepairError::Database(DatabaseError::Unknown)) => Ok(()),
             Err(error) => {
                 tracing::warn!(%error, %sale, "the sale could not be loaded into the cache");
                 Err(if matches!(error, RepairError::Cache(_)) {
@@ -82,7 +82,7 @@ impl Service {
         cache: &dyn Cache,
         id: &Name,
         outdated: i64,
-    ) -> Result<Option<Truth>, RepairError> {
+    ) -> Result<Option<Inventory>, RepairError> {
         // If this load fails and the cache lacks the sale, the reconciler repeats it.
         self.seen_epochs().record(id, 0);
         let load = rand::random();
@@ -104,19 +104,23 @@ impl Service {
         result
     }
 
-    async fn install_new_epoch(&self, cache: &dyn Cache, id: &Name) -> Result<Option<Truth>, RepairError> {
+    async fn install_new_epoch(
+        &self,
+        cache: &dyn Cache,
+        id: &Name,
+    ) -> Result<Option<Inventory>, RepairError> {
         let offer = self.0.catalog.peek(id);
         let start = Instant::now();
-        let epoch = self.books().open_epoch(id).await?;
+        let epoch = self.database().open_epoch(id).await?;
         self.seen_epochs().record(id, epoch.number);
         if let Some(offer) = &offer {
             offer.runtime.epoch.invalidate();
         }
-        let truth = self.install(cache, id, None, Some(epoch)).await?;
+        let inventory = self.install(cache, id, None, Some(epoch)).await?;
         if let Some(offer) = &offer {
             offer.runtime.epoch.record_load(start.elapsed());
         }
-        Ok(truth)
+        Ok(inventory)
     }
 
     async fn install(
@@ -125,21 +129,21 @@ impl Service {
         id: &Name,
         changes: Option<i64>,
         epoch: Option<NewEpoch>,
-    ) -> Result<Option<Truth>, RepairError> {
-        let books = self.books();
-        let truth = books.truth(id).await?;
+    ) -> Result<Option<Inventory>, RepairError> {
+        let database = self.database();
+        let inventory = database.inventory(id).await?;
         // These are read after the live orders, so they include every order that has ended or was revived in between.
-        let customers = books.customers(id).await?;
+        let customers = database.customers(id).await?;
         let hold =
             if epoch.is_some_and(|epoch| epoch.previous.is_some()) { MAX_LEASE } else { Duration::ZERO };
-        let contents = Contents { sale: books.sale(id).await?, truth, customers, epoch, hold };
+        let contents = Contents { sale: database.sale(id).await?, inventory, customers, epoch, hold };
         if !cache.install(&contents, changes).await? {
             return Ok(None);
         }
         // A change of the hours has had no effect on a cache that did not know the sale yet.
-        if books.sale(id).await? != contents.sale {
+        if database.sale(id).await? != contents.sale {
             self.copy_hours(cache, id).await?;
         }
-        Ok(Some(contents.truth))
+        Ok(Some(contents.inventory))
     }
 }

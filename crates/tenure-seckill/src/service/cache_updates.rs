@@ -1,8 +1,8 @@
 //! Repeats changes of the database in the cache. The reconciler makes up for any that fail.
 
 use super::{Refusal, Service};
-use crate::books::BooksError;
 use crate::cache::{Cache, CacheError};
+use crate::database::DatabaseError;
 use crate::sale::{Line, Name, Order};
 
 /// How often the hours are copied while the cache keeps changing.
@@ -10,7 +10,7 @@ const MAX_HOURS_ATTEMPTS: u32 = 5;
 /// The most names in one call of [`Cache::add_former_buyers`].
 const FORMER_BUYERS_PER_CALL: usize = 1000;
 
-/// The database has the truth, so a failed update of the cache fails no request.
+/// The database is authoritative, so a failed update of the cache fails no request.
 pub(super) fn log_cache_failure(result: Result<(), CacheError>) {
     if let Err(error) = result {
         tracing::debug!(%error, "the reconciler will repair the cache");
@@ -57,7 +57,7 @@ impl Service {
     /// reconciler would load the whole sale again.
     pub(super) async fn revive_in_cache(&self, order: &Order, filled: Option<i64>) {
         if let Some((cache, filled)) = self.cache().zip(filled) {
-            log_cache_failure(match self.books().request_of(&order.number).await {
+            log_cache_failure(match self.database().request_of(&order.number).await {
                 Ok(request) => cache.revive(order, &request, filled).await,
                 Err(_) => cache.withdraw(&order.sale, &order.lines, filled).await,
             });
@@ -96,10 +96,10 @@ impl Service {
 
     /// Copies the hours from the database to the cache. The cache rejects the copy if it has received another one since
     /// this one was read, so an old copy never replaces a newer one.
-    pub(crate) async fn copy_hours(&self, cache: &dyn Cache, id: &Name) -> Result<(), BooksError> {
+    pub(crate) async fn copy_hours(&self, cache: &dyn Cache, id: &Name) -> Result<(), DatabaseError> {
         for _ in 0..MAX_HOURS_ATTEMPTS {
             let Ok(Some(stock)) = cache.stock(id).await else { break };
-            let sale = self.books().sale(id).await?;
+            let sale = self.database().sale(id).await?;
             if !matches!(cache.replace_hours(&sale, stock.generation).await, Ok(false)) {
                 break;
             }
@@ -112,8 +112,8 @@ impl Service {
     ///
     /// A count that is too high means that the cache has missed orders. This must precede lowering the count, or their
     /// buyers would be told that the item is sold out when they repeat their requests.
-    pub(crate) async fn load_customers(&self, cache: &dyn Cache, sale: &Name) -> Result<(), BooksError> {
-        for buyers in self.books().customers(sale).await?.chunks(FORMER_BUYERS_PER_CALL) {
+    pub(crate) async fn load_customers(&self, cache: &dyn Cache, sale: &Name) -> Result<(), DatabaseError> {
+        for buyers in self.database().customers(sale).await?.chunks(FORMER_BUYERS_PER_CALL) {
             log_cache_failure(cache.add_former_buyers(sale, buyers).await);
         }
         Ok(())

@@ -18,7 +18,7 @@ use super::intake::Intake;
 use super::read_mostly::ReadMostly;
 use super::stock_copy::StockCopy;
 use super::{Refusal, Service};
-use crate::books::BooksError;
+use crate::database::DatabaseError;
 use crate::sale::{Name, Sale};
 
 /// The greatest age of a copy on which an answer to a buyer may rest. Older copies are also refreshed.
@@ -182,8 +182,8 @@ impl Service {
         let invalidations = entry.state.read().invalidations;
         let previous = entry.offer();
         let query = async {
-            let sale = self.books().sale(id).await?;
-            Ok::<_, BooksError>((sale, self.books().available(id).await?))
+            let sale = self.database().sale(id).await?;
+            Ok::<_, DatabaseError>((sale, self.database().available(id).await?))
         };
         // Anybody can ask for new names, so those queries count against the buyers' connections.
         let result = match &previous {

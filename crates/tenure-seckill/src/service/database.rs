@@ -9,8 +9,8 @@ use tokio::time::{Instant, timeout};
 
 use super::{Refusal, Service};
 use crate::batcher::{Batcher, Queue};
-use crate::books::{BuyerOrders, Items, OrderOutcome, OrderRequest, SaleWriter};
-use crate::sale::{Name, Wish};
+use crate::database::{BuyerOrders, Items, OrderOutcome, OrderRequest, SaleWriter};
+use crate::sale::{Name, Purchase};
 
 /// The connections for all requests of buyers other than new orders.
 const BUYER_CONNECTIONS: usize = 4;
@@ -29,7 +29,7 @@ type Lookup = Result<Arc<BuyerOrders>, Refusal>;
 pub(super) struct Opening {
     pub(super) items: Items,
     /// A request for a sale that cannot exist.
-    pub(super) rehearsal: Wish,
+    pub(super) rehearsal: Purchase,
     /// Until when the writer keeps its connection without an order.
     pub(super) wait_until: Instant,
 }
@@ -55,28 +55,28 @@ impl DatabaseQueues {
 impl Service {
     /// Writes an order in its sale's next batch. Returns `None` if the outcome is unknown.
     pub(super) async fn write_in_batch(&self, request: OrderRequest) -> Option<OrderOutcome> {
-        let wish = request.wish.clone();
+        let purchase = request.purchase.clone();
         self.0
-            .database
+            .queues
             .writes
-            .submit(&wish.sale, request, |queue| self.clone().write_batches(queue, None))
+            .submit(&purchase.sale, request, |queue| self.clone().write_batches(queue, None))
             .await
     }
 
     /// Starts the writer of a sale before its first order, unless it is running.
     pub(super) fn prepare_writer(&self, sale: &Name, opening: Opening) {
-        if let Some(queue) = self.0.database.writes.open_queue(sale) {
+        if let Some(queue) = self.0.queues.writes.open_queue(sale) {
             tokio::spawn(self.clone().write_batches(queue, Some(opening)));
         }
     }
 
     async fn write_batches(self, mut queue: Queue<OrderRequest, OrderOutcome>, mut opening: Option<Opening>) {
-        let connections = &self.0.database.write_connections;
+        let connections = &self.0.queues.write_connections;
         let mut limit = INITIAL_BATCH_LINES;
         let mut writer = SaleWriter::default();
         while let Ok(permit) = connections.acquire().await {
             if let Some(Opening { items, rehearsal, wait_until }) = opening.take() {
-                if let Err(error) = writer.prepare(self.books(), queue.sale(), &items, &rehearsal).await {
+                if let Err(error) = writer.prepare(self.database(), queue.sale(), &items, &rehearsal).await {
                     tracing::debug!(%error, sale = %queue.sale(), "the first orders will be slower");
                 }
                 while Instant::now() < wait_until && connections.available_permits() > 0 {
@@ -87,12 +87,12 @@ impl Service {
             }
             // The sale keeps its permit and its connection while it is busy and no other sale needs them.
             loop {
-                let weight = |request: &OrderRequest| request.wish.basket.lines().len();
+                let weight = |request: &OrderRequest| request.purchase.basket.lines().len();
                 let Some(batch) = queue.next_batch(limit, weight) else { return };
                 let lines = batch.iter().map(|job| weight(&job.request)).sum();
                 histogram!("seckill_batch_orders").record(batch.len() as f64);
-                let duration = self.books().write_batch(queue.sale(), batch, &mut writer).await;
-                limit = next_batch_limit(limit, lines, duration, self.books().operation_timeout());
+                let duration = self.database().write_batch(queue.sale(), batch, &mut writer).await;
+                limit = next_batch_limit(limit, lines, duration, self.database().operation_timeout());
                 if connections.available_permits() == 0 || !queue.linger(KEEP_CONNECTION_FOR).await {
                     break;
                 }
@@ -104,10 +104,10 @@ impl Service {
     }
 
     /// Reads the orders that a request's buyer has in its sale. Concurrent calls share one query.
-    pub(super) async fn existing_orders(&self, wish: &Wish) -> Lookup {
-        let lookups = &self.0.database.lookups;
-        let lookup =
-            lookups.submit(&wish.sale, wish.buyer.clone(), |queue| self.clone().look_up_batches(queue));
+    pub(super) async fn existing_orders(&self, purchase: &Purchase) -> Lookup {
+        let lookups = &self.0.queues.lookups;
+        let lookup = lookups
+            .submit(&purchase.sale, purchase.buyer.clone(), |queue| self.clone().look_up_batches(queue));
         let reply = timeout(self.0.layers.patience, lookup).await;
         reply.ok().flatten().unwrap_or_else(|| Err(Refusal::outcome_unknown()))
     }
@@ -116,7 +116,7 @@ impl Service {
         while let Some(batch) = queue.next_batch(MAX_BATCH_LINES, |_| 1) {
             let buyers: Vec<&Name> = batch.iter().map(|job| &job.request).collect();
             let orders =
-                self.with_buyer_connection(self.books().orders_of_buyers(queue.sale(), &buyers)).await;
+                self.with_buyer_connection(self.database().orders_of_buyers(queue.sale(), &buyers)).await;
             let orders = orders.map(Arc::new);
             for job in batch {
                 // A failed lookup leaves open whether the request has an order. Each buyer gets another retry delay.
@@ -130,7 +130,7 @@ impl Service {
         &self,
         operation: impl Future<Output = Result<T, E>>,
     ) -> Result<T, Refusal> {
-        let connection = timeout(self.max_queue_wait(), self.0.database.buyer_connections.acquire()).await;
+        let connection = timeout(self.max_queue_wait(), self.0.queues.buyer_connections.acquire()).await;
         let Ok(Ok(_connection)) = connection else { return Err(Refusal::overloaded()) };
         operation.await.map_err(Into::into)
     }

@@ -21,7 +21,7 @@ use super::reservation::Reservation;
 use super::write::Entitlement;
 use super::{Refusal, Service};
 use crate::cache::{Cache, Decision, Taken};
-use crate::sale::Wish;
+use crate::sale::Purchase;
 
 /// The first and the longest pause before a request asks the cache again.
 pub(super) const FIRST_POLL_DELAY: Duration = Duration::from_millis(5);
@@ -42,7 +42,7 @@ struct Attempt<'a> {
     service: &'a Service,
     cache: &'a dyn Cache,
     offer: &'a Offer,
-    wish: &'a Arc<Wish>,
+    purchase: &'a Arc<Purchase>,
     /// Whether the database has shown that the idempotency key has no order.
     is_key_new: bool,
     /// Kept until the cache has decided the request once.
@@ -50,16 +50,21 @@ struct Attempt<'a> {
 }
 
 impl Service {
-    pub(super) async fn decide(&self, offer: &Offer, wish: &Arc<Wish>, precedence: Precedence) -> Outcome {
+    pub(super) async fn decide(
+        &self,
+        offer: &Offer,
+        purchase: &Arc<Purchase>,
+        precedence: Precedence,
+    ) -> Outcome {
         let mut outcome = match self.cache() {
             Some(cache) => {
-                Attempt { service: self, cache, offer, wish, is_key_new: false, precedence }.run().await
+                Attempt { service: self, cache, offer, purchase, is_key_new: false, precedence }.run().await
             }
-            None => Box::pin(self.place_unreserved_order(offer, wish, Bypass::Own, precedence)).await,
+            None => Box::pin(self.place_unreserved_order(offer, purchase, Bypass::Own, precedence)).await,
         };
         if let Err(Rejection { refusal: Refusal::Closed, evidence: evidence @ None, .. }) = &mut outcome {
             // An older copy of the hours would contradict the rejection.
-            let current = self.current_offer(&wish.sale, Duration::ZERO).await;
+            let current = self.current_offer(&purchase.sale, Duration::ZERO).await;
             let sale = current.as_ref().map_or(&offer.sale, |current| &current.sale);
             *evidence = Some(Evidence::Hours { opens_at: sale.opens_at, closes_at: sale.closes_at });
         }
@@ -69,7 +74,7 @@ impl Service {
     async fn place_unreserved_order(
         &self,
         offer: &Offer,
-        wish: &Arc<Wish>,
+        purchase: &Arc<Purchase>,
         bypass: Bypass,
         precedence: Precedence,
     ) -> Outcome {
@@ -82,13 +87,14 @@ impl Service {
         let epoch = epoch.map_err(|refusal| Layer::Database.rejects(refusal))?;
         drop(precedence);
         let entitlement = Entitlement { epoch: Some(epoch), is_reserved: false, barriers: None };
-        self.place_order(offer, wish, entitlement, deadline).await
+        self.place_order(offer, purchase, entitlement, deadline).await
     }
 
     /// Returns the order that an earlier, identical request got, and otherwise the rejection.
-    pub(super) async fn earlier_order_or(&self, wish: &Wish, rejection: Rejection) -> Outcome {
-        let orders = self.existing_orders(wish).await.map_err(|refusal| Layer::Database.rejects(refusal))?;
-        orders.decide(wish).and_then(Result::ok).ok_or(rejection)
+    pub(super) async fn earlier_order_or(&self, purchase: &Purchase, rejection: Rejection) -> Outcome {
+        let orders =
+            self.existing_orders(purchase).await.map_err(|refusal| Layer::Database.rejects(refusal))?;
+        orders.decide(purchase).and_then(Result::ok).ok_or(rejection)
     }
 }
 
@@ -153,13 +159,13 @@ impl Attempt<'_> {
 
     /// Bypasses a cache that is of no use to any node. A node that alone lacks it answers only the repeats of orders.
     async fn continue_without_cache(&mut self, reach: Reach) -> Outcome {
-        let Attempt { service, offer, wish, .. } = *self;
+        let Attempt { service, offer, purchase, .. } = *self;
         let precedence = std::mem::take(&mut self.precedence);
         if reach != Reach::CutOff {
-            return service.place_unreserved_order(offer, wish, Bypass::Own, precedence).await;
+            return service.place_unreserved_order(offer, purchase, Bypass::Own, precedence).await;
         }
         drop(precedence);
-        service.earlier_order_or(wish, Layer::Cache.rejects(Refusal::unavailable())).await
+        service.earlier_order_or(purchase, Layer::Cache.rejects(Refusal::unavailable())).await
     }
 
     async fn load_and_reserve(&self, asked: Instant) -> Result<Decision, FailedStore> {
@@ -173,9 +179,9 @@ impl Attempt<'_> {
 
     async fn reserve(&self) -> Result<Decision, FailedStore> {
         let decision = if self.is_key_new {
-            self.cache.reserve(self.wish).await
+            self.cache.reserve(self.purchase).await
         } else {
-            self.cache.reserve_unless_former(self.wish).await
+            self.cache.reserve_unless_former(self.purchase).await
         };
         decision.map_err(|_| FailedStore::Cache)
     }
@@ -187,18 +193,18 @@ impl Attempt<'_> {
             return result;
         }
         let reason = LoadReason::MissedOrders { epoch };
-        let result = self.service.load_cache_or_log(self.cache, &self.wish.sale, reason).await;
+        let result = self.service.load_cache_or_log(self.cache, &self.purchase.sale, reason).await;
         *last_load = Some((Instant::now(), result));
         result
     }
 
     async fn use_reservation(&self, decision: &Decision, asked: Instant) -> Outcome {
-        let Attempt { service, cache, offer, wish, .. } = *self;
+        let Attempt { service, cache, offer, purchase, .. } = *self;
         // The reservation's age counts from a moment after `asked`, so it outlasts this deadline.
         let deadline = asked + service.0.layers.patience.saturating_sub(decision.age);
         let received = Instant::now();
         let outcome =
-            Reservation { service, cache, offer, wish, decision, received, deadline }.place_order().await;
+            Reservation { service, cache, offer, purchase, decision, received, deadline }.place_order().await;
         if let Err(Rejection { evidence: Some(Evidence::Fence(_)), .. }) = outcome
             && let Some(epoch) = decision.epoch
             && Box::pin(service.is_left_behind(offer, epoch)).await
@@ -211,12 +217,12 @@ impl Attempt<'_> {
 
     /// Answers a buyer whom the cache knows with the order behind that.
     async fn consult_orders(&mut self, decision: &Decision) -> Step {
-        let wish = self.wish;
-        let orders = match self.service.existing_orders(wish).await {
+        let purchase = self.purchase;
+        let orders = match self.service.existing_orders(purchase).await {
             Ok(orders) => orders,
             Err(refusal) => return Step::Answer(Err(Layer::Database.rejects(refusal))),
         };
-        if let Some(decided) = orders.decide(wish) {
+        if let Some(decided) = orders.decide(purchase) {
             return Step::Answer(decided.map_err(|error| Layer::Cache.rejects(error.into())));
         }
         if decision.must_check_key {
@@ -224,10 +230,10 @@ impl Attempt<'_> {
             return Step::AskAgain;
         }
         if !decision.is_in_flight
-            && let Ok(Some(filled)) = self.cache.filled(&wish.sale).await
+            && let Ok(Some(filled)) = self.cache.filled(&purchase.sale).await
         {
             // The buyer's order has ended, and the cache missed it. The reconciler returns the units.
-            log_cache_failure(self.cache.add(&wish.sale, &[], Some(&wish.buyer), filled).await);
+            log_cache_failure(self.cache.add(&purchase.sale, &[], Some(&purchase.buyer), filled).await);
         }
         Step::Poll
     }
@@ -244,7 +250,7 @@ impl Attempt<'_> {
 
     /// Passes on the cache's rejection, if it is final.
     async fn reject(&mut self, decision: Decision) -> Step {
-        let Attempt { service, offer, wish, .. } = *self;
+        let Attempt { service, offer, purchase, .. } = *self;
         let decided = Instant::now();
         if decision.taken == Taken::Unknown {
             return Step::Answer(Err(Layer::Cache.rejects(Refusal::unavailable())));
@@ -253,8 +259,12 @@ impl Attempt<'_> {
             match service.standing(offer, epoch, decided).await {
                 Ok(Standing::Current { .. }) => {}
                 Ok(Standing::Bypassed) => {
-                    let order =
-                        service.place_unreserved_order(offer, wish, Bypass::Joined, Precedence::default());
+                    let order = service.place_unreserved_order(
+                        offer,
+                        purchase,
+                        Bypass::Joined,
+                        Precedence::default(),
+                    );
                     return Step::Answer(Box::pin(order).await);
                 }
                 Ok(Standing::Loading) => return Step::Poll,
@@ -272,7 +282,7 @@ impl Attempt<'_> {
             Rejection::sold_out(Layer::Cache, decision.shortage)
         };
         Step::Answer(if decision.may_have_order {
-            service.earlier_order_or(wish, rejection).await
+            service.earlier_order_or(purchase, rejection).await
         } else {
             Err(rejection)
         })

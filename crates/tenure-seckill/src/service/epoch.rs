@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::catalog::Offer;
 use super::{Refusal, Service};
-use crate::books::{BooksError, Epoch};
+use crate::database::{DatabaseError, Epoch};
 use crate::sale::Name;
 
 /// The longest that a node rejects buyers without asking the stores again. It must be the same in all versions.
@@ -225,13 +225,13 @@ impl Service {
         }
     }
 
-    async fn query_epoch(&self, offer: &Offer, bypass: Bypass) -> Result<Reading, BooksError> {
+    async fn query_epoch(&self, offer: &Offer, bypass: Bypass) -> Result<Reading, DatabaseError> {
         let sale = &offer.sale.id;
         let asked = Instant::now();
-        let mut epoch = self.books().epoch(sale).await?;
+        let mut epoch = self.database().epoch(sale).await?;
         if epoch.is_some_and(|epoch| must_announce(epoch, bypass)) {
-            self.books().announce_bypass(sale, BYPASS_DURATION).await?;
-            epoch = self.books().epoch(sale).await?;
+            self.database().announce_bypass(sale, BYPASS_DURATION).await?;
+            epoch = self.database().epoch(sale).await?;
         }
         Ok(Reading { asked, epoch })
     }

@@ -26,7 +26,7 @@ use super::epoch::{MAX_LEASE, Standing};
 use super::read_mostly::ReadMostly;
 use super::refusal::{Layer, Rejection};
 use crate::cache::{CacheError, LeaseRequest, RejectionLease};
-use crate::sale::{Line, Name, Shortage, Wish};
+use crate::sale::{Line, Name, Purchase, Shortage};
 
 /// A flag that is in use is renewed this many times in its lifetime, so that a slow reply leaves no gap.
 const RENEWALS_PER_LIFETIME: u32 = 3;
@@ -99,14 +99,18 @@ impl Slot {
 
 impl State {
     /// Returns the rejection of a request, with the slot of the flag behind it and that flag's item.
-    fn rejection<'a>(&self, wish: &'a Wish, now: Instant) -> Option<(Rejection, &Slot, Option<&'a Name>)> {
-        if self.customers.contains(wish.buyer.as_str()) || self.passes.contains_key(&wish.buyer) {
+    fn rejection<'a>(
+        &self,
+        purchase: &'a Purchase,
+        now: Instant,
+    ) -> Option<(Rejection, &Slot, Option<&'a Name>)> {
+        if self.customers.contains(purchase.buyer.as_str()) || self.passes.contains_key(&purchase.buyer) {
             return None;
         }
         if let Some(flag) = self.closed.flag_at(now) {
             return Some((Rejection::closed(Layer::Flag, Some(flag.hours)), &self.closed, None));
         }
-        wish.basket.lines().iter().find_map(|line| {
+        purchase.basket.lines().iter().find_map(|line| {
             let slot = self.items.get(&line.item)?;
             let flag = slot.flag_at(now).filter(|flag| flag.ceiling < i64::from(line.quantity))?;
             let shortage = Shortage { item: line.item.clone(), available: flag.ceiling };
@@ -136,10 +140,10 @@ impl State {
 
 impl Flags {
     /// Returns the rejection of a request by a flag that needs no renewal yet.
-    pub(super) fn fresh_rejection(&self, wish: &Wish) -> Option<Rejection> {
+    pub(super) fn fresh_rejection(&self, purchase: &Purchase) -> Option<Rejection> {
         let state = self.state.read();
         let now = Instant::now();
-        let (rejection, slot, _) = state.rejection(wish, now)?;
+        let (rejection, slot, _) = state.rejection(purchase, now)?;
         (!slot.is_due(now)).then_some(rejection)
     }
 
@@ -174,13 +178,13 @@ impl Service {
     }
 
     /// Fails if a flag rejects the request, and keeps that flag alive.
-    pub(super) fn pass_flags(&self, offer: &Arc<Offer>, wish: &Wish) -> Result<Pass, Rejection> {
+    pub(super) fn pass_flags(&self, offer: &Arc<Offer>, purchase: &Purchase) -> Result<Pass, Rejection> {
         let mut state = offer.runtime.flags.state.write();
         // With an earlier time, a flag could reject a buyer whose pass has ended since that flag expired.
         let now = Instant::now();
-        let Some((rejection, slot, item)) = state.rejection(wish, now) else {
-            *state.passes.entry(wish.buyer.clone()).or_default() += 1;
-            return Ok(Pass { runtime: offer.runtime.clone(), buyer: wish.buyer.clone() });
+        let Some((rejection, slot, item)) = state.rejection(purchase, now) else {
+            *state.passes.entry(purchase.buyer.clone()).or_default() += 1;
+            return Ok(Pass { runtime: offer.runtime.clone(), buyer: purchase.buyer.clone() });
         };
         if slot.is_due(now)
             && let Some(renewal) = state.begin_renewal(item, self.flag_lifetime())

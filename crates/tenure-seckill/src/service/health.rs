@@ -69,7 +69,7 @@ impl Service {
     /// A node is ready if its database is, unless it lacks a cache that other nodes reach.
     pub(crate) async fn readiness(&self) -> Readiness {
         let (has_database, reach) = tokio::join!(
-            self.books().is_ready(),
+            self.database().is_ready(),
             OptionFuture::from(self.cache().map(|cache| self.probe_cache_briefly(cache)))
         );
         Readiness {
@@ -91,7 +91,7 @@ impl Service {
     /// Probes all stores concurrently, and reads the cache's counts of `sales`. Takes at most [`PROBE_TIMEOUT`].
     pub(crate) async fn probe_stores(&self, sales: Vec<Name>) -> Probes {
         let (database, cache, lock, cached) = tokio::join!(
-            probe(Some(async { self.books().is_ready().await && !self.0.failed_write.is_present() })),
+            probe(Some(async { self.database().is_ready().await && !self.0.failed_write.is_present() })),
             probe(self.cache().map(|cache| async move {
                 cache.ping().await.is_ok() && !self.0.cache_health.failed_order.is_present()
             })),

@@ -20,8 +20,8 @@ use super::flags::Pass;
 use super::purchase::Outcome;
 use super::refusal::Layer;
 use super::{Refusal, Service};
-use crate::books::Bought;
-use crate::sale::{Name, Wish};
+use crate::database::Bought;
+use crate::sale::{Name, Purchase};
 
 /// How long the first order of a group waits for others, while earlier orders are in flight. Between these bounds it
 /// waits half as long as the last group took, so a node that is short of CPU time forms fewer batches.
@@ -42,7 +42,7 @@ struct State {
     groups_in_flight: usize,
     last_group_took: Duration,
     /// The latest request of each buyer who has one waiting or in flight.
-    unanswered: HashMap<Name, (Arc<Wish>, WeakShared<Reply>)>,
+    unanswered: HashMap<Name, (Arc<Purchase>, WeakShared<Reply>)>,
 }
 
 type Reply = oneshot::Receiver<Outcome>;
@@ -54,7 +54,7 @@ pub(super) struct Precedence {
 }
 
 struct Arrival {
-    wish: Arc<Wish>,
+    purchase: Arc<Purchase>,
     pass: Pass,
     at: Instant,
     reply: oneshot::Sender<Outcome>,
@@ -77,16 +77,16 @@ impl Drop for NextGroup {
 
 impl Intake {
     /// Returns the reply to an identical request that is still unanswered.
-    fn reply_to(&self, wish: &Wish) -> Option<Shared<Reply>> {
+    fn reply_to(&self, purchase: &Purchase) -> Option<Shared<Reply>> {
         let state = self.state.lock();
-        let (earlier, reply) = state.unanswered.get(&wish.buyer)?;
-        (earlier.request == wish.request && earlier.basket == wish.basket).then(|| reply.upgrade())?
+        let (earlier, reply) = state.unanswered.get(&purchase.buyer)?;
+        (earlier.request == purchase.request && earlier.basket == purchase.basket).then(|| reply.upgrade())?
     }
 
-    fn forget(&self, wish: &Arc<Wish>) {
+    fn forget(&self, purchase: &Arc<Purchase>) {
         let mut state = self.state.lock();
-        if state.unanswered.get(&wish.buyer).is_some_and(|(latest, _)| Arc::ptr_eq(latest, wish)) {
-            state.unanswered.remove(&wish.buyer);
+        if state.unanswered.get(&purchase.buyer).is_some_and(|(latest, _)| Arc::ptr_eq(latest, purchase)) {
+            state.unanswered.remove(&purchase.buyer);
         }
     }
 }
@@ -96,8 +96,8 @@ impl Service {
     ///
     /// A double click shares the outcome of the first click, instead of waiting for that one's lock. It does not share
     /// a final rejection, which may have been decided before it was sent.
-    pub(super) async fn submit_order(&self, offer: &Arc<Offer>, wish: Wish, pass: Pass) -> Outcome {
-        if let Some(reply) = offer.runtime.intake.reply_to(&wish) {
+    pub(super) async fn submit_order(&self, offer: &Arc<Offer>, purchase: Purchase, pass: Pass) -> Outcome {
+        if let Some(reply) = offer.runtime.intake.reply_to(&purchase) {
             match reply.await {
                 Ok(Ok(Bought::New(order) | Bought::Before(order))) => {
                     return self.recorded(Some(offer), Ok(Bought::Before(order)));
@@ -108,19 +108,19 @@ impl Service {
                 _ => {}
             }
         }
-        let outcome = self.start_order(offer, Arc::new(wish), pass).await;
+        let outcome = self.start_order(offer, Arc::new(purchase), pass).await;
         outcome.unwrap_or_else(|_| Err(Layer::Database.rejects(Refusal::outcome_unknown())))
     }
 
     /// Starts an order on the service's runtime.
-    fn start_order(&self, offer: &Arc<Offer>, wish: Arc<Wish>, pass: Pass) -> Shared<Reply> {
+    fn start_order(&self, offer: &Arc<Offer>, purchase: Arc<Purchase>, pass: Pass) -> Shared<Reply> {
         let (reply, receiver) = oneshot::channel();
         let receiver = receiver.shared();
         let mut state = offer.runtime.intake.state.lock();
         if let Some(receiver) = receiver.downgrade() {
-            state.unanswered.insert(wish.buyer.clone(), (wish.clone(), receiver));
+            state.unanswered.insert(purchase.buyer.clone(), (purchase.clone(), receiver));
         }
-        state.waiting.push(Arrival { wish, pass, at: Instant::now(), reply });
+        state.waiting.push(Arrival { purchase, pass, at: Instant::now(), reply });
         if state.waiting.len() == 1 {
             let window = (state.groups_in_flight > 0)
                 .then(|| (state.last_group_took / 2).clamp(MIN_WINDOW, MAX_WINDOW));
@@ -145,14 +145,14 @@ impl Service {
             state.groups_in_flight += 1;
             std::mem::take(&mut state.waiting)
         };
-        let run = async |Arrival { wish, pass, at, reply }, precedence| {
-            let outcome = Box::pin(self.decide(offer, &wish, precedence)).await;
+        let run = async |Arrival { purchase, pass, at, reply }, precedence| {
+            let outcome = Box::pin(self.decide(offer, &purchase, precedence)).await;
             if matches!(outcome, Ok(Bought::New(_))) {
                 offer.runtime.stock.invalidate();
             }
-            offer.runtime.activity.record_progress(&wish.basket, &outcome);
+            offer.runtime.activity.record_progress(&purchase.basket, &outcome);
             self.record(Some(offer), at.elapsed(), &outcome);
-            intake.forget(&wish);
+            intake.forget(&purchase);
             drop(pass);
             // Sending fails only if the buyer has disconnected.
             let _ = reply.send(outcome);

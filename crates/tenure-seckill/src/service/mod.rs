@@ -51,9 +51,9 @@ pub use self::refusal::Refusal;
 pub(crate) use self::refusal::{Evidence, Rejection, retry_after_seconds};
 use self::settlements::Settlements;
 use crate::admission::Admission;
-use crate::books::Books;
 use crate::breaker::Breaker;
 use crate::cache::Cache;
+use crate::database::Database;
 use crate::turns::Turns;
 
 /// The most rate-limited requests whose reservations are renewed concurrently.
@@ -71,7 +71,7 @@ pub struct Layers {
     /// The locks of buyers, if they are used.
     pub turns: Option<Turns>,
     /// The database.
-    pub books: Books,
+    pub database: Database,
     /// How many batches are written concurrently, and how many further orders may wait. Each sale writes one batch at
     /// a time.
     pub writers: (usize, usize),
@@ -96,7 +96,7 @@ struct Inner {
     /// One permit for each order between admission and its answer, over all sales.
     backlog_slots: Semaphore,
     place_renewals: Arc<Semaphore>,
-    database: DatabaseQueues,
+    queues: DatabaseQueues,
     /// The requests that continue even if their callers disconnect.
     in_flight: TaskTracker,
     runtime: OnceLock<Handle>,
@@ -114,7 +114,7 @@ impl Service {
     pub fn new(layers: Layers) -> Service {
         let (writers, waiting) = layers.writers;
         if let Some(cache) = &layers.cache {
-            cache.belongs_to(layers.books.shop());
+            cache.belongs_to(layers.database.shop());
         }
         Service(Arc::new(Inner {
             catalog: Catalog::default(),
@@ -124,7 +124,7 @@ impl Service {
             database_breaker: Breaker::default(),
             backlog_slots: Semaphore::new(writers.saturating_add(waiting).min(Semaphore::MAX_PERMITS)),
             place_renewals: Arc::new(Semaphore::new(MAX_PLACE_RENEWALS)),
-            database: DatabaseQueues::new(if layers.books.is_file() { 1 } else { writers }),
+            queues: DatabaseQueues::new(if layers.database.is_file() { 1 } else { writers }),
             in_flight: TaskTracker::new(),
             runtime: OnceLock::new(),
             settlements: Settlements::default(),
@@ -155,8 +155,8 @@ impl Service {
 
     /// Returns the database.
     #[must_use]
-    pub fn books(&self) -> &Books {
-        &self.0.layers.books
+    pub fn database(&self) -> &Database {
+        &self.0.layers.database
     }
 
     /// Returns the blocklist and rate limits.

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::Service;
 use super::database::Opening;
 use crate::now_ms;
-use crate::sale::{Basket, Line, Name, Sale, Wish};
+use crate::sale::{Basket, Line, Name, Purchase, Sale};
 
 /// How long before its opening a sale is prepared. It spans several rounds of the reconciler.
 const LEAD_MS: u64 = 2000;
@@ -56,7 +56,7 @@ impl Service {
 }
 
 /// Returns a request that can get no order.
-fn rehearsal_for(sale: &Name) -> Option<Wish> {
+fn rehearsal_for(sale: &Name) -> Option<Purchase> {
     let basket = Basket::try_from(vec![Line { item: sale.clone(), quantity: 1 }]).ok()?;
-    Some(Wish { sale: NO_SALE.parse().ok()?, buyer: sale.clone(), request: sale.clone(), basket })
+    Some(Purchase { sale: NO_SALE.parse().ok()?, buyer: sale.clone(), request: sale.clone(), basket })
 }

@@ -12,8 +12,8 @@ use super::catalog::{FRESH, Offer, USABLE};
 use super::refusal::{Layer, Rejection};
 use super::{Refusal, Service};
 use crate::admission::Rejected;
-use crate::books::Bought;
-use crate::sale::{Order, Wish};
+use crate::database::Bought;
+use crate::sale::{Order, Purchase};
 
 pub(super) type Outcome = Result<Bought, Rejection>;
 
@@ -33,27 +33,27 @@ impl Service {
     ///
     /// # Errors
     /// The reason why there is no order.
-    pub async fn buy(&self, wish: Wish, address: IpAddr) -> Result<Order, Refusal> {
-        let order = self.purchase(wish, address).await.map_err(|rejection| rejection.refusal)?;
+    pub async fn buy(&self, purchase: Purchase, address: IpAddr) -> Result<Order, Refusal> {
+        let order = self.purchase(purchase, address).await.map_err(|rejection| rejection.refusal)?;
         self.wait_for_settlements().await;
         Ok(order)
     }
 
     /// Like [`buy`](Service::buy), but returns an order before the cache has been told of it.
-    pub(crate) async fn purchase(&self, wish: Wish, address: IpAddr) -> Result<Order, Rejection> {
-        let admission = self.admission().check(&wish.buyer, address);
-        match admission.ok().and_then(|()| self.reject_from_memory(&wish)) {
+    pub(crate) async fn purchase(&self, purchase: Purchase, address: IpAddr) -> Result<Order, Rejection> {
+        let admission = self.admission().check(&purchase.buyer, address);
+        match admission.ok().and_then(|()| self.reject_from_memory(&purchase)) {
             Some(rejection) => Err(rejection),
             // The box keeps the future of a rejection small, which the server copies for each request.
-            None => Box::pin(self.screen_and_submit(wish, admission)).await,
+            None => Box::pin(self.screen_and_submit(purchase, admission)).await,
         }
     }
 
     /// Decides most requests of a crowd, without a lock that another reader must wait for.
-    fn reject_from_memory(&self, wish: &Wish) -> Option<Rejection> {
-        self.0.catalog.with_fresh(&wish.sale, |offer| {
-            check_terms(offer, wish).ok()?;
-            let rejection = offer.runtime.flags.fresh_rejection(wish)?;
+    fn reject_from_memory(&self, purchase: &Purchase) -> Option<Rejection> {
+        self.0.catalog.with_fresh(&purchase.sale, |offer| {
+            check_terms(offer, purchase).ok()?;
+            let rejection = offer.runtime.flags.fresh_rejection(purchase)?;
             self.count_rejection(&rejection);
             offer.runtime.activity.record_rejected(&rejection);
             Some(rejection)
@@ -62,40 +62,44 @@ impl Service {
 
     async fn screen_and_submit(
         &self,
-        wish: Wish,
+        purchase: Purchase,
         admission: Result<(), Rejected>,
     ) -> Result<Order, Rejection> {
-        let outcome = match self.screen(&wish, admission).await {
-            Ok(offer) => match self.pass_flags(&offer, &wish) {
+        let outcome = match self.screen(&purchase, admission).await {
+            Ok(offer) => match self.pass_flags(&offer, &purchase) {
                 Err(rejection) => self.recorded(Some(&offer), Err(rejection)),
-                Ok(pass) => self.submit_order(&offer, wish, pass).await,
+                Ok(pass) => self.submit_order(&offer, purchase, pass).await,
             },
             Err(refusal) => {
                 let rejection = Layer::Rules.rejects(refusal);
                 let outcome = match rejection.refusal {
                     // The terms may have changed since an earlier request with this key got its order.
-                    Refusal::TooMany(_) => Box::pin(self.earlier_order_or(&wish, rejection)).await,
+                    Refusal::TooMany(_) => Box::pin(self.earlier_order_or(&purchase, rejection)).await,
                     _ => Err(rejection),
                 };
-                self.recorded(self.0.catalog.peek(&wish.sale).as_deref(), outcome)
+                self.recorded(self.0.catalog.peek(&purchase.sale).as_deref(), outcome)
             }
         };
         outcome.map(|(Bought::New(order) | Bought::Before(order))| order)
     }
 
     /// Applies the rules and the sale's terms.
-    async fn screen(&self, wish: &Wish, admission: Result<(), Rejected>) -> Result<Arc<Offer>, Refusal> {
+    async fn screen(
+        &self,
+        purchase: &Purchase,
+        admission: Result<(), Rejected>,
+    ) -> Result<Arc<Offer>, Refusal> {
         if let Err(rejected) = admission {
             if let Rejected::TooOften(delay) = rejected {
-                self.keep_place(wish, delay);
+                self.keep_place(purchase, delay);
             }
             return Err(rejected.into());
         }
-        let mut offer = self.current_offer(&wish.sale, USABLE).await?;
-        if check_terms(&offer, wish).is_err() {
+        let mut offer = self.current_offer(&purchase.sale, USABLE).await?;
+        if check_terms(&offer, purchase).is_err() {
             // Another node may have changed the sale a moment ago.
-            offer = self.current_offer(&wish.sale, FRESH).await?;
-            check_terms(&offer, wish)?;
+            offer = self.current_offer(&purchase.sale, FRESH).await?;
+            check_terms(&offer, purchase)?;
         }
         Ok(offer)
     }
@@ -146,11 +150,12 @@ impl Service {
     }
 }
 
-fn check_terms(offer: &Offer, wish: &Wish) -> Result<(), Refusal> {
-    if let Some(line) = wish.basket.lines().iter().find(|line| !offer.items.contains(line.item.as_str())) {
+fn check_terms(offer: &Offer, purchase: &Purchase) -> Result<(), Refusal> {
+    if let Some(line) = purchase.basket.lines().iter().find(|line| !offer.items.contains(line.item.as_str()))
+    {
         return Err(Refusal::NoItem(line.item.clone()));
     }
-    if wish.basket.units() > u64::from(offer.sale.most_per_order) {
+    if purchase.basket.units() > u64::from(offer.sale.most_per_order) {
         return Err(Refusal::TooMany(offer.sale.most_per_order));
     }
     Ok(())

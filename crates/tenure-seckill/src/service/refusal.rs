@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::admission::Rejected;
-use crate::books::{Barriers, BooksError, OrderFailure};
+use crate::database::{Barriers, DatabaseError, OrderFailure};
 use crate::sale::{Name, Sale, Shortage, State};
 
 /// Retry delays are spread over this range, so that buyers who were rejected together do not return together.
@@ -103,16 +103,16 @@ impl Refusal {
     }
 
     /// Converts an error that has already been logged.
-    pub(super) fn from_logged(error: BooksError) -> Refusal {
+    pub(super) fn from_logged(error: DatabaseError) -> Refusal {
         match error {
-            BooksError::SoldOut(_) => Refusal::SoldOut,
-            BooksError::AlreadyBought(order) => Refusal::AlreadyBought(Some(order)),
-            BooksError::Unknown => Refusal::Unknown,
-            BooksError::Reused => Refusal::Reused,
-            BooksError::InUse => Refusal::InUse,
-            BooksError::Closed => Refusal::Closed,
-            BooksError::Contended => Refusal::overloaded(),
-            BooksError::Stale | BooksError::Failed(_) | BooksError::Unopened { .. } => {
+            DatabaseError::SoldOut(_) => Refusal::SoldOut,
+            DatabaseError::AlreadyBought(order) => Refusal::AlreadyBought(Some(order)),
+            DatabaseError::Unknown => Refusal::Unknown,
+            DatabaseError::Reused => Refusal::Reused,
+            DatabaseError::InUse => Refusal::InUse,
+            DatabaseError::Closed => Refusal::Closed,
+            DatabaseError::Contended => Refusal::overloaded(),
+            DatabaseError::Stale | DatabaseError::Failed(_) | DatabaseError::Unopened { .. } => {
                 Refusal::outcome_unknown()
             }
         }
@@ -148,9 +148,9 @@ impl From<Rejected> for Refusal {
     }
 }
 
-impl From<BooksError> for Refusal {
-    fn from(error: BooksError) -> Refusal {
-        if matches!(error, BooksError::Failed(_) | BooksError::Unopened { .. }) {
+impl From<DatabaseError> for Refusal {
+    fn from(error: DatabaseError) -> Refusal {
+        if matches!(error, DatabaseError::Failed(_) | DatabaseError::Unopened { .. }) {
             tracing::warn!(%error, "a database operation failed");
         }
         Refusal::from_logged(error)
@@ -228,12 +228,12 @@ impl From<OrderFailure> for Rejection {
                 ..Layer::Database.rejects(Refusal::unavailable())
             },
             OrderFailure::Locked => Layer::Database.rejects(Refusal::overloaded()),
-            OrderFailure::Books(BooksError::Contended) => {
+            OrderFailure::Database(DatabaseError::Contended) => {
                 Rejection { has_lost_race: true, ..Layer::Database.rejects(Refusal::overloaded()) }
             }
-            OrderFailure::Books(error) if error.is_forbidden_order() => Layer::Database
+            OrderFailure::Database(error) if error.is_forbidden_order() => Layer::Database
                 .rejects(Refusal::Invalid("a rule in the shop's database forbids this order".to_owned())),
-            OrderFailure::Books(error) => Layer::Database.rejects(Refusal::from_logged(error)),
+            OrderFailure::Database(error) => Layer::Database.rejects(Refusal::from_logged(error)),
         }
     }
 }

@@ -16,10 +16,10 @@ use super::refusal::{Evidence, Layer, Rejection, retry_after_seconds};
 use super::settlements::Settlement;
 use super::write::Entitlement;
 use super::{Refusal, Service};
-use crate::books::{Barriers, Bought};
 use crate::cache::{Cache, CacheError, Decision, Open, Taken};
 use crate::crash_points::reached;
-use crate::sale::{Line, Shortage, Wish};
+use crate::database::{Barriers, Bought};
+use crate::sale::{Line, Purchase, Shortage};
 use crate::{millis, now_ms};
 
 /// How long a reservation outlives its `Retry-After`.
@@ -31,17 +31,17 @@ const CUSTOMERS_LOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Service {
     /// Renews the reservation that a request may have, because a rate limit has told its buyer to retry.
-    pub(super) fn keep_place(&self, wish: &Wish, retry_delay: Duration) {
-        let Some(offer) = self.0.catalog.peek(&wish.sale) else { return };
+    pub(super) fn keep_place(&self, purchase: &Purchase, retry_delay: Duration) {
+        let Some(offer) = self.0.catalog.peek(&purchase.sale) else { return };
         // A flag rejects only buyers who have no reservation.
-        if self.usable_cache().is_none() || self.pass_flags(&offer, wish).is_err() {
+        if self.usable_cache().is_none() || self.pass_flags(&offer, purchase).is_err() {
             return;
         }
         // The limit must still protect the cache from a flood.
         let Ok(slot) = self.0.place_renewals.clone().try_acquire_owned() else { return };
         let service = self.clone();
-        let sale = wish.sale.clone();
-        let open = Open::by(wish);
+        let sale = purchase.sale.clone();
+        let open = Open::by(purchase);
         // An earlier request may be in flight, so the reservation must not get older.
         let shift_ms = self.shift_ms(retry_lifetime(retry_delay)).max(0);
         self.spawn(async move {
@@ -67,7 +67,7 @@ pub(super) struct Reservation<'a> {
     pub(super) service: &'a Service,
     pub(super) cache: &'a dyn Cache,
     pub(super) offer: &'a Offer,
-    pub(super) wish: &'a Arc<Wish>,
+    pub(super) purchase: &'a Arc<Purchase>,
     /// `Held` if this request made the reservation, or `Again` if an identical one did that may still be in flight.
     pub(super) decision: &'a Decision,
     /// When the decision arrived.
@@ -92,7 +92,7 @@ impl Reservation<'_> {
         }
         match &mut outcome {
             Ok(Bought::New(order) | Bought::Before(order)) if order.state.has_units() => {
-                self.service.settle_later(Settlement::Reservation(self.wish.clone()));
+                self.service.settle_later(Settlement::Reservation(self.purchase.clone()));
                 return outcome;
             }
             // This request created no order, but the one that made the reservation still may.
@@ -109,7 +109,7 @@ impl Reservation<'_> {
 
     async fn write(&self, epoch: Option<i64>, barriers: Option<Barriers>) -> Outcome {
         let entitlement = Entitlement { epoch, is_reserved: true, barriers };
-        self.service.place_order(self.offer, self.wish, entitlement, self.deadline).await
+        self.service.place_order(self.offer, self.purchase, entitlement, self.deadline).await
     }
 
     /// Repeats a write that the database has rejected as `closed`, if the sale is about to open there. The units would
@@ -117,11 +117,12 @@ impl Reservation<'_> {
     async fn write_after_opening(&self, closed: Rejection) -> Outcome {
         let service = self.service;
         // The orders that miss the close share this query. A query for each of them would overload the database.
-        let current = service.current_offer(&self.wish.sale, Duration::ZERO).await;
+        let current = service.current_offer(&self.purchase.sale, Duration::ZERO).await;
         if current.is_ok_and(|offer| now_ms() + millis(MAX_WAIT_FOR_OPENING) >= offer.sale.closes_at) {
             return Err(closed);
         }
-        let wait = service.with_buyer_connection(service.books().time_until_opening(&self.wish.sale)).await;
+        let wait =
+            service.with_buyer_connection(service.database().time_until_opening(&self.purchase.sale)).await;
         let wait = wait.map_err(|refusal| Layer::Database.rejects(refusal))?;
         // The clock has whole milliseconds.
         sleep(wait.filter(|wait| *wait <= MAX_WAIT_FOR_OPENING).ok_or(closed)? + Duration::from_millis(1))
@@ -137,7 +138,7 @@ impl Reservation<'_> {
         let give_up = self.deadline.min(Instant::now() + self.service.max_queue_wait());
         let mut delay = FIRST_POLL_DELAY;
         while Instant::now() < give_up {
-            let epoch = self.cache.reservation_epoch(self.wish, admitted).await.ok()??;
+            let epoch = self.cache.reservation_epoch(self.purchase, admitted).await.ok()??;
             if epoch != admitted {
                 return Some(epoch);
             }
@@ -153,8 +154,8 @@ impl Reservation<'_> {
     /// Handles every outcome other than a live order.
     async fn resolve(&self, outcome: &Outcome) -> Result<(), CacheError> {
         let service = self.service;
-        let sale = &self.wish.sale;
-        let open = Open::by(self.wish);
+        let sale = &self.purchase.sale;
+        let open = Open::by(self.purchase);
         if let Err(Rejection { evidence: Some(Evidence::Shortage(shortage)), .. }) = outcome {
             return self.discard(shortage).await;
         }
@@ -174,7 +175,7 @@ impl Reservation<'_> {
             Err(Refusal::Reused) if self.decision.taken == Taken::Again => Ok(()),
             Ok(_) | Err(Refusal::AlreadyBought(_) | Refusal::Reused) => {
                 // The cache has missed this buyer's order, and must not reject a repeat of its request.
-                self.cache.add_former_buyers(sale, &[self.wish.buyer.to_string()]).await?;
+                self.cache.add_former_buyers(sale, &[self.purchase.buyer.to_string()]).await?;
                 self.release(open).await
             }
             // With its age, the release spares the reservation if it arrives after another request has renewed that.
@@ -186,13 +187,13 @@ impl Reservation<'_> {
     fn time_until_write_is_rejected(&self) -> Duration {
         let service = self.service;
         let remaining = self.deadline.saturating_duration_since(Instant::now());
-        remaining.min(service.books().operation_timeout())
+        remaining.min(service.database().operation_timeout())
             + (service.abandoned_after() - service.0.layers.patience)
     }
 
     async fn release(&self, open: Open) -> Result<(), CacheError> {
-        if self.cache.undo(&self.wish.sale, &open).await? {
-            self.offer.runtime.flags.clear_items(self.wish.basket.lines());
+        if self.cache.undo(&self.purchase.sale, &open).await? {
+            self.offer.runtime.flags.clear_items(self.purchase.basket.lines());
         }
         Ok(())
     }
@@ -203,7 +204,7 @@ impl Reservation<'_> {
     /// and the count would never stay still for long enough to be repaired. The reconciler repairs a count that is too
     /// low.
     async fn discard(&self, shortage: &Shortage) -> Result<(), CacheError> {
-        let sale = &self.wish.sale;
+        let sale = &self.purchase.sale;
         let mut last_load = self.offer.runtime.last_customers_load.lock().await;
         if last_load.is_none_or(|loaded| loaded.elapsed() > CUSTOMERS_LOAD_INTERVAL) {
             // The conversion logs a failure.
@@ -212,8 +213,8 @@ impl Reservation<'_> {
         }
         drop(last_load);
         let filled = self.service.cache_filled(sale).await;
-        self.cache.settle(sale, &Open::by(self.wish)).await?;
-        let lines = self.wish.basket.lines().iter();
+        self.cache.settle(sale, &Open::by(self.purchase)).await?;
+        let lines = self.purchase.basket.lines().iter();
         let other_lines: Vec<Line> = lines.filter(|line| line.item != shortage.item).cloned().collect();
         if self.decision.taken == Taken::Held && !other_lines.is_empty() {
             self.service.add_to_cache(sale, &other_lines, None, filled).await;

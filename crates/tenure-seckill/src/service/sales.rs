@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use super::cache_updates::log_cache_failure;
 use super::catalog::USABLE;
 use super::{LoadReason, Refusal, Service};
-use crate::books::{Finding, Restock, RestockError, Totals};
 use crate::cache;
+use crate::database::{Finding, Restock, RestockError, Totals};
 use crate::sale::{Basket, MAX_ITEMS, Name, Sale, Terms};
 
 /// How often a change of terms is attempted while others change them concurrently.
@@ -19,13 +19,13 @@ impl Service {
     /// `Exists` if a different sale has that name.
     pub async fn create(&self, sale: &Sale, stock: &Basket) -> Result<bool, Refusal> {
         let _creating = self.0.creations.read().await;
-        let is_new = self.books().create(sale, stock, "admin").await?;
+        let is_new = self.database().create(sale, stock, "admin").await?;
         self.0.catalog.invalidate(&sale.id);
         if !is_new {
-            let existing = self.books().sale(&sale.id).await?;
+            let existing = self.database().sale(&sale.id).await?;
             let lines = stock.lines().iter().map(|line| (line.item.to_string(), i64::from(line.quantity)));
             let stock: BTreeMap<String, i64> = lines.collect();
-            let is_same = existing == *sale && self.books().first_stock(&sale.id).await? == stock;
+            let is_same = existing == *sale && self.database().first_stock(&sale.id).await? == stock;
             return if is_same { Ok(false) } else { Err(Refusal::Exists(existing)) };
         }
         if let Some(cache) = self.usable_cache() {
@@ -55,10 +55,10 @@ impl Service {
     /// `Unknown`, or `Invalid` if the new terms are invalid.
     pub async fn change(&self, id: &Name, terms: &Terms) -> Result<Sale, Refusal> {
         for _ in 0..MAX_CHANGE_ATTEMPTS {
-            let seen = self.books().sale(id).await?;
+            let seen = self.database().sale(id).await?;
             let new = terms.of(&seen);
             new.validate_change(&seen).map_err(Refusal::Invalid)?;
-            if new == seen || self.books().change(&seen, &new).await? {
+            if new == seen || self.database().change(&seen, &new).await? {
                 self.publish_terms(id).await;
                 return Ok(new);
             }
@@ -71,9 +71,9 @@ impl Service {
     /// # Errors
     /// `Unknown`.
     pub async fn close(&self, id: &Name) -> Result<Sale, Refusal> {
-        self.books().close(id).await?;
+        self.database().close(id).await?;
         self.publish_terms(id).await;
-        Ok(self.books().sale(id).await?)
+        Ok(self.database().sale(id).await?)
     }
 
     /// Removes a sale with its orders and ledger.
@@ -81,7 +81,7 @@ impl Service {
     /// # Errors
     /// `Unknown`, or `InUse` if an order is paid, can still be paid or is due a refund.
     pub async fn remove(&self, id: &Name) -> Result<(), Refusal> {
-        self.books().remove(id).await?;
+        self.database().remove(id).await?;
         self.0.catalog.remove(id);
         self.seen_epochs().forget(id);
         if let Some(cache) = self.cache() {
@@ -93,7 +93,7 @@ impl Service {
     /// Adds an item without units to a sale.
     pub async fn offer(&self, sale: &Name, item: &Name) -> Result<(), Refusal> {
         item.plain().map_err(Refusal::Invalid)?;
-        self.books().offer(sale, item).await?;
+        self.database().offer(sale, item).await?;
         self.0.catalog.invalidate(sale);
         Ok(())
     }
@@ -121,7 +121,7 @@ impl Service {
         request: &Name,
     ) -> Result<bool, Refusal> {
         let filled = self.cache_filled(sale).await;
-        let is_new = self.books().adjust(sale, item, delta, request, "admin").await?;
+        let is_new = self.database().adjust(sale, item, delta, request, "admin").await?;
         if is_new {
             self.restock_cache(sale, item, delta, filled).await;
         }
@@ -131,11 +131,11 @@ impl Service {
     /// Applies an operator's request as a whole or not at all. Returns whether the request was new.
     pub(crate) async fn apply_restock(&self, restock: &Restock<'_>) -> Result<bool, Refusal> {
         let filled = self.cache_filled(restock.sale).await;
-        let is_new = self.books().apply_restock(restock).await.map_err(|error| match error {
+        let is_new = self.database().apply_restock(restock).await.map_err(|error| match error {
             RestockError::TooManyItems => {
                 Refusal::Invalid(format!("the sale already has {MAX_ITEMS} items, which is the limit"))
             }
-            RestockError::Books(error) => error.into(),
+            RestockError::Database(error) => error.into(),
         })?;
         if restock.may_add_item {
             self.0.catalog.invalidate(restock.sale);
@@ -155,7 +155,7 @@ impl Service {
             return Ok(stock.available.into_iter().map(|(item, units)| (item, units.max(0))).collect());
         }
         self.current_offer(sale, USABLE).await?;
-        let available = self.with_buyer_connection(self.books().available(sale)).await?;
+        let available = self.with_buyer_connection(self.database().available(sale)).await?;
         if available.is_empty() { Err(Refusal::Unknown) } else { Ok(available) }
     }
 
@@ -164,13 +164,13 @@ impl Service {
     /// # Errors
     /// `Unknown`.
     pub async fn audit(&self, sale: &Name) -> Result<Vec<Finding>, Refusal> {
-        self.books().sale(sale).await?;
-        Ok(self.books().audit(sale).await?)
+        self.database().sale(sale).await?;
+        Ok(self.database().audit(sale).await?)
     }
 
     /// Counts the units and orders of a sale.
     pub async fn totals(&self, sale: &Name) -> Result<Totals, Refusal> {
-        Ok(self.books().totals(sale).await?)
+        Ok(self.database().totals(sale).await?)
     }
 
     /// Whether the cache agrees with the database, as it must once purchases have stopped. Returns `None` if there is
@@ -178,7 +178,7 @@ impl Service {
     pub async fn cache_agrees(&self, sale: &Name) -> Result<Option<bool>, Refusal> {
         self.wait_for_settlements().await;
         match self.cache() {
-            Some(cache) => Ok(cache::agrees(cache, self.books(), sale).await?),
+            Some(cache) => Ok(cache::agrees(cache, self.database(), sale).await?),
             None => Ok(None),
         }
     }

@@ -15,12 +15,12 @@ use tokio::time::sleep;
 use super::Service;
 use super::cache_updates::log_cache_failure;
 use crate::cache::Open;
-use crate::sale::Wish;
+use crate::sale::Purchase;
 
 const DELAY: Duration = Duration::from_millis(50);
 
 pub(super) enum Settlement {
-    Reservation(Arc<Wish>),
+    Reservation(Arc<Purchase>),
     Lock(Lease),
 }
 
@@ -54,17 +54,18 @@ impl Service {
     async fn flush_settlements(&self) {
         let _flushing = self.0.settlements.flushing.read().await;
         let pending = std::mem::take(&mut *self.0.settlements.pending.lock());
-        let mut wishes = Vec::new();
+        let mut purchases = Vec::new();
         for settlement in pending {
             match settlement {
-                Settlement::Reservation(wish) => wishes.push(wish),
+                Settlement::Reservation(purchase) => purchases.push(purchase),
                 // The release continues in the background.
                 Settlement::Lock(lease) => drop(lease),
             }
         }
         let Some(cache) = self.usable_cache() else { return };
-        let settle =
-            async |wish: Arc<Wish>| log_cache_failure(cache.settle(&wish.sale, &Open::by(&wish)).await);
-        join_all(wishes.into_iter().map(settle)).await;
+        let settle = async |purchase: Arc<Purchase>| {
+            log_cache_failure(cache.settle(&purchase.sale, &Open::by(&purchase)).await)
+        };
+        join_all(purchases.into_iter().map(settle)).await;
     }
 }

@@ -14,8 +14,8 @@ use super::purchase::Outcome;
 use super::refusal::{Layer, Rejection};
 use super::settlements::Settlement;
 use super::{Refusal, Service};
-use crate::books::{Barriers, BooksError, Bought, OrderFailure, OrderOutcome, OrderRequest};
-use crate::sale::Wish;
+use crate::database::{Barriers, Bought, DatabaseError, OrderFailure, OrderOutcome, OrderRequest};
+use crate::sale::Purchase;
 use crate::turns::NoTurn;
 
 /// What entitles a request to be written.
@@ -34,7 +34,7 @@ impl Service {
     pub(super) async fn place_order(
         &self,
         offer: &Offer,
-        wish: &Arc<Wish>,
+        purchase: &Arc<Purchase>,
         entitlement: Entitlement,
         deadline: Instant,
     ) -> Outcome {
@@ -44,7 +44,7 @@ impl Service {
         if !self.0.database_breaker.allows_request() {
             return Err(Layer::Admission.rejects(Refusal::unavailable()));
         }
-        let outcome = timeout_at(deadline, self.lock_and_write(offer, wish, entitlement, deadline)).await;
+        let outcome = timeout_at(deadline, self.lock_and_write(offer, purchase, entitlement, deadline)).await;
         let outcome = outcome.unwrap_or_else(|_| Err(Layer::Admission.rejects(Refusal::outcome_unknown())));
         match &outcome {
             Ok(Bought::New(_)) => self.0.failed_write.clear(),
@@ -67,16 +67,16 @@ impl Service {
     async fn lock_and_write(
         &self,
         offer: &Offer,
-        wish: &Arc<Wish>,
+        purchase: &Arc<Purchase>,
         entitlement: Entitlement,
         deadline: Instant,
     ) -> Outcome {
         let Entitlement { epoch, is_reserved, barriers } = entitlement;
         // Without a reservation, the order of the writes decides who wins, and the lock store would change that order.
-        let lease = if is_reserved { self.lock_buyer(wish).await? } else { None };
+        let lease = if is_reserved { self.lock_buyer(purchase).await? } else { None };
         let token = lease.as_ref().and_then(|lease| i64::try_from(lease.token().get()).ok());
         let request = |token| OrderRequest {
-            wish: wish.clone(),
+            purchase: purchase.clone(),
             token,
             epoch,
             is_reserved,
@@ -86,12 +86,12 @@ impl Service {
         let start = Instant::now();
         let mut outcome = self.write(request(token)).await?;
         // Nobody can have a newer token while this lease is valid, so the lock store has restarted its tokens.
-        if matches!(outcome, Err(OrderFailure::Books(BooksError::Stale)))
+        if matches!(outcome, Err(OrderFailure::Database(DatabaseError::Stale)))
             && lease.as_ref().is_some_and(Lease::is_held)
         {
             counter!("seckill_degraded_total", "without" => "lock").increment(1);
             tracing::warn!(
-                sale = %wish.sale,
+                sale = %purchase.sale,
                 "the lock store has issued a lower fencing token than before, so it has lost its data; this order is \
                  written without a token; run `delete from seckill_turns` to fence such orders again"
             );
@@ -112,7 +112,7 @@ impl Service {
         let outcome = outcome.ok_or_else(|| Layer::Database.rejects(Refusal::outcome_unknown()))?;
         match &outcome {
             // An error about this order alone says nothing about the database's health.
-            Err(OrderFailure::Books(error @ BooksError::Failed(_))) if !error.concerns_one_order() => {
+            Err(OrderFailure::Database(error @ DatabaseError::Failed(_))) if !error.concerns_one_order() => {
                 self.0.database_breaker.record_failure();
             }
             _ => self.0.database_breaker.record_success(),
@@ -121,9 +121,9 @@ impl Service {
     }
 
     /// Acquires the buyer's lock. Returns `None` if no lock is configured or its store is unavailable.
-    async fn lock_buyer(&self, wish: &Wish) -> Result<Option<Lease>, Rejection> {
+    async fn lock_buyer(&self, purchase: &Purchase) -> Result<Option<Lease>, Rejection> {
         let Some(turns) = &self.0.layers.turns else { return Ok(None) };
-        match turns.take(wish).await {
+        match turns.take(purchase).await {
             Ok(lease) => {
                 if self.0.is_lock_store_down.swap(false, Ordering::Relaxed) {
                     tracing::warn!("orders are created under locks again");

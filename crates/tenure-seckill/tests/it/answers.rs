@@ -12,14 +12,14 @@ use crate::support::served::{
     ADMIN_TOKEN, FAR_FUTURE, SECRET, Served, assert_failed, free_port, items, new_sale, report, seckill,
     serve, wait_until,
 };
-use crate::support::{Database, basket, name, redis, redis_url, tea};
+use crate::support::{TestDatabase, basket, name, redis, redis_url, tea};
 
 fn sale_body(id: &str, stock: &[(&str, u32)], closes_at: i64) -> String {
     new_sale(id, (0, closes_at), stock).to_string()
 }
 
-fn served() -> (Database, Served) {
-    let database = Database::sqlite();
+fn served() -> (TestDatabase, Served) {
+    let database = TestDatabase::sqlite();
     let served = Served::start(&database.url(), "memory");
     (database, served)
 }
@@ -145,7 +145,7 @@ fn an_order_gets_the_same_answer_with_and_without_the_router() {
 
 #[test]
 fn an_incomplete_request_does_not_block_the_shutdown() {
-    let database = Database::postgres();
+    let database = TestDatabase::postgres();
     let lock = redis();
     let lock = redis_url(&lock);
     let mut served =
@@ -170,10 +170,10 @@ fn run(words: &[&str], database: &str, cache: &str) -> Output {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_audit_gives_no_false_alarm_during_a_purchase() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let server = redis();
     let url = redis_url(&server);
-    let books = database.selling(&[("tea", 5)]).await;
+    let db = database.selling(&[("tea", 5)]).await;
     let cache = RedisCache::connect(&url).await.unwrap();
     let id = name("s");
     let audit = || {
@@ -181,9 +181,9 @@ async fn an_audit_gives_no_false_alarm_during_a_purchase() {
         (end.status.code(), report(&end))
     };
     assert_eq!(audit().1["cache_agrees"], Value::Null, "the cache has not loaded the sale yet");
-    let sale = books.sale(&id).await.unwrap();
-    let truth = books.truth(&id).await.unwrap();
-    assert!(cache.load(&sale, &truth, None).await.unwrap());
+    let sale = db.sale(&id).await.unwrap();
+    let inventory = db.inventory(&id).await.unwrap();
+    assert!(cache.load(&sale, &inventory, None).await.unwrap());
     assert_eq!(audit().1["cache_agrees"], true);
     assert_eq!(cache.take(&tea("ann:1")).await.unwrap(), Taken::Held);
     let (code, printed) = audit();
@@ -201,7 +201,7 @@ async fn an_audit_gives_no_false_alarm_during_a_purchase() {
 
 #[test]
 fn both_audits_leave_out_a_cache_that_does_not_know_the_sale() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let [lost, empty] = [redis(), redis()];
     Served::start(&database.url(), &redis_url(&lost)).open(5);
     let served = Served::start(&database.url(), &redis_url(&empty));
@@ -245,7 +245,7 @@ fn load_adds_a_summary_only_on_a_terminal() {
 /// address.
 #[test]
 fn the_service_waits_for_its_database() {
-    for database in Database::production() {
+    for database in TestDatabase::production() {
         database.kill();
         assert_failed(&run(&["audit", "s"], &database.url(), ""), "the database at 127.0.0.1:");
 
@@ -263,7 +263,7 @@ fn the_service_waits_for_its_database() {
 /// Runs the code blocks of the manual verbatim.
 #[test]
 fn signatures_made_as_the_manual_shows_are_accepted() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     // Secrets that were read from a file end with a newline.
     let secrets =
         [("SECKILL_SECRET", format!("{SECRET}\n")), ("SECKILL_ADMIN_TOKEN", format!("{ADMIN_TOKEN}\n"))];

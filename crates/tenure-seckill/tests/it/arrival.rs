@@ -12,12 +12,14 @@ use tenure_seckill::turns::Turns;
 use tokio::time::{Instant, sleep_until};
 
 use crate::support::shop::Shop;
-use crate::support::{Database, HOUR, LOCALHOST, basket, buy, name, open, sale, wish, with_long_timeout};
+use crate::support::{
+    HOUR, LOCALHOST, TestDatabase, basket, buy, name, open, purchase, sale, with_long_timeout,
+};
 
 const UNITS: u32 = 5;
 
 async fn on_each_cache(scene: impl AsyncFn(&Shop)) {
-    let shops = [Shop::on_redis(Database::sqlite()), Shop::in_memory()];
+    let shops = [Shop::on_redis(TestDatabase::sqlite()), Shop::in_memory()];
     join_all(shops.iter().map(|shop| scene(shop))).await;
 }
 
@@ -55,7 +57,7 @@ async fn restocked_units_go_to_the_first_buyers() {
         assert_eq!(buy(&node, "late").await, Err(Refusal::SoldOut));
         node.restock(&name("s"), &name("tea"), UNITS, &name("more")).await.unwrap();
         // This rejection must not raise a flag against the smaller orders.
-        let too_many = wish("s", "greedy", "r", &[("tea", UNITS + 1)]);
+        let too_many = purchase("s", "greedy", "r", &[("tea", UNITS + 1)]);
         assert_eq!(node.buy(too_many, LOCALHOST).await, Err(Refusal::SoldOut));
         assert_the_first_buyers_win(shop, &node).await;
     })
@@ -66,7 +68,7 @@ async fn restocked_units_go_to_the_first_buyers() {
 async fn cancelled_units_go_to_the_first_buyers() {
     on_each_cache(async |shop| {
         let node = open(layers(shop).await, UNITS).await;
-        let order = node.buy(wish("s", "ann", "r", &[("tea", UNITS)]), LOCALHOST).await.unwrap();
+        let order = node.buy(purchase("s", "ann", "r", &[("tea", UNITS)]), LOCALHOST).await.unwrap();
         assert_eq!(buy(&node, "late").await, Err(Refusal::SoldOut));
         node.cancel(&order.number, &order.buyer).await.unwrap();
         assert_the_first_buyers_win(shop, &node).await;
@@ -89,7 +91,7 @@ async fn the_units_of_a_sale_that_is_opened_by_hand_go_to_the_first_buyers() {
 
 #[tokio::test]
 async fn the_first_buyers_win_while_the_cache_is_loaded_again() {
-    let shop = Shop::on_redis(Database::sqlite());
+    let shop = Shop::on_redis(TestDatabase::sqlite());
     let node = open(layers(&shop).await, UNITS).await;
     shop.redis().raw(0).unwrap().demand(&["FLUSHALL"]).unwrap();
     assert_the_first_buyers_win(&shop, &node).await;
@@ -97,7 +99,7 @@ async fn the_first_buyers_win_while_the_cache_is_loaded_again() {
 
 #[tokio::test]
 async fn the_first_buyers_win_while_the_node_begins_to_bypass_the_cache() {
-    let shop = Shop::on_redis(Database::sqlite());
+    let shop = Shop::on_redis(TestDatabase::sqlite());
     let node = open(layers(&shop).await, UNITS).await;
     shop.redis().kill();
     assert_the_first_buyers_win(&shop, &node).await;

@@ -10,7 +10,9 @@ use tokio::time::sleep;
 
 use crate::support::retries::{eventual_order, final_answer, start_reconciler};
 use crate::support::shop::{Shop, order_and_cancel, with_redis};
-use crate::support::{Database, assert_sound, buy, layers, name, open, tea, until, until_the_cache_agrees};
+use crate::support::{
+    TestDatabase, assert_sound, buy, layers, name, open, tea, until, until_the_cache_agrees,
+};
 
 /// Sells the only unit to eve, who cancels, and then to ann. Returns both orders.
 async fn sell_out(shop: &Shop) -> (Service, [Order; 2]) {
@@ -81,7 +83,7 @@ async fn a_unit_is_sold_although_the_key_with_its_reservation_has_vanished() {
         evict(shop, "seckill:{s}:open");
         eventual_order(&node, &tea("ann")).await;
         until("the cache agrees", async || node.cache_agrees(&name("s")).await == Ok(Some(true))).await;
-        assert_sound(node.books(), "s", 1, 1).await;
+        assert_sound(node.database(), "s", 1, 1).await;
     })
     .await;
 }
@@ -109,12 +111,12 @@ async fn a_repeat_gets_its_order_while_another_node_is_loading_the_flushed_cache
 /// Version 0.1.0 stored neither an epoch nor former buyers. The missing epoch makes a node load them.
 #[tokio::test]
 async fn a_repeat_gets_its_order_from_a_cache_in_the_first_format() {
-    let shop = Shop::on_redis(Database::sqlite());
-    let uncached = open(layers(shop.database.books().await), 1).await;
+    let shop = Shop::on_redis(TestDatabase::sqlite());
+    let uncached = open(layers(shop.database.connect().await), 1).await;
     let first = buy(&uncached, "eve").await.unwrap();
     let cancelled = uncached.cancel(&first.number, &first.buyer).await.unwrap();
     let live = buy(&uncached, "ann").await.unwrap();
-    let sale = uncached.books().sale(&name("s")).await.unwrap();
+    let sale = uncached.database().sale(&name("s")).await.unwrap();
     for command in [
         &format!("HSET seckill:{{s}}:counts #opens {} #closes {}", sale.opens_at, sale.closes_at),
         "HSET seckill:{s}:counts #changes 4 #filled 1700000000000000 tea 0",

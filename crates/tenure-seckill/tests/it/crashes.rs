@@ -5,11 +5,12 @@ use std::process::Command;
 use rustix::process::Signal;
 
 use crate::support::served::{Served, serve, wait_until};
-use crate::support::{Database, redis, redis_url};
+use crate::support::{TestDatabase, redis, redis_url};
 
-const DATABASES: [fn() -> Database; 3] = [Database::sqlite, Database::postgres, Database::mariadb];
+const DATABASES: [fn() -> TestDatabase; 3] =
+    [TestDatabase::sqlite, TestDatabase::postgres, TestDatabase::mariadb];
 
-fn on_each_database(test: fn(Database)) {
+fn on_each_database(test: fn(TestDatabase)) {
     std::thread::scope(|scope| {
         for database in DATABASES {
             scope.spawn(move || test(database()));
@@ -17,14 +18,14 @@ fn on_each_database(test: fn(Database)) {
     });
 }
 
-fn node(database: &Database, cache: &str, patience: &str) -> Command {
+fn node(database: &TestDatabase, cache: &str, patience: &str) -> Command {
     let mut node = serve(&database.url(), cache);
     node.args(["--dev", "--patience", patience, "--writers", "2"]);
     node
 }
 
 /// Empties the database for the next case of a test.
-fn clear(database: &Database) {
+fn clear(database: &TestDatabase) {
     for table in ["sales", "stock", "orders", "lines", "ledger"] {
         database.run(&format!("delete from seckill_{table}"));
     }
@@ -99,7 +100,7 @@ fn a_crash_inside_a_batch_commits_all_of_its_orders_or_none() {
 }
 
 /// Returns the status that each of six buyers got.
-fn buy_in_two_batches(database: &Database, node: &Served, death: &str) -> Vec<Option<u16>> {
+fn buy_in_two_batches(database: &TestDatabase, node: &Served, death: &str) -> Vec<Option<u16>> {
     let stall = database.stall();
     let backlog = || node.get("/operator/figures").1["activity"]["s"]["backlog"].clone();
     std::thread::scope(|scope| {

@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use serde_json::json;
 use tenure_lab::patience::HANG;
 
-use crate::support::Database;
+use crate::support::TestDatabase;
 use crate::support::served::{FAR_FUTURE, Log, Served, free_port, new_sale, serve, wait_until};
 
 /// The blocklist is checked first, so the sale need not exist.
@@ -18,7 +18,7 @@ fn is_blocked(node: &Served, buyer: &str) -> bool {
 
 #[test]
 fn a_table_blocks_exactly_its_column_buyer_and_any_other_is_rejected() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, "sep=,\nOrder,Buyer,Email\n1001,100123.0,ann@x.org\n").unwrap();
     let mut command = serve(&database.url(), "none");
@@ -32,7 +32,7 @@ fn a_table_blocks_exactly_its_column_buyer_and_any_other_is_rejected() {
 
 #[test]
 fn sighup_reloads_the_blocklist_and_a_bad_file_keeps_the_old_one() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, "ann\n").unwrap();
     let mut command = serve(&database.url(), "none");
@@ -56,7 +56,7 @@ fn sighup_reloads_the_blocklist_and_a_bad_file_keeps_the_old_one() {
 
 #[test]
 fn a_named_column_is_the_only_one_that_is_blocked_and_must_exist_after_a_reload() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, "name;UID\nann;700\n").unwrap();
     let mut command = serve(&database.url(), "none");
@@ -70,7 +70,7 @@ fn a_named_column_is_the_only_one_that_is_blocked_and_must_exist_after_a_reload(
 
 #[test]
 fn an_empty_file_starts_a_node_but_only_a_heading_clears_its_list() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let file = tempfile::NamedTempFile::new().unwrap();
     let mut command = serve(&database.url(), "none");
     let log = Log::of(command.args(["--dev", "--denied"]).arg(file.path()));
@@ -90,7 +90,7 @@ fn an_empty_file_starts_a_node_but_only_a_heading_clears_its_list() {
 
 #[test]
 fn sighup_does_not_end_a_node_without_a_blocklist() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let mut command = serve(&database.url(), "none");
     let log = Log::of(command.arg("--dev"));
     let node = Served::ready(&mut command);
@@ -101,7 +101,7 @@ fn sighup_does_not_end_a_node_without_a_blocklist() {
 /// The blocklist is a pipe, which holds the node in its start and cannot be read a second time.
 #[test]
 fn sighup_does_not_end_a_node_that_is_starting() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let folder = tempfile::TempDir::new().unwrap();
     let path = folder.path().join("denied");
     assert!(Command::new("mkfifo").arg(&path).status().unwrap().success());
@@ -122,7 +122,7 @@ fn sighup_does_not_end_a_node_that_is_starting() {
 
 /// Stalls more connections than a node allows, and checks that the first one is evicted instead of timing out.
 fn assert_evicted(sent: &str) {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let mut command = Command::new("bash");
     command.args(["-c", "ulimit -SH -n 200 && exec \"$0\" \"$@\"", env!("CARGO_BIN_EXE_seckill")]);
     command.args(["serve", "--dev", "--writers", "1"]).env("SECKILL_DB", database.url());
@@ -156,7 +156,7 @@ fn connections_with_an_incomplete_body_are_evicted() {
 
 #[test]
 fn dot_segments_cannot_name_a_new_sale_or_item_but_stored_ones_work() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let node = Served::start(&database.url(), "none");
     let create = |id: &str, item: &str| {
         node.send("POST", "/sales", &[], &new_sale(id, (0, FAR_FUTURE), &[(item, 5)]).to_string()).0

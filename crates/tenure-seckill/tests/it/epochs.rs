@@ -7,9 +7,9 @@ use tenure_seckill::reconcile;
 use tenure_seckill::service::{Refusal, Service};
 use tokio::time::sleep;
 
-use crate::support::retries::{final_answer, open_books};
+use crate::support::retries::{final_answer, open_database};
 use crate::support::shop::{Shop, with_redis};
-use crate::support::{Database, basket, on_redis, open, sale, tea, wish, with_cache};
+use crate::support::{TestDatabase, basket, on_redis, open, purchase, sale, tea, with_cache};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_winner_gets_an_order_although_the_newest_epoch_was_never_loaded() {
@@ -38,18 +38,18 @@ async fn a_late_buyer_is_told_sold_out_while_the_cache_is_full() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn other_items_sell_if_the_cache_is_lost_while_one_item_is_stuck() {
-    let shop = Shop::on_redis(Database::postgres());
-    let books = open_books(&shop.database.plain_url(), Default::default(), 8).await;
-    let node = Service::new(with_cache(books, on_redis(shop.redis()).await));
+    let shop = Shop::on_redis(TestDatabase::postgres());
+    let db = open_database(&shop.database.plain_url(), Default::default(), 8).await;
+    let node = Service::new(with_cache(db, on_redis(shop.redis()).await));
     node.create(&sale("s"), &basket(&[("cake", 1), ("tea", 1)])).await.unwrap();
     let _lock = shop.database.lock_item("s", "tea");
     shop.redis().raw(0).unwrap().demand(&["FLUSHALL"]).unwrap();
-    assert!(final_answer(&node, &wish("s", "ann", "r", &[("cake", 1)])).await.is_ok());
+    assert!(final_answer(&node, &purchase("s", "ann", "r", &[("cake", 1)])).await.is_ok());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_with_slow_loads_do_not_keep_replacing_each_others_epochs() {
-    let shop = Shop::on_redis(Database::postgres());
+    let shop = Shop::on_redis(TestDatabase::postgres());
     final_answer(&open(shop.layers().await, 1).await, &tea("ann")).await.unwrap();
     let nodes = [shop.node_with_cache_proxy().await, shop.node_with_cache_proxy().await];
     for (_, proxy) in &nodes {
@@ -71,7 +71,7 @@ async fn nodes_with_slow_loads_do_not_keep_replacing_each_others_epochs() {
 /// A second load would reject the sale's first orders.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_reconciler_does_not_load_a_sale_that_its_node_is_creating() {
-    let shop = Shop::on_redis(Database::postgres());
+    let shop = Shop::on_redis(TestDatabase::postgres());
     let node = Service::new(shop.layers().await);
     let create = async {
         for number in 0..30 {

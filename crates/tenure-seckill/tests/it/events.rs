@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use serde_json::{Value, json};
 
 use crate::support::served::{Served, free_port, serve, wait_until};
-use crate::support::{Database, redis, redis_url};
+use crate::support::{TestDatabase, redis, redis_url};
 
 /// Follows the feed, as a shop does.
 #[derive(Default)]
@@ -51,7 +51,7 @@ fn change(node: &Served, method: &str, order: &Value, action: &str) {
 
 #[test]
 fn each_change_of_an_order_has_one_event() {
-    for database in Database::all() {
+    for database in TestDatabase::all() {
         let node = Served::start(&database.url(), "memory");
         node.open(5);
         let [ann, bob, eve] = ["ann", "bob", "eve"].map(|buyer| node.buy_until_decided(buyer).1);
@@ -81,7 +81,7 @@ fn each_change_of_an_order_has_one_event() {
 
 #[test]
 fn a_reader_learns_that_a_restore_has_reused_its_position() {
-    for database in Database::all() {
+    for database in TestDatabase::all() {
         let node = Served::start(&database.url(), "memory");
         node.open(9);
         let buy =
@@ -109,13 +109,13 @@ fn a_reader_learns_that_a_restore_has_reused_its_position() {
 #[test]
 fn readers_see_each_change_once_while_nodes_are_killed() {
     std::thread::scope(|scope| {
-        for database in Database::all() {
+        for database in TestDatabase::all() {
             scope.spawn(move || read_while_nodes_die(&database));
         }
     });
 }
 
-fn read_while_nodes_die(database: &Database) {
+fn read_while_nodes_die(database: &TestDatabase) {
     const CLIENTS: usize = 3;
     const ORDERS_PER_CLIENT: usize = 6;
     let cache = redis();

@@ -8,27 +8,27 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use serde_json::json;
 use tenure_lab::patience::HANG;
-use tenure_seckill::books::Truth;
 use tenure_seckill::cache::{Cache, Open, Taken};
+use tenure_seckill::database::Inventory;
 use tenure_seckill::reconcile;
-use tenure_seckill::sale::{State, Wish};
+use tenure_seckill::sale::{Purchase, State};
 use tenure_seckill::service::{Layers, Refusal, Service};
 use tenure_seckill::turns::Turns;
 use tokio::time::{Instant, sleep};
 
 use crate::support::served::{Served, items, serve, wait_until};
 use crate::support::{
-    Database, LOCALHOST, assert_sound, basket, buy, in_memory, name, new_order, on_redis, open, redis,
-    redis_url, sale, tea, until, wish, with_cache,
+    LOCALHOST, TestDatabase, assert_sound, basket, buy, in_memory, name, new_order, on_redis, open, purchase,
+    redis, redis_url, sale, tea, until, with_cache,
 };
 
 /// A node that sheds every order.
-async fn overloaded_node(database: &Database, cache: &Arc<dyn Cache>) -> Service {
-    Service::new(Layers { writers: (0, 0), ..with_cache(database.books().await, cache.clone()) })
+async fn overloaded_node(database: &TestDatabase, cache: &Arc<dyn Cache>) -> Service {
+    Service::new(Layers { writers: (0, 0), ..with_cache(database.connect().await, cache.clone()) })
 }
 
-async fn shed(node: &Service, wish: Wish) -> Duration {
-    match node.buy(wish, LOCALHOST).await {
+async fn shed(node: &Service, purchase: Purchase) -> Duration {
+    match node.buy(purchase, LOCALHOST).await {
         Err(Refusal::Overloaded(delay)) => delay,
         other => panic!("{other:?}"),
     }
@@ -46,7 +46,7 @@ async fn age_ms(cache: &dyn Cache) -> i64 {
 fn no_early_buyer_loses_while_the_database_stalls_and_the_queue_is_full() {
     let redis = redis();
     let url = redis_url(&redis);
-    for (database, cache) in Database::all().into_iter().zip(["memory", &url, "memory"]) {
+    for (database, cache) in TestDatabase::all().into_iter().zip(["memory", &url, "memory"]) {
         let arguments = ["--dev", "--patience", "60", "--writers", "1", "--queue", "2", "--lock", &url];
         let node = Served::ready(serve(&database.url(), cache).args(arguments));
         node.open(10);
@@ -73,21 +73,21 @@ fn no_early_buyer_loses_while_the_database_stalls_and_the_queue_is_full() {
 async fn a_buyer_who_was_shed_keeps_the_units_even_with_another_key_or_basket() {
     let server = redis();
     for cache in [in_memory(), on_redis(&server).await] {
-        let database = Database::sqlite();
-        let service = open(with_cache(database.books().await, cache.clone()), 4).await;
+        let database = TestDatabase::sqlite();
+        let service = open(with_cache(database.connect().await, cache.clone()), 4).await;
         let overloaded = overloaded_node(&database, &cache).await;
-        for request in [tea("ann"), tea("b:ob"), wish("s", "eve", "r", &[("tea", 2)])] {
+        for request in [tea("ann"), tea("b:ob"), purchase("s", "eve", "r", &[("tea", 2)])] {
             shed(&overloaded, request).await;
         }
         assert_eq!(buy(&service, "late").await, Err(Refusal::SoldOut));
         buy(&service, "ann").await.unwrap();
-        let more = wish("s", "b:ob", "r2", &[("tea", 2)]);
+        let more = purchase("s", "b:ob", "r2", &[("tea", 2)]);
         assert_eq!(service.buy(more, LOCALHOST).await, Err(Refusal::SoldOut), "the other unit is eve's");
-        service.buy(wish("s", "b:ob", "r3", &[("tea", 1)]), LOCALHOST).await.unwrap();
+        service.buy(purchase("s", "b:ob", "r3", &[("tea", 1)]), LOCALHOST).await.unwrap();
         buy(&service, "eve").await.unwrap();
         assert_eq!(available(&*cache, "tea").await, 1, "eve has given one unit up");
         assert_eq!(service.cache_agrees(&name("s")).await, Ok(Some(true)));
-        assert_sound(service.books(), "s", 3, 3).await;
+        assert_sound(service.database(), "s", 3, 3).await;
     }
 }
 
@@ -95,8 +95,8 @@ async fn a_buyer_who_was_shed_keeps_the_units_even_with_another_key_or_basket() 
 async fn the_units_of_a_buyer_who_never_returns_go_back_on_sale_after_retry_after_and_the_margin() {
     let server = redis();
     let check = async |cache: Arc<dyn Cache>| {
-        let database = Database::sqlite();
-        let service = open(with_cache(database.books().await, cache.clone()), 1).await;
+        let database = TestDatabase::sqlite();
+        let service = open(with_cache(database.connect().await, cache.clone()), 1).await;
         let overloaded = overloaded_node(&database, &cache).await;
         let start = Instant::now();
         let retry_after = shed(&overloaded, tea("ann")).await.as_secs() + 1;
@@ -114,8 +114,8 @@ async fn the_units_of_a_buyer_who_never_returns_go_back_on_sale_after_retry_afte
 }
 
 async fn reserve_for_ann(cache: &dyn Cache) -> Open {
-    let truth = Truth { available: [("tea".to_owned(), 1)].into(), ..Truth::default() };
-    assert!(cache.load(&sale("s"), &truth, None).await.unwrap());
+    let inventory = Inventory { available: [("tea".to_owned(), 1)].into(), ..Inventory::default() };
+    assert!(cache.load(&sale("s"), &inventory, None).await.unwrap());
     assert_eq!(cache.take(&tea("ann")).await.unwrap(), Taken::Held);
     Open::by(&tea("ann"))
 }
@@ -139,7 +139,7 @@ async fn only_an_identical_request_joins_a_reservation_and_it_cannot_shorten_it(
     let server = redis();
     for cache in [in_memory(), on_redis(&server).await] {
         let open = reserve_for_ann(&*cache).await;
-        let larger = wish("s", "ann", "r", &[("tea", 3)]);
+        let larger = purchase("s", "ann", "r", &[("tea", 3)]);
         assert_eq!(cache.take(&larger).await.unwrap(), Taken::Already);
         assert_eq!(cache.take(&tea("ann")).await.unwrap(), Taken::Again);
         cache.renew(&name("s"), &open, -3_600_000).await.unwrap();
@@ -159,12 +159,12 @@ async fn only_an_identical_request_joins_a_reservation_and_it_cannot_shorten_it(
 async fn repeating_an_ended_order_costs_neither_the_buyers_place_nor_a_right_count() {
     let server = redis();
     for cache in [in_memory(), on_redis(&server).await] {
-        let database = Database::sqlite();
-        let service = open(with_cache(database.books().await, cache.clone()), 1).await;
+        let database = TestDatabase::sqlite();
+        let service = open(with_cache(database.connect().await, cache.clone()), 1).await;
         let overloaded = overloaded_node(&database, &cache).await;
         let cancelled = buy(&service, "ann").await.unwrap();
         service.cancel(&cancelled.number, &cancelled.buyer).await.unwrap();
-        let newer = wish("s", "ann", "r2", &[("tea", 1)]);
+        let newer = purchase("s", "ann", "r2", &[("tea", 1)]);
         shed(&overloaded, newer.clone()).await;
         assert_eq!(buy(&service, "ann").await.unwrap().state, State::Cancelled);
         reconcile::once(&service, Duration::MAX, true).await.unwrap();
@@ -181,15 +181,15 @@ async fn a_winner_whom_the_cache_missed_still_gets_the_order_after_the_count_is_
     for cache in [in_memory(), on_redis(&server).await] {
         for lowered_by in ["the reconciler", "a late buyer"] {
             cache.forget(&name("s")).await.unwrap();
-            let database = Database::sqlite();
-            let service = Service::new(with_cache(database.books().await, cache.clone()));
+            let database = TestDatabase::sqlite();
+            let service = Service::new(with_cache(database.connect().await, cache.clone()));
             service.create(&sale("s"), &basket(&[("tea", 1), ("cup", 2)])).await.unwrap();
-            shed(&overloaded_node(&database, &cache).await, wish("s", "eve", "r", &[("cup", 1)])).await;
-            let order = new_order(service.books().buy(&tea("ann"), None).await);
+            shed(&overloaded_node(&database, &cache).await, purchase("s", "eve", "r", &[("cup", 1)])).await;
+            let order = new_order(service.database().buy(&tea("ann"), None).await);
             if lowered_by == "the reconciler" {
                 reconcile::once(&service, Duration::MAX, true).await.unwrap();
             } else {
-                let late = wish("s", "late", "r", &[("tea", 1), ("cup", 1)]);
+                let late = purchase("s", "late", "r", &[("tea", 1), ("cup", 1)]);
                 assert_eq!(service.buy(late, LOCALHOST).await, Err(Refusal::SoldOut));
             }
             assert_eq!(
@@ -199,7 +199,7 @@ async fn a_winner_whom_the_cache_missed_still_gets_the_order_after_the_count_is_
             );
             assert_eq!(buy(&service, "bob").await, Err(Refusal::SoldOut));
             assert_eq!(buy(&service, "ann").await, Ok(order), "{lowered_by}");
-            service.buy(wish("s", "late", "r", &[("cup", 1)]), LOCALHOST).await.unwrap();
+            service.buy(purchase("s", "late", "r", &[("cup", 1)]), LOCALHOST).await.unwrap();
         }
     }
 }
@@ -233,35 +233,35 @@ async fn retries_do_not_renew_a_reservation_in_redis_that_is_older_than_a_minute
 async fn counts_are_repaired_while_reservations_are_open() {
     let server = redis();
     for cache in [in_memory(), on_redis(&server).await] {
-        let database = Database::sqlite();
-        let service = Service::new(with_cache(database.books().await, cache.clone()));
-        let books = service.books();
+        let database = TestDatabase::sqlite();
+        let service = Service::new(with_cache(database.connect().await, cache.clone()));
+        let db = service.database();
         service.create(&sale("s"), &basket(&[("tea", 3), ("cup", 5)])).await.unwrap();
         let cancelled = buy(&service, "bob").await.unwrap();
         // Ann's reservation has no order yet, and eve's has one.
         shed(&overloaded_node(&database, &cache).await, tea("ann")).await;
         assert_eq!(cache.take(&tea("eve")).await.unwrap(), Taken::Held);
-        books.buy(&tea("eve"), None).await.unwrap();
+        db.buy(&tea("eve"), None).await.unwrap();
         reconcile::once(&service, Duration::MAX, true).await.unwrap();
         assert_eq!(database.count("select count(*) from seckill_ledger where kind = 'ADJUST'"), 0);
 
         // The cache misses a cancellation and a withdrawal.
-        assert!(books.end(&cancelled, State::Cancelled).await.unwrap());
-        books.adjust(&name("s"), &name("cup"), -2, &name("broken"), "test").await.unwrap();
+        assert!(db.end(&cancelled, State::Cancelled).await.unwrap());
+        db.adjust(&name("s"), &name("cup"), -2, &name("broken"), "test").await.unwrap();
         reconcile::once(&service, Duration::MAX, true).await.unwrap();
         assert_eq!([available(&*cache, "tea").await, available(&*cache, "cup").await], [1, 3]);
-        service.buy(wish("s", "bob", "r2", &[("tea", 1)]), LOCALHOST).await.unwrap();
+        service.buy(purchase("s", "bob", "r2", &[("tea", 1)]), LOCALHOST).await.unwrap();
         assert_eq!(buy(&service, "late").await, Err(Refusal::SoldOut));
         buy(&service, "ann").await.unwrap();
-        assert_sound(books, "s", 3, 3).await;
+        assert_sound(db, "s", 3, 3).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_that_is_shed_asks_for_no_lock_and_gets_a_random_delay() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let turns = Turns::new(tenure::connect("memory:").await.unwrap());
-    let layers = with_cache(database.books().await, in_memory());
+    let layers = with_cache(database.connect().await, in_memory());
     let service = open(Layers { writers: (0, 0), turns: Some(turns.clone()), ..layers }, 100).await;
     // A request that asked for one of these locks would time out as `Busy`.
     let _leases = join_all((0..100).map(async |buyer| turns.take(&tea(buyer)).await.unwrap())).await;
@@ -272,7 +272,7 @@ async fn a_request_that_is_shed_asks_for_no_lock_and_gets_a_random_delay() {
 /// Forty buyers wait for a locked row: half to order, and half to cancel.
 #[test]
 fn buyers_cannot_take_the_operators_connections() {
-    let database = Database::postgres();
+    let database = TestDatabase::postgres();
     let url = format!("{}?timeout={}s", database.plain_url(), HANG.as_secs() * 10);
     let node = Served::ready(serve(&url, "memory").args(["--dev", "--patience", "600", "--writers", "1"]));
     node.open(100);

@@ -7,16 +7,16 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tenure_lab::patience::{HANG, check_bound};
 use tenure_lab::server::Data;
-use tenure_seckill::books::{Books, Guard};
 use tenure_seckill::cache::Taken;
+use tenure_seckill::database::{Database, Guard};
 use tenure_seckill::sale::{Sale, State};
 use tenure_seckill::service::{Layers, Refusal, Service};
 use tenure_seckill::turns::{Locks, Turns};
 use tenure_seckill::{now_ms, reconcile};
 
 use crate::support::{
-    Database, HOUR, LOCALHOST, assert_sound, basket, buy, in_memory, layers, name, on_redis, open, redis,
-    sale, tea, until, until_the_cache_agrees, wish, with_cache,
+    HOUR, LOCALHOST, TestDatabase, assert_sound, basket, buy, in_memory, layers, name, on_redis, open,
+    purchase, redis, sale, tea, until, until_the_cache_agrees, with_cache,
 };
 
 /// Makes the reconciler treat every open reservation as abandoned.
@@ -26,8 +26,8 @@ const NO_GRACE: Duration = Duration::ZERO;
 async fn the_cache_rejects_late_buyers_and_counts_returned_units() {
     let server = redis();
     for cache in [in_memory(), on_redis(&server).await] {
-        let database = Database::sqlite();
-        let service = open(with_cache(database.books().await, cache), 3).await;
+        let database = TestDatabase::sqlite();
+        let service = open(with_cache(database.connect().await, cache), 3).await;
         let bought = join_all((0..30).map(|buyer| buy(&service, buyer))).await;
         let orders: Vec<_> = bought.iter().flatten().collect();
         assert_eq!(orders.len(), 3, "{bought:?}");
@@ -35,7 +35,7 @@ async fn the_cache_rejects_late_buyers_and_counts_returned_units() {
         assert_eq!(late.count(), 27, "{bought:?}");
         let again = buy(&service, &orders[0].buyer).await;
         assert_eq!(again.as_ref(), Ok(orders[0]), "the same request has the same order");
-        let more = service.buy(wish("s", orders[0].buyer.as_str(), "r2", &[("tea", 1)]), LOCALHOST).await;
+        let more = service.buy(purchase("s", orders[0].buyer.as_str(), "r2", &[("tea", 1)]), LOCALHOST).await;
         assert!(matches!(more, Err(Refusal::AlreadyBought(_) | Refusal::SoldOut)), "{more:?}");
 
         service.cancel(&orders[1].number, &orders[1].buyer).await.unwrap();
@@ -44,7 +44,7 @@ async fn the_cache_rejects_late_buyers_and_counts_returned_units() {
         let cancelled = (&orders[1].number, State::Cancelled);
         assert_eq!((&gone.number, gone.state), cancelled, "a repeated request returns its cancelled order");
         assert!(buy(&service, 77).await.is_ok(), "a returned unit is for sale immediately");
-        assert_sound(service.books(), "s", 3, 3).await;
+        assert_sound(service.database(), "s", 3, 3).await;
     }
 }
 
@@ -54,9 +54,9 @@ async fn the_cache_rejects_late_buyers_and_counts_returned_units() {
 async fn restocked_units_are_for_sale_immediately_and_count_once() {
     let server = redis();
     for cache in [in_memory(), on_redis(&server).await] {
-        let database = Database::sqlite();
-        let service = open(with_cache(database.books().await, cache.clone()), 1).await;
-        let sale = service.books().sale(&name("s")).await.unwrap();
+        let database = TestDatabase::sqlite();
+        let service = open(with_cache(database.connect().await, cache.clone()), 1).await;
+        let sale = service.database().sale(&name("s")).await.unwrap();
         assert_eq!(cache.take(&tea("dead")).await.unwrap(), Taken::Held);
         assert_eq!(buy(&service, "ann").await, Err(Refusal::SoldOut));
         assert!(service.restock(&sale.id, &name("tea"), 2, &name("more")).await.unwrap());
@@ -65,24 +65,24 @@ async fn restocked_units_are_for_sale_immediately_and_count_once() {
 
         let filled = cache.filled(&sale.id).await.unwrap().unwrap();
         let changes = cache.known(&sale.id).await.unwrap().unwrap().changes;
-        let truth = service.books().truth(&sale.id).await.unwrap();
-        assert!(cache.load(&sale, &truth, Some(changes)).await.unwrap());
+        let inventory = service.database().inventory(&sale.id).await.unwrap();
+        assert!(cache.load(&sale, &inventory, Some(changes)).await.unwrap());
         cache.add(&sale.id, basket(&[("tea", 5)]).lines(), None, filled).await.unwrap();
-        assert_eq!(cache.known(&sale.id).await.unwrap().unwrap().available, truth.available);
+        assert_eq!(cache.known(&sale.id).await.unwrap().unwrap().available, inventory.available);
     }
 }
 
 /// The cache first restarts empty, and later misses two orders while it is down. It is reloaded both times.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_is_sold_twice_if_the_cache_loses_its_data_or_is_unavailable() {
-    for database in Database::production() {
+    for database in TestDatabase::production() {
         sell_through_cache_faults(&database).await;
     }
 }
 
-async fn sell_through_cache_faults(database: &Database) {
+async fn sell_through_cache_faults(database: &TestDatabase) {
     let server = redis();
-    let service = open(with_cache(database.books().await, on_redis(&server).await), 6).await;
+    let service = open(with_cache(database.connect().await, on_redis(&server).await), 6).await;
     for buyer in 0..2 {
         buy(&service, buyer).await.unwrap();
     }
@@ -106,14 +106,14 @@ async fn sell_through_cache_faults(database: &Database) {
     until_the_cache_agrees(&service).await;
     buy_until_decided(5).await.unwrap();
     assert_eq!(buy_until_decided(6).await, Err(Refusal::SoldOut));
-    assert_sound(service.books(), "s", 6, 6).await;
+    assert_sound(service.database(), "s", 6, 6).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_database_outage_is_not_reported_as_sold_out() {
-    for database in Database::production() {
-        let books = database.selling(&[("tea", 2)]).await;
-        let with_default_timeouts = Books::later(&database.plain_url(), Guard::Decrement, 2).unwrap();
+    for database in TestDatabase::production() {
+        let db = database.selling(&[("tea", 2)]).await;
+        let with_default_timeouts = Database::later(&database.plain_url(), Guard::Decrement, 2).unwrap();
         let service = Service::new(with_cache(with_default_timeouts, in_memory()));
         until("an order is accepted", async || buy(&service, "ann").await.is_ok()).await;
         database.kill();
@@ -126,28 +126,28 @@ async fn a_database_outage_is_not_reported_as_sold_out() {
         }
         database.restart();
         until("the same request gets its order", async || buy(&service, "bob").await.is_ok()).await;
-        assert_sound(&books, "s", 2, 2).await;
+        assert_sound(&db, "s", 2, 2).await;
     }
 }
 
 /// Without a cache every request goes to the database, which also checks the hours of a sale.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_database_enforces_stock_and_hours_without_a_cache() {
-    for database in Database::all() {
-        let books = database.books().await;
-        let service = Service::new(Layers { writers: (16, 100), ..layers(books) });
+    for database in TestDatabase::all() {
+        let db = database.connect().await;
+        let service = Service::new(Layers { writers: (16, 100), ..layers(db) });
         let early = Sale { opens_at: now_ms() + HOUR, closes_at: now_ms() + 2 * HOUR, ..sale("early") };
         for (sale, sold) in [(early, 0), (sale("s"), 2)] {
             service.create(&sale, &basket(&[("tea", 2)])).await.unwrap();
             let buy = |buyer: usize| {
-                service.buy(wish(sale.id.as_str(), &format!("b{buyer}"), "r", &[("tea", 1)]), LOCALHOST)
+                service.buy(purchase(sale.id.as_str(), &format!("b{buyer}"), "r", &[("tea", 1)]), LOCALHOST)
             };
             let bought = join_all((0..8).map(buy)).await;
             let refusal = if sold == 0 { Refusal::Closed } else { Refusal::SoldOut };
             let rejected = bought.iter().filter(|bought| **bought == Err(refusal.clone())).count();
             assert_eq!(rejected, 8 - sold, "{bought:?}");
             let sold = i64::try_from(sold).unwrap();
-            assert_sound(service.books(), sale.id.as_str(), sold, sold).await;
+            assert_sound(service.database(), sale.id.as_str(), sold, sold).await;
         }
         reconcile::once(&service, NO_GRACE, true).await.unwrap();
     }
@@ -157,36 +157,37 @@ async fn the_database_enforces_stock_and_hours_without_a_cache() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_buyer_orders_twice_while_the_lock_store_is_unavailable() {
     let lock = redis();
-    let database = Database::mariadb();
+    let database = TestDatabase::mariadb();
     let tenure = tenure::connect(format!("redis://{}?restart_wait=0", lock.address())).await.unwrap();
     let turns = Some(Turns::new(tenure.clone()));
-    let service = open(Layers { turns, ..with_cache(database.books().await, in_memory()) }, 9).await;
-    let buy = |buyer: &str, request: &str| service.buy(wish("s", buyer, request, &[("tea", 1)]), LOCALHOST);
+    let service = open(Layers { turns, ..with_cache(database.connect().await, in_memory()) }, 9).await;
+    let buy =
+        |buyer: &str, request: &str| service.buy(purchase("s", buyer, request, &[("tea", 1)]), LOCALHOST);
     let (one, other) = tokio::join!(buy("ann", "r1"), buy("ann", "r2"));
     assert!(one.is_ok() ^ other.is_ok(), "{one:?} {other:?}");
     lock.kill();
     buy("bob", "r").await.unwrap();
     assert!(matches!(buy("bob", "r2").await, Err(Refusal::AlreadyBought(_))));
-    assert_sound(service.books(), "s", 2, 2).await;
+    assert_sound(service.database(), "s", 2, 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_units_of_an_expired_order_are_for_sale_again() {
-    let database = Database::sqlite();
-    let service = Service::new(with_cache(database.books().await, in_memory()));
+    let database = TestDatabase::sqlite();
+    let service = Service::new(with_cache(database.connect().await, in_memory()));
     service.create(&Sale { pay_within_ms: 200, ..sale("s") }, &basket(&[("tea", 1)])).await.unwrap();
     buy(&service, "ann").await.unwrap();
     assert_eq!(buy(&service, "bob").await, Err(Refusal::SoldOut));
     tokio::time::sleep(Duration::from_millis(250)).await;
     reconcile::once(&service, NO_GRACE, true).await.unwrap();
     buy(&service, "bob").await.unwrap();
-    assert_sound(service.books(), "s", 1, 1).await;
+    assert_sound(service.database(), "s", 1, 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_overdue_orders_expire_without_a_pause() {
-    let database = Database::sqlite();
-    let service = open(with_cache(database.books().await, in_memory()), 450).await;
+    let database = TestDatabase::sqlite();
+    let service = open(with_cache(database.connect().await, in_memory()), 450).await;
     for bought in join_all((0..450).map(|buyer| buy(&service, buyer))).await {
         bought.unwrap();
     }
@@ -194,7 +195,7 @@ async fn many_overdue_orders_expire_without_a_pause() {
     tokio::spawn(reconcile::run(service.clone(), Locks::connect("memory:").await.unwrap()));
     // Each step has its own time limit, because a busy machine may need minutes for all of them.
     for left in (0..450).step_by(50).rev() {
-        let has_progressed = async || service.books().overdue(450).await.unwrap().len() <= left;
+        let has_progressed = async || service.database().overdue(450).await.unwrap().len() <= left;
         until(&format!("at most {left} orders are overdue"), has_progressed).await;
     }
     let longest_pause = database.count(
@@ -204,26 +205,26 @@ async fn many_overdue_orders_expire_without_a_pause() {
 }
 
 /// A node that sells one unit, and remembers for an hour that it is sold out.
-async fn with_lasting_sold_out_flag(database: &Database, turns: Option<Turns>) -> Service {
-    let layers = with_cache(database.books().await, in_memory());
+async fn with_lasting_sold_out_flag(database: &TestDatabase, turns: Option<Turns>) -> Service {
+    let layers = with_cache(database.connect().await, in_memory());
     open(Layers { sold_out_for: Duration::from_secs(3600), turns, ..layers }, 1).await
 }
 
 #[tokio::test]
 async fn a_unit_that_a_repair_finds_is_for_sale_immediately() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let service = with_lasting_sold_out_flag(&database, None).await;
     let order = buy(&service, "ann").await.unwrap();
     assert_eq!(buy(&service, "bob").await, Err(Refusal::SoldOut));
     // A cancellation that the cache has missed.
-    assert!(service.books().end(&order, State::Cancelled).await.unwrap());
+    assert!(service.database().end(&order, State::Cancelled).await.unwrap());
     reconcile::once(&service, HANG, true).await.unwrap();
     buy(&service, "bob").await.unwrap();
 }
 
 #[tokio::test]
 async fn the_unit_of_an_abandoned_request_is_for_sale_immediately() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let service = with_lasting_sold_out_flag(&database, None).await;
     assert_eq!(service.cache().unwrap().take(&tea("ann")).await.unwrap(), Taken::Held);
     assert_eq!(buy(&service, "bob").await, Err(Refusal::SoldOut));
@@ -233,12 +234,12 @@ async fn the_unit_of_an_abandoned_request_is_for_sale_immediately() {
 
 #[tokio::test]
 async fn the_unit_of_a_rejected_request_is_for_sale_immediately() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let turns = Turns::new(tenure::connect("memory:").await.unwrap());
     let service = with_lasting_sold_out_flag(&database, Some(turns.clone())).await;
     // The cache misses a second unit, and that ann has bought it.
-    service.books().restock(&name("s"), &name("tea"), 1, &name("more"), "test").await.unwrap();
-    service.books().buy(&wish("s", "ann", "before", &[("tea", 1)]), None).await.unwrap();
+    service.database().restock(&name("s"), &name("tea"), 1, &name("more"), "test").await.unwrap();
+    service.database().buy(&purchase("s", "ann", "before", &[("tea", 1)]), None).await.unwrap();
     let lease = turns.take(&tea("ann")).await.unwrap();
     let meanwhile = async {
         let known = async || service.cache().unwrap().known(&name("s")).await.unwrap().unwrap();
@@ -259,8 +260,8 @@ async fn the_unit_of_a_rejected_request_is_for_sale_immediately() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repairs_in_the_middle_of_a_sale_do_no_harm() {
     let server = redis();
-    let database = Database::postgres();
-    let service = open(with_cache(database.books().await, on_redis(&server).await), 40).await;
+    let database = TestDatabase::postgres();
+    let service = open(with_cache(database.connect().await, on_redis(&server).await), 40).await;
     let is_over = Arc::new(AtomicBool::new(false));
     let repairing = {
         let service = service.clone();
@@ -294,21 +295,21 @@ async fn repairs_in_the_middle_of_a_sale_do_no_harm() {
             other => panic!("{other:?}"),
         }
     }
-    assert_sound(service.books(), "s", 40, 40).await;
+    assert_sound(service.database(), "s", 40, 40).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn orders_are_rejected_outside_the_hours_of_a_sale() {
     let server = redis();
     for cache in [in_memory(), on_redis(&server).await] {
-        let database = Database::sqlite();
-        let service = Service::new(with_cache(database.books().await, cache));
+        let database = TestDatabase::sqlite();
+        let service = Service::new(with_cache(database.connect().await, cache));
         for (id, from, to) in [("early", HOUR, 2 * HOUR), ("late", -120_000, -60_000)] {
             let sale = Sale { opens_at: now_ms() + from, closes_at: now_ms() + to, ..sale(id) };
             service.create(&sale, &basket(&[("tea", 1)])).await.unwrap();
-            let rejected = service.buy(wish(id, "ann", "r", &[("tea", 1)]), LOCALHOST).await;
+            let rejected = service.buy(purchase(id, "ann", "r", &[("tea", 1)]), LOCALHOST).await;
             assert_eq!(rejected, Err(Refusal::Closed));
-            assert_sound(service.books(), id, 0, 0).await;
+            assert_sound(service.database(), id, 0, 0).await;
         }
     }
 }

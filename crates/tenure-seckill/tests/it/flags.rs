@@ -12,7 +12,8 @@ use tokio::time::sleep;
 use crate::support::retries::{PROPAGATION, eventual_order, final_answer};
 use crate::support::shop::Shop;
 use crate::support::{
-    Database, LOCALHOST, basket, buy, name, new_order, open, sale, tea, until, wish, with_long_timeout,
+    LOCALHOST, TestDatabase, basket, buy, name, new_order, open, purchase, sale, tea, until,
+    with_long_timeout,
 };
 
 async fn until_a_flag_rejects_late_buyers(node: &Service, proxy: &Proxy) {
@@ -28,7 +29,7 @@ async fn until_a_flag_rejects_late_buyers(node: &Service, proxy: &Proxy) {
 
 #[tokio::test]
 async fn a_flag_rejects_late_buyers_without_the_cache_but_not_the_winner() {
-    let shop = Shop::on_redis(Database::sqlite());
+    let shop = Shop::on_redis(TestDatabase::sqlite());
     let order = buy(&open(shop.layers().await, 1).await, "ann").await.unwrap();
     let (node, proxy) = shop.node_with_cache_proxy().await;
     until_a_flag_rejects_late_buyers(&node, &proxy).await;
@@ -37,17 +38,20 @@ async fn a_flag_rejects_late_buyers_without_the_cache_but_not_the_winner() {
 
 #[tokio::test]
 async fn a_flag_rejects_only_orders_for_more_than_is_left() {
-    let shop = Shop::on_redis(Database::sqlite());
+    let shop = Shop::on_redis(TestDatabase::sqlite());
     let node = open(shop.layers().await, 1).await;
     for buyer in ["bob", "eve"] {
-        assert_eq!(final_answer(&node, &wish("s", buyer, "r", &[("tea", 2)])).await, Err(Refusal::SoldOut));
+        assert_eq!(
+            final_answer(&node, &purchase("s", buyer, "r", &[("tea", 2)])).await,
+            Err(Refusal::SoldOut)
+        );
     }
     assert!(final_answer(&node, &tea("ann")).await.is_ok());
 }
 
 #[tokio::test]
 async fn a_flag_that_is_in_constant_use_ends_when_another_node_returns_a_unit() {
-    let shop = Shop::on_redis(Database::sqlite());
+    let shop = Shop::on_redis(TestDatabase::sqlite());
     let first = open(shop.layers().await, 1).await;
     let second = Service::new(shop.layers().await);
     let order = buy(&first, "ann").await.unwrap();
@@ -62,7 +66,7 @@ async fn a_flag_that_is_in_constant_use_ends_when_another_node_returns_a_unit() 
 
 #[tokio::test]
 async fn a_large_sale_keeps_its_flags_through_cancellations_and_sends_each_name_once() {
-    let shop = Shop::on_redis(Database::sqlite());
+    let shop = Shop::on_redis(TestDatabase::sqlite());
     let (node, proxy) = shop.node_with_cache_proxy().await;
     node.create(&sale("s"), &basket(&[("cup", 9), ("tea", 1)])).await.unwrap();
     let names: Vec<String> = (0..110_000).map(|number| format!("b{number:06}")).collect();
@@ -82,7 +86,7 @@ async fn a_large_sale_keeps_its_flags_through_cancellations_and_sends_each_name_
         let order = eventual_order(&node, &winner).await;
         until_a_flag_rejects_late_buyers(&node, &proxy).await;
         let cup =
-            node.buy(wish("s", &format!("other-{round}"), "r", &[("cup", 1)]), LOCALHOST).await.unwrap();
+            node.buy(purchase("s", &format!("other-{round}"), "r", &[("cup", 1)]), LOCALHOST).await.unwrap();
         node.cancel(&cup.number, &cup.buyer).await.unwrap();
         until_a_flag_rejects_late_buyers(&node, &proxy).await;
         assert_eq!(final_answer(&node, &winner).await.as_ref(), Ok(&order));
@@ -95,11 +99,11 @@ async fn a_large_sale_keeps_its_flags_through_cancellations_and_sends_each_name_
 async fn a_flag_spares_a_winner_whom_the_log_of_names_has_missed() {
     // A change that is not sealed leaves the log as it is. A failover can replace its last entries.
     for is_failover in [false, true] {
-        let shop = Shop::on_redis(Database::sqlite());
+        let shop = Shop::on_redis(TestDatabase::sqlite());
         let (node, proxy) = shop.node_with_cache_proxy().await;
         node.create(&sale("s"), &basket(&[("tea", 2)])).await.unwrap();
         buy(&node, "ann").await.unwrap();
-        let order = new_order(node.books().buy(&tea("bob"), None).await);
+        let order = new_order(node.database().buy(&tea("bob"), None).await);
         let send = |command: &[&str]| shop.redis().raw(0).unwrap().demand(command).unwrap();
         send(&["HSET", "seckill:{s}:counts", "tea", "0"]);
         until_a_flag_rejects_late_buyers(&node, &proxy).await;
@@ -119,7 +123,7 @@ async fn a_flag_spares_a_winner_whom_the_log_of_names_has_missed() {
 
 #[tokio::test]
 async fn a_flag_that_arrives_between_two_clicks_spares_the_second() {
-    let shop = Shop::on_redis(Database::sqlite());
+    let shop = Shop::on_redis(TestDatabase::sqlite());
     let other = open(shop.layers().await, 1).await;
     buy(&other, "winner").await.unwrap();
     // This loads the script for leases, which would otherwise take longer than a lease lasts.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tenure_lab::patience::HANG;
 use tenure_lab::proxy::{Direction, Kind, Verdict};
-use tenure_seckill::books::{Books, Guard};
+use tenure_seckill::database::{Database, Guard};
 use tenure_seckill::reconcile;
 use tenure_seckill::sale::{Sale, Terms};
 use tenure_seckill::service::{Layers, Refusal, Service};
@@ -17,7 +17,7 @@ use crate::support::retries::{PROPAGATION, eventual_order, final_answer};
 use crate::support::served::{Served, items};
 use crate::support::shop::{Shop, with_each_cache, with_redis};
 use crate::support::{
-    Database, HOUR, LOCALHOST, basket, buy, name, on_redis, open, redis, redis_url, sale, tea, until,
+    HOUR, LOCALHOST, TestDatabase, basket, buy, name, on_redis, open, redis, redis_url, sale, tea, until,
     with_cache, with_long_timeout,
 };
 
@@ -79,7 +79,7 @@ async fn a_winner_of_a_sale_that_opened_early_gets_the_order_after_the_close() {
 
 #[test]
 fn a_node_with_the_old_hours_says_that_a_closed_sale_has_closed() {
-    for database in Database::all() {
+    for database in TestDatabase::all() {
         let cache = redis();
         let start = || Served::start(&database.url(), &redis_url(&cache));
         let first = start();
@@ -104,7 +104,7 @@ fn a_node_with_the_old_hours_says_that_a_closed_sale_has_closed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_reconciler_rarely_visits_a_future_sale_but_sees_it_open() {
-    let shop = Shop::on_redis(Database::sqlite());
+    let shop = Shop::on_redis(TestDatabase::sqlite());
     let (node, proxy) = shop.node_with_cache_proxy().await;
     let opens_at = tenure_seckill::now_ms() + HOUR;
     let future = Sale { opens_at, closes_at: opens_at + HOUR, ..sale("future") };
@@ -156,10 +156,10 @@ async fn a_reserved_order_waits_up_to_a_second_for_the_opening_in_the_database()
 /// A query for each rejected order would overload a slow database, and replace `closed` with a request to retry.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_order_that_misses_the_close_does_not_ask_for_the_opening() {
-    let (database, cache) = (Database::postgres(), redis());
+    let (database, cache) = (TestDatabase::postgres(), redis());
     let (proxy, url) = database.proxy();
-    let books = Books::open(&with_long_timeout(url), Guard::Decrement, 6).await.unwrap();
-    let node = open(with_cache(books, on_redis(&cache).await), 2).await;
+    let db = Database::open(&with_long_timeout(url), Guard::Decrement, 6).await.unwrap();
+    let node = open(with_cache(db, on_redis(&cache).await), 2).await;
     let closes_at = tenure_seckill::now_ms() + 2000;
     node.change(&name("s"), &Terms { closes_at: Some(closes_at), ..Terms::default() }).await.unwrap();
     // This makes the node read the new hours.

@@ -5,7 +5,7 @@ use tenure_lab::server::{Data, RedisServer};
 
 use crate::support::served::{FAR_FUTURE, Served, free_port, new_sale, serve, wait_until};
 use crate::support::shop::Shop;
-use crate::support::{Database, assert_sound, buy, open, redis, redis_url, with_long_timeout};
+use crate::support::{TestDatabase, assert_sound, buy, open, redis, redis_url, with_long_timeout};
 
 const BYPASSES: &str = "select count(*) from seckill_epochs where bypass_until is not null";
 
@@ -16,7 +16,7 @@ fn cut_for_good(proxy: &Proxy) {
 
 #[test]
 fn units_come_back_while_the_first_node_has_lost_only_its_database() {
-    let database = Database::postgres();
+    let database = TestDatabase::postgres();
     let redis = redis();
     let url = redis_url(&redis);
     let (proxy, proxied_url) = database.proxy();
@@ -33,7 +33,7 @@ fn units_come_back_while_the_first_node_has_lost_only_its_database() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_closed_connection_to_the_cache_costs_only_a_reconnection() {
-    let shop = Shop::on_redis(Database::sqlite());
+    let shop = Shop::on_redis(TestDatabase::sqlite());
     open(shop.layers().await, 4).await;
     let (node, proxy) = shop.node_with_cache_proxy().await;
     buy(&node, "ann").await.unwrap();
@@ -54,12 +54,12 @@ async fn a_closed_connection_to_the_cache_costs_only_a_reconnection() {
         buy(&node, buyer).await.unwrap();
     }
     assert_eq!(shop.database.count(BYPASSES), 0);
-    assert_sound(node.books(), "s", 4, 4).await;
+    assert_sound(node.database(), "s", 4, 4).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_link_that_passes_probes_but_loses_orders_causes_no_bypass() {
-    let shop = Shop::on_redis(Database::sqlite());
+    let shop = Shop::on_redis(TestDatabase::sqlite());
     open(shop.layers().await, 1).await;
     let (node, proxy) = shop.node_with_cache_proxy().await;
     proxy.rule(|message| if message.holds("carol") { Verdict::Cut } else { Verdict::Pass });
@@ -69,7 +69,7 @@ async fn a_link_that_passes_probes_but_loses_orders_causes_no_bypass() {
 
 #[test]
 fn a_node_starts_while_a_transaction_holds_rows_of_every_table() {
-    for database in Database::all() {
+    for database in TestDatabase::all() {
         let first = Served::start(&database.url(), "memory");
         first.open(1);
         assert_eq!(first.buy_until_decided("ann").0, 201);
@@ -80,7 +80,7 @@ fn a_node_starts_while_a_transaction_holds_rows_of_every_table() {
         // SQLite is not ready during any other write, but it can be read.
         let second = Served::spawn(serve(&database.url(), "none").arg("--dev"), free_port());
         wait_until("the second node answers", || second.answer("GET", "/sales/s", &[], "").is_some());
-        if !matches!(database, Database::Sqlite(_)) {
+        if !matches!(database, TestDatabase::Sqlite(_)) {
             second.until_ready();
         }
     }
@@ -90,7 +90,7 @@ const EPOCH: &str = "select epoch from seckill_epochs where sale = 's'";
 
 #[test]
 fn an_idle_node_with_another_cache_leaves_the_epoch_alone() {
-    let database = Database::postgres();
+    let database = TestDatabase::postgres();
     let caches = [redis(), redis()];
     let selling = Served::start(&database.url(), &redis_url(&caches[0]));
     selling.open(1000);
@@ -108,7 +108,7 @@ fn an_idle_node_with_another_cache_leaves_the_epoch_alone() {
 
 #[test]
 fn old_and_new_nodes_share_the_cache_after_the_database_came_back_empty() {
-    let database = Database::postgres();
+    let database = TestDatabase::postgres();
     let cache = redis();
     let old = Served::start(&database.url(), &redis_url(&cache));
     database.run("drop schema public cascade; create schema public");
@@ -126,7 +126,7 @@ fn old_and_new_nodes_share_the_cache_after_the_database_came_back_empty() {
 
 #[test]
 fn a_lost_sale_is_loaded_again_although_its_newest_epoch_was_never_loaded() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let cache = redis();
     let node = Served::start(&database.url(), &redis_url(&cache));
     node.open(1);
@@ -138,7 +138,7 @@ fn a_lost_sale_is_loaded_again_although_its_newest_epoch_was_never_loaded() {
 
 #[test]
 fn the_reconciler_repeats_the_failed_load_of_a_sale_that_it_has_never_seen() {
-    let database = Database::postgres();
+    let database = TestDatabase::postgres();
     let cache = redis();
     Served::start(&database.url(), &redis_url(&cache)).open(1);
     cache.restart(Data::Dropped).unwrap();
@@ -163,13 +163,13 @@ mod alone {
     #[test]
     fn the_cache_is_bypassed_only_once_no_node_reaches_it() {
         std::thread::scope(|scope| {
-            for database in Database::all() {
+            for database in TestDatabase::all() {
                 scope.spawn(move || lose_the_cache_on_one_node_and_then_on_both(&database));
             }
         });
     }
 
-    fn lose_the_cache_on_one_node_and_then_on_both(database: &Database) {
+    fn lose_the_cache_on_one_node_and_then_on_both(database: &TestDatabase) {
         let product = database.product();
         let redis = redis();
         let proxy = Proxy::start(redis.address(), Resp).unwrap();

@@ -4,19 +4,19 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use tenure_lab::proxy::{Kind, Trap};
-use tenure_seckill::books::Guard;
 use tenure_seckill::cache::Open;
+use tenure_seckill::database::Guard;
 use tenure_seckill::reconcile;
-use tenure_seckill::sale::Wish;
+use tenure_seckill::sale::Purchase;
 use tenure_seckill::service::{Layers, Refusal, Service};
 use tokio::time::sleep;
 
 use crate::support::retries::{
-    decided, eventual_order, final_answer, is_final, open_books, retry_after, start_reconciler,
+    decided, eventual_order, final_answer, is_final, open_database, retry_after, start_reconciler,
 };
 use crate::support::shop::Shop;
 use crate::support::{
-    Database, LOCALHOST, assert_sound, basket, layers, name, on_redis, open, sale, tea, until, wish,
+    LOCALHOST, TestDatabase, assert_sound, basket, layers, name, on_redis, open, purchase, sale, tea, until,
     with_cache, with_long_timeout, with_parameter,
 };
 
@@ -39,7 +39,7 @@ const HANG_COMMITS: &str = "
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_order_that_waits_for_a_table_lock_does_not_contradict_sold_out() {
-    let check = async |database: Database| {
+    let check = async |database: TestDatabase| {
         let url = database.plain_url();
         // MariaDB waits a whole second for a lock, so its statement outlasts this timeout.
         let scene = Scene::with_timeout(database, &url, Duration::from_millis(600)).await;
@@ -47,24 +47,25 @@ async fn an_order_that_waits_for_a_table_lock_does_not_contradict_sold_out() {
         let delay = scene.order_in_vain().await;
         scene.return_late(delay, async || drop(lock)).await;
     };
-    join_all(Database::all().map(check)).await;
+    join_all(TestDatabase::all().map(check)).await;
 }
 
 /// On PostgreSQL the statement commits itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_statement_that_arrives_after_its_timeout_does_not_contradict_sold_out() {
-    let check = async |(database, parameters): (Database, &str)| {
+    let check = async |(database, parameters): (TestDatabase, &str)| {
         let (proxy, url) = database.proxy();
         let scene = Scene::new(database, &format!("{url}{parameters}")).await;
         scene.deliver_late(proxy.trap(|kind, message| kind == Kind::Request && message.holds(KEY))).await;
     };
-    join_all([(Database::postgres(), "?pgbouncer=false"), (Database::mariadb(), "")].map(check)).await;
+    join_all([(TestDatabase::postgres(), "?pgbouncer=false"), (TestDatabase::mariadb(), "")].map(check))
+        .await;
 }
 
 /// The node takes the proxy for a pooler, so on PostgreSQL too its orders end with a separate commit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_commit_that_arrives_after_its_timeout_does_not_contradict_sold_out() {
-    let check = async |database: Database| {
+    let check = async |database: TestDatabase| {
         let (proxy, url) = database.proxy();
         let scene = Scene::new(database, &url).await;
         let mut writer = None;
@@ -76,12 +77,12 @@ async fn a_commit_that_arrives_after_its_timeout_does_not_contradict_sold_out() 
         });
         scene.deliver_late(trap).await;
     };
-    join_all(Database::production().map(check)).await;
+    join_all(TestDatabase::production().map(check)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_commit_that_hangs_in_the_database_does_not_contradict_sold_out() {
-    let database = Database::postgres();
+    let database = TestDatabase::postgres();
     let url = database.plain_url();
     let scene = Scene::new(database, &url).await;
     let database = &scene.shop.database;
@@ -92,7 +93,7 @@ async fn a_commit_that_hangs_in_the_database_does_not_contradict_sold_out() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_commit_that_hangs_until_after_the_close_does_not_contradict_closed() {
-    let database = Database::postgres();
+    let database = TestDatabase::postgres();
     let url = database.plain_url();
     let scene = Scene::new(database, &url).await;
     let Scene { node, ann, shop } = &scene;
@@ -103,17 +104,17 @@ async fn a_commit_that_hangs_until_after_the_close_does_not_contradict_closed() 
 
     shop.database.run("delete from hanging");
     let answer = final_answer(node, ann).await;
-    let order = shop.database.books().await.order_of(&ann.sale, &ann.buyer, &ann.request).await.unwrap();
+    let order = shop.database.connect().await.order_of(&ann.sale, &ann.buyer, &ann.request).await.unwrap();
     assert_eq!(answer, order.ok_or(Refusal::Closed));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_without_a_reservation_is_not_retried_after_a_refill() {
-    let check = async |database: Database| {
+    let check = async |database: TestDatabase| {
         let (proxy, url) = database.proxy();
-        let direct = open(layers(database.books().await), 1).await;
-        let delayed = Service::new(layers(open_books(&with_long_timeout(url), Guard::Decrement, 4).await));
-        let ann = wish("s", "ann", KEY, &[("tea", 1)]);
+        let direct = open(layers(database.connect().await), 1).await;
+        let delayed = Service::new(layers(open_database(&with_long_timeout(url), Guard::Decrement, 4).await));
+        let ann = purchase("s", "ann", KEY, &[("tea", 1)]);
         let trap = proxy.trap(|kind, message| kind == Kind::Request && message.holds(KEY));
         let meanwhile = async {
             until("ann's write is on its way", async || trap.first().is_some()).await;
@@ -127,23 +128,23 @@ async fn a_write_without_a_reservation_is_not_retried_after_a_refill() {
         };
         let (first_answer, ()) = tokio::join!(delayed.buy(ann.clone(), LOCALHOST), meanwhile);
         assert!(!is_final(&first_answer), "{}: {first_answer:?}", database.product());
-        assert_sound(direct.books(), "s", 0, 0).await;
+        assert_sound(direct.database(), "s", 0, 0).await;
     };
-    join_all(Database::production().map(check)).await;
+    join_all(TestDatabase::production().map(check)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restock_of_a_plentiful_item_does_not_reject_the_writes_in_flight() {
-    let check = async |database: Database| {
+    let check = async |database: TestDatabase| {
         let (proxy, url) = database.proxy();
-        let direct = open(layers(database.books().await), 100).await;
-        let delayed = Service::new(layers(open_books(&with_long_timeout(url), Guard::Decrement, 4).await));
-        let ann = wish("s", "ann", KEY, &[("tea", 1)]);
+        let direct = open(layers(database.connect().await), 100).await;
+        let delayed = Service::new(layers(open_database(&with_long_timeout(url), Guard::Decrement, 4).await));
+        let ann = purchase("s", "ann", KEY, &[("tea", 1)]);
         let trap = proxy.trap(|kind, message| kind == Kind::Request && message.holds(KEY));
         let meanwhile = async {
             until("ann's write is on its way", async || trap.first().is_some()).await;
             trap.stop();
-            direct.books().restock(&ann.sale, &name("tea"), 1, &name("more"), "test").await.unwrap();
+            direct.database().restock(&ann.sale, &name("tea"), 1, &name("more"), "test").await.unwrap();
             for message in trap.caught() {
                 message.deliver().await;
             }
@@ -151,36 +152,36 @@ async fn a_restock_of_a_plentiful_item_does_not_reject_the_writes_in_flight() {
         let (answer, ()) = tokio::join!(delayed.buy(ann.clone(), LOCALHOST), meanwhile);
         assert!(answer.is_ok(), "{}: {answer:?}", database.product());
     };
-    join_all(Database::production().map(check)).await;
+    join_all(TestDatabase::production().map(check)).await;
 }
 
 /// A node with short timeouts, and a sale of one unit that ann wants.
 struct Scene {
     node: Service,
-    ann: Wish,
+    ann: Purchase,
     shop: Shop,
 }
 
 impl Scene {
-    async fn new(database: Database, url: &str) -> Scene {
+    async fn new(database: TestDatabase, url: &str) -> Scene {
         Scene::with_timeout(database, url, TIMEOUT).await
     }
 
-    async fn with_timeout(database: Database, url: &str, timeout: Duration) -> Scene {
+    async fn with_timeout(database: TestDatabase, url: &str, timeout: Duration) -> Scene {
         let shop = Shop::on_redis(database);
         let url = with_parameter(url, &format!("timeout={}ms", timeout.as_millis()));
-        let books = open_books(&url, Guard::Decrement, CONNECTIONS).await;
-        let layers = with_cache(books, on_redis(shop.redis()).await);
+        let db = open_database(&url, Guard::Decrement, CONNECTIONS).await;
+        let layers = with_cache(db, on_redis(shop.redis()).await);
         let node = Service::new(Layers { patience: timeout + Duration::from_secs(1), ..layers });
         for (id, units) in [("s", 1), ("warm-up", 100)] {
             decided(async || node.create(&sale(id), &basket(&[("tea", units)])).await).await.unwrap();
         }
         // On a new connection, only the preparation of the statement would be late, and it would never be executed.
         for buyer in 0..3 * CONNECTIONS {
-            let wish = wish("warm-up", &buyer.to_string(), "r", &[("tea", 1)]);
-            until("an order is written", async || node.books().buy(&wish, None).await.is_ok()).await;
+            let purchase = purchase("warm-up", &buyer.to_string(), "r", &[("tea", 1)]);
+            until("an order is written", async || node.database().buy(&purchase, None).await.is_ok()).await;
         }
-        Scene { node, ann: wish("s", "ann", KEY, &[("tea", 1)]), shop }
+        Scene { node, ann: purchase("s", "ann", KEY, &[("tea", 1)]), shop }
     }
 
     /// Sends ann's request, which cannot be written in time. Returns its `Retry-After`.
@@ -221,8 +222,8 @@ impl Scene {
         unblock().await;
         // The lock is granted once the late write has ended.
         drop(shop.database.lock_ledger());
-        let books = shop.database.books().await;
-        let order = books.order_of(&ann.sale, &ann.buyer, &ann.request).await.unwrap();
+        let db = shop.database.connect().await;
+        let order = db.order_of(&ann.sale, &ann.buyer, &ann.request).await.unwrap();
         match &answer {
             Err(Refusal::SoldOut) => assert_eq!(order, None, "{shop}: ann was told sold-out"),
             Ok(told) => assert_eq!(order.as_ref(), Some(told), "{shop}"),
@@ -233,6 +234,6 @@ impl Scene {
         cache.undo(&ann.sale, &Open::by(&tea("bob"))).await.unwrap();
         let _reconciler = start_reconciler(node).await;
         eventual_order(node, ann).await;
-        assert_sound(&books, "s", 1, 1).await;
+        assert_sound(&db, "s", 1, 1).await;
     }
 }

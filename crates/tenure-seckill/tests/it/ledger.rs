@@ -4,7 +4,7 @@ use serde_json::json;
 use sqlx::any::AnyRow;
 use sqlx::{AnyConnection, Connection, Row};
 
-use crate::support::Database;
+use crate::support::TestDatabase;
 use crate::support::served::{FAR_FUTURE, Served, new_sale};
 
 const MANUAL: &str = include_str!("../../docs/operations.md");
@@ -32,7 +32,7 @@ fn change_the_stock_in_every_way(node: &Served) {
 async fn the_query_of_the_manual_lists_each_change() {
     let query = MANUAL.split("```sql\n").nth(1).unwrap().split("```").next().unwrap();
     sqlx::any::install_default_drivers();
-    for database in Database::all() {
+    for database in TestDatabase::all() {
         change_the_stock_in_every_way(&Served::start(&database.url(), "none"));
         let mut connection = AnyConnection::connect(&database.plain_url()).await.unwrap();
         let rows = sqlx::raw_sql(query).fetch_all(&mut connection).await.unwrap();

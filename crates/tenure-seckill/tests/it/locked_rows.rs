@@ -3,39 +3,38 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tenure_seckill::books::Guard;
+use tenure_seckill::database::Guard;
 use tenure_seckill::sale::{Sale, State};
 use tenure_seckill::service::{Layers, Refusal, Service};
 
-use crate::support::retries::{is_final, open_books, start_reconciler};
+use crate::support::retries::{is_final, open_database, start_reconciler};
 use crate::support::{
-    Database, LOCALHOST, basket, in_memory, layers, name, new_order, sale, until, wish, with_cache,
+    LOCALHOST, TestDatabase, basket, in_memory, layers, name, new_order, purchase, sale, until, with_cache,
     with_parameter,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn orders_that_cannot_expire_do_not_stop_the_expiry_in_another_sale() {
-    let check = async |database: Database| {
-        let books = database.books().await;
+    let check = async |database: TestDatabase| {
+        let db = database.connect().await;
         let mut orders = Vec::new();
         // The stuck orders are the oldest, so each round meets them first.
         for (id, units) in [("stuck", 3), ("other", 1)] {
-            books
-                .create(&Sale { pay_within_ms: 1, ..sale(id) }, &basket(&[("tea", units)]), "test")
+            db.create(&Sale { pay_within_ms: 1, ..sale(id) }, &basket(&[("tea", units)]), "test")
                 .await
                 .unwrap();
             for buyer in 0..units {
                 orders.push(new_order(
-                    books.buy(&wish(id, &buyer.to_string(), "r", &[("tea", 1)]), None).await,
+                    db.buy(&purchase(id, &buyer.to_string(), "r", &[("tea", 1)]), None).await,
                 ));
             }
         }
         let lock = database.lock_item("stuck", "tea");
         let url = with_parameter(database.plain_url(), "timeout=1s");
-        let node = Service::new(layers(open_books(&url, Guard::Decrement, 8).await));
+        let node = Service::new(layers(open_database(&url, Guard::Decrement, 8).await));
         let _reconciler = start_reconciler(&node).await;
 
-        let has_expired = async |number: &str| books.order(number).await.unwrap().state == State::Expired;
+        let has_expired = async |number: &str| db.order(number).await.unwrap().state == State::Expired;
         let what = format!("the other sale's order expires on {}", database.product());
         until(&what, async || has_expired(&orders[3].number).await).await;
         drop(lock);
@@ -43,15 +42,16 @@ async fn orders_that_cannot_expire_do_not_stop_the_expiry_in_another_sale() {
             until("the stuck order expires", async || has_expired(&order.number).await).await;
         }
     };
-    join_all(Database::production().map(check)).await;
+    join_all(TestDatabase::production().map(check)).await;
 }
 
 /// A busy machine may time out any order, so waves of buyers come until one wave has no such failure.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_item_sells_while_its_batches_also_have_orders_for_a_locked_item() {
-    let check = async |database: Database| {
-        let books = database.selling(&[("free", 100_000), ("locked", 100_000)]).await;
-        let layers = with_cache(open_books(&database.plain_url(), Guard::Decrement, 12).await, in_memory());
+    let check = async |database: TestDatabase| {
+        let db = database.selling(&[("free", 100_000), ("locked", 100_000)]).await;
+        let layers =
+            with_cache(open_database(&database.plain_url(), Guard::Decrement, 12).await, in_memory());
         let node = Service::new(Layers { patience: Duration::from_secs(8), ..layers });
         let _lock = database.lock_item("s", "locked");
 
@@ -61,7 +61,7 @@ async fn an_item_sells_while_its_batches_also_have_orders_for_a_locked_item() {
             let order = async |number: usize| {
                 let item = ["locked", "free"][number % 2];
                 let answer =
-                    node.buy(wish("s", &format!("{wave}-{number}"), "r", &[(item, 1)]), LOCALHOST).await;
+                    node.buy(purchase("s", &format!("{wave}-{number}"), "r", &[(item, 1)]), LOCALHOST).await;
                 if item == "free" {
                     assert!(answer.is_ok() || !is_final(&answer), "{answer:?}");
                     return answer.is_ok();
@@ -72,7 +72,7 @@ async fn an_item_sells_while_its_batches_also_have_orders_for_a_locked_item() {
             join_all((0..60).map(order)).await.into_iter().all(|is_expected| is_expected)
         })
         .await;
-        assert_eq!(books.audit(&name("s")).await.unwrap(), []);
+        assert_eq!(db.audit(&name("s")).await.unwrap(), []);
     };
-    join_all(Database::production().map(check)).await;
+    join_all(TestDatabase::production().map(check)).await;
 }

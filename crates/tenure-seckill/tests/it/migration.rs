@@ -1,11 +1,11 @@
 //! The migration of the tables from format 1. The fixtures of the released versions are checked in `released/`.
 
-use crate::support::Database;
+use crate::support::TestDatabase;
 use crate::support::served::{Log, Served, free_port, serve, wait_until};
 
 #[test]
 fn a_node_waits_with_the_migration_until_a_backup_has_ended() {
-    for database in Database::production() {
+    for database in TestDatabase::production() {
         Served::start(&database.url(), "memory").open(1);
         database.run("alter table seckill_stock drop column epoch, drop column barrier");
         let backup = database.hold("select count(*) from seckill_stock");

@@ -13,15 +13,15 @@ use tenure_seckill::sale::Name;
 use tenure_seckill::service::Service;
 
 use crate::support::served::{Answer, FAR_FUTURE, OPERATOR, Served, buyer_header, items, new_sale};
-use crate::support::{Database, layers};
+use crate::support::{TestDatabase, layers};
 
 const METHODS: [&str; 5] = ["GET", "POST", "PUT", "PATCH", "DELETE"];
 
 #[tokio::test]
 async fn each_route_is_described_and_nothing_else() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let served = Served::start(&database.url(), "none");
-    let service = Service::new(layers(database.books().await));
+    let service = Service::new(layers(database.connect().await));
     let metrics = PrometheusBuilder::new().build_recorder().handle();
     let router = router(App { service, secrets: Secrets { buyers: None, admin: None }, metrics });
     // The router shows its paths only in `Debug`, and the methods of each only in `Allow`.
@@ -63,7 +63,7 @@ fn the_description_has_nothing_that_breaks_generated_clients() {
 /// Add a line for each new route and for each new code.
 #[test]
 fn answers_are_as_described() {
-    let database = Database::postgres();
+    let database = TestDatabase::postgres();
     let denied = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(denied.path(), "eve\n").unwrap();
     let low_limits =
@@ -99,7 +99,7 @@ fn answers_are_as_described() {
     }
     get("/operator");
     assert_eq!(served.get("/").0, 404, "the buyer's page has no login");
-    let files = Database::sqlite();
+    let files = TestDatabase::sqlite();
     let page = Served::start(&files.url(), "none").answer("GET", "/", &[], "").unwrap();
     api.checked("GET", "/", &page, &Value::Null);
     get("/operator/figures");
@@ -141,7 +141,7 @@ fn answers_are_as_described() {
 /// The schema and the service must agree on every value near a limit.
 #[test]
 fn the_schema_allows_exactly_the_requests_that_the_service_accepts() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let served = Served::start(&database.url(), "none");
     let api = Description::of(&served).api;
     let is_allowed = |schema: &str, value: &Value| {

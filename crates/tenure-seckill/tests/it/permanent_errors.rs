@@ -7,7 +7,7 @@ use tokio::time::sleep;
 
 use crate::support::retries::{PROPAGATION, eventual_order, final_answer};
 use crate::support::shop::with_redis;
-use crate::support::{Database, assert_sound, name, new_order, open, tea, until, wish};
+use crate::support::{TestDatabase, assert_sound, name, new_order, open, purchase, tea, until};
 
 /// A lock store that restarts empty issues lower fencing tokens than the database has stored.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -15,14 +15,14 @@ async fn a_returning_buyer_gets_an_order_after_the_lock_store_has_lost_its_data(
     with_redis(async |shop| {
         let turns = Some(Turns::new(tenure::connect("memory:").await.unwrap()));
         let node = open(Layers { turns, ..shop.layers().await }, 1).await;
-        let books = node.books();
+        let db = node.database();
         let earlier =
-            new_order(books.buy(&wish("s", "ann", "earlier", &[("tea", 1)]), Some(i64::MAX / 2)).await);
-        assert!(books.end(&earlier, State::Cancelled).await.unwrap());
+            new_order(db.buy(&purchase("s", "ann", "earlier", &[("tea", 1)]), Some(i64::MAX / 2)).await);
+        assert!(db.end(&earlier, State::Cancelled).await.unwrap());
 
         let order = final_answer(&node, &tea("ann")).await;
         assert_eq!(order.map(|order| order.state), Ok(State::Reserved), "{shop}");
-        assert_sound(books, "s", 1, 1).await;
+        assert_sound(db, "s", 1, 1).await;
     })
     .await;
 }
@@ -32,23 +32,25 @@ async fn an_order_that_a_constraint_or_trigger_rejects_gets_a_final_answer_and_f
     with_redis(async |shop| {
         let node = open(shop.layers().await, 1).await;
         let trigger = match shop.database {
-            Database::Postgres(_) => {
+            TestDatabase::Postgres(_) => {
                 "create function picky() returns trigger language plpgsql as $$ begin raise 'not eve'; end $$;
                  create trigger picky before insert on seckill_orders for each row when (new.buyer = 'eve')
                  execute function picky()"
             }
-            Database::Mariadb(_) => {
+            TestDatabase::Mariadb(_) => {
                 "create trigger picky before insert on seckill_orders for each row
                  begin if new.buyer = 'eve' then signal sqlstate '45000'; end if; end"
             }
-            Database::Sqlite(_) => {
+            TestDatabase::Sqlite(_) => {
                 "create trigger picky before insert on seckill_orders when new.buyer = 'eve'
                  begin select raise(abort, 'not eve'); end"
             }
         };
         shop.database.run(trigger);
         shop.database.run(match shop.database {
-            Database::Sqlite(_) => "alter table seckill_orders add column extra int check (buyer <> 'joe')",
+            TestDatabase::Sqlite(_) => {
+                "alter table seckill_orders add column extra int check (buyer <> 'joe')"
+            }
             _ => "alter table seckill_orders add constraint not_joe check (buyer <> 'joe')",
         });
 
@@ -60,7 +62,7 @@ async fn an_order_that_a_constraint_or_trigger_rejects_gets_a_final_answer_and_f
             sleep(PROPAGATION).await;
         }
         eventual_order(&node, &tea("bob")).await;
-        assert_sound(node.books(), "s", 1, 1).await;
+        assert_sound(node.database(), "s", 1, 1).await;
     })
     .await;
 }

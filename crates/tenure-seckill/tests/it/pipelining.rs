@@ -5,7 +5,7 @@ use std::net::{Shutdown, TcpStream};
 
 use tenure_lab::patience::HANG;
 
-use crate::support::Database;
+use crate::support::TestDatabase;
 use crate::support::served::Served;
 
 const HEALTH: &str = "GET /health HTTP/1.1\r\nhost: a\r\n\r\n";
@@ -39,7 +39,7 @@ fn read_until(stream: &mut TcpStream, end: &str) -> String {
 
 #[test]
 fn pipelined_orders_are_answered_in_order_up_to_the_close() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let node = Served::start(&database.url(), "memory");
     node.open(3);
     let last = "GET /health HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
@@ -55,7 +55,7 @@ fn pipelined_orders_are_answered_in_order_up_to_the_close() {
 
 #[test]
 fn a_response_is_sent_although_the_next_request_is_slow_incomplete_or_malformed() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let node = Served::start(&database.url(), "memory");
     node.open(3);
     let stall = database.stall();
@@ -71,7 +71,7 @@ fn a_response_is_sent_although_the_next_request_is_slow_incomplete_or_malformed(
 
 #[test]
 fn a_client_that_has_closed_its_side_gets_every_response() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let node = Served::start(&database.url(), "memory");
     node.open(3);
     let mut stream = send(&node, &(order(0) + &order(1)));
@@ -83,7 +83,7 @@ fn a_client_that_has_closed_its_side_gets_every_response() {
 
 #[test]
 fn a_body_may_arrive_in_parts() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let node = Served::start(&database.url(), "memory");
     node.open(3);
     let request = order(0);
@@ -98,7 +98,7 @@ fn a_body_may_arrive_in_parts() {
 
 #[test]
 fn a_rejection_has_nothing_of_an_earlier_one_and_no_header_of_its_request() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let node = Served::start(&database.url(), "memory");
     node.open(1);
     let mut stream = send(&node, "");
@@ -121,7 +121,7 @@ fn a_rejection_has_nothing_of_an_earlier_one_and_no_header_of_its_request() {
 
 #[test]
 fn a_slow_reader_gets_whole_responses_while_others_are_served() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let node = Served::start(&database.url(), "memory");
     let document = include_str!("../../src/openapi.json");
     // This is more than the kernel buffers.

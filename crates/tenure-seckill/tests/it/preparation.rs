@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use crate::support::retries::{eventual_order, start_reconciler};
 use crate::support::shop::{Shop, with_redis};
-use crate::support::{Database, assert_sound, basket, sale, tea, until};
+use crate::support::{TestDatabase, assert_sound, basket, sale, tea, until};
 
 async fn node_with_locks(shop: &Shop) -> Service {
     let turns = Turns::new(Locks::connect("memory:").await.unwrap());
@@ -23,7 +23,7 @@ async fn announce(node: &Service, id: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn postgres_plans_the_write_before_any_order_and_stores_nothing() {
-    let shop = Shop::on_redis(Database::postgres());
+    let shop = Shop::on_redis(TestDatabase::postgres());
     let node = node_with_locks(&shop).await;
     let _reconciler = start_reconciler(&node).await;
     let waiting_writers = "select count(*) from pg_stat_activity
@@ -50,7 +50,7 @@ async fn a_prepared_sale_sells_its_unit_once_it_opens() {
         announce(&node, "s").await;
         let _reconciler = start_reconciler(&node).await;
         eventual_order(&node, &tea("ann")).await;
-        assert_sound(node.books(), "s", 1, 1).await;
+        assert_sound(node.database(), "s", 1, 1).await;
     })
     .await;
 }

@@ -8,9 +8,9 @@ use tenure_lab::proxy::Kind;
 use tenure_lab::server::{PostgresOptions, PostgresServer};
 
 use crate::support::served::{FAR_FUTURE, Log, Served, free_port, items, new_sale, serve, wait_until};
-use crate::support::{Database, HOUR, redis, redis_url, with_long_timeout};
+use crate::support::{HOUR, TestDatabase, redis, redis_url, with_long_timeout};
 
-fn selling(database: &Database, cache: &str) -> Served {
+fn selling(database: &TestDatabase, cache: &str) -> Served {
     let node = Served::start(&database.url(), cache);
     node.open(20);
     assert_eq!(node.buy_until_decided("ann").0, 201);
@@ -19,7 +19,7 @@ fn selling(database: &Database, cache: &str) -> Served {
 
 #[test]
 fn a_full_cache_is_reported_as_away_and_the_stock_comes_from_the_database() {
-    for database in Database::all() {
+    for database in TestDatabase::all() {
         let cache = redis();
         let node = selling(&database, &redis_url(&cache));
         let limit_memory =
@@ -44,7 +44,7 @@ fn a_node_is_not_ready_while_it_may_not_insert_orders_on_postgres() {
     let server = PostgresServer::start(options).unwrap();
     let login = server.login();
     let (user, _) = login.split_once(':').unwrap();
-    let database = Database::Postgres(server);
+    let database = TestDatabase::Postgres(server);
     let node = selling(&database, "memory");
 
     database.run(&format!("revoke insert on seckill_orders from {user}"));
@@ -56,8 +56,8 @@ fn a_node_is_not_ready_while_it_may_not_insert_orders_on_postgres() {
 
 #[test]
 fn a_node_is_not_ready_while_it_may_not_insert_orders_on_mariadb() {
-    let database = Database::mariadb();
-    let Database::Mariadb(server) = &database else { unreachable!() };
+    let database = TestDatabase::mariadb();
+    let TestDatabase::Mariadb(server) = &database else { unreachable!() };
     let node = selling(&database, "memory");
 
     let (name, user) = (server.database(), server.login());
@@ -69,8 +69,8 @@ fn a_node_is_not_ready_while_it_may_not_insert_orders_on_mariadb() {
 
 #[test]
 fn a_node_is_not_ready_while_transactions_are_read_only_by_default() {
-    let database = Database::postgres();
-    let Database::Postgres(server) = &database else { unreachable!() };
+    let database = TestDatabase::postgres();
+    let TestDatabase::Postgres(server) = &database else { unreachable!() };
     let node = selling(&database, "memory");
 
     database.run(&format!("alter database {} set default_transaction_read_only = on", server.database()));
@@ -92,7 +92,7 @@ fn until_reconnected_but_not_ready(node: &Served) {
 /// The cache's timeout outlasts the test's, so `/ready` cannot have waited for it.
 #[test]
 fn a_node_is_ready_without_waiting_for_a_cache_that_hangs() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let cache = redis();
     let node = selling(&database, &format!("redis://{}?timeout=600s", cache.address()));
     cache.pause().unwrap();
@@ -103,7 +103,7 @@ fn a_node_is_ready_without_waiting_for_a_cache_that_hangs() {
 #[test]
 fn the_cache_is_reported_as_away_if_its_user_lacks_a_command_of_an_order() {
     for command in ["-evalsha", "-hset"] {
-        let database = Database::sqlite();
+        let database = TestDatabase::sqlite();
         let cache = redis();
         let node = selling(&database, &redis_url(&cache));
         cache.raw(0).unwrap().demand(&["ACL", "SETUSER", "default", command]).unwrap();
@@ -118,7 +118,7 @@ fn the_cache_is_reported_as_away_if_its_user_lacks_a_command_of_an_order() {
 
 #[test]
 fn the_figures_name_a_locked_item_and_its_overdue_orders_while_another_item_sells() {
-    let database = Database::postgres();
+    let database = TestDatabase::postgres();
     let node = Served::start(&database.plain_url(), "memory");
     let sale = new_sale("s", (0, FAR_FUTURE), &[("cup", 100_000), ("tea", 9)]);
     assert_eq!(node.send("POST", "/sales", &[], &sale.to_string()).0, 201);
@@ -143,7 +143,7 @@ fn the_figures_name_a_locked_item_and_its_overdue_orders_while_another_item_sell
 
 #[test]
 fn an_order_that_is_overtaken_by_returning_units_reports_no_outage() {
-    let database = Database::postgres();
+    let database = TestDatabase::postgres();
     let (proxy, url) = database.proxy();
     let node = Served::start(&with_long_timeout(format!("{url}?pgbouncer=false")), "none");
     node.open(1);
@@ -182,7 +182,7 @@ fn a_node_starts_while_its_cache_cannot_serve() {
     let full = ["CONFIG SET maxclients 1".to_owned()];
     for (commands, remedy) in [(&stale_replica[..], "REPLICAOF NO ONE"), (&full, "CONFIG SET maxclients 100")]
     {
-        let database = Database::sqlite();
+        let database = TestDatabase::sqlite();
         let cache = redis();
         let mut operator = cache.raw(0).unwrap();
         let mut send = |command: &str| drop(operator.demand(&Vec::from_iter(command.split(' '))).unwrap());
@@ -200,7 +200,7 @@ fn a_node_with_a_database_number_starts_while_its_cache_runs_a_long_script() {
     operator.demand(&["CONFIG", "SET", "lua-time-limit", "10"]).unwrap();
     std::thread::spawn(move || drop(script.demand(&["EVAL", "while true do end", "0"])));
     wait_until("the server is busy", || operator.demand(&["PING"]).is_err());
-    selling(&Database::sqlite(), &format!("redis://{}/3?timeout=60s", cache.address()));
+    selling(&TestDatabase::sqlite(), &format!("redis://{}/3?timeout=60s", cache.address()));
 }
 
 #[test]

@@ -15,7 +15,8 @@ use tokio::time::sleep;
 use crate::support::retries::{PROPAGATION, eventual_order, final_answer, is_final};
 use crate::support::shop::{Shop, order_and_cancel, with_each_cache, with_redis};
 use crate::support::{
-    HOUR, LOCALHOST, assert_sound, basket, buy, name, open, sale, tea, until, until_the_cache_agrees, wish,
+    HOUR, LOCALHOST, assert_sound, basket, buy, name, open, purchase, sale, tea, until,
+    until_the_cache_agrees,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -37,15 +38,15 @@ async fn repeating_the_key_of_a_cancelled_order_reserves_nothing() {
         let overloaded = shop.overloaded_node().await;
         let cancelled = order_and_cancel(&node, &tea("eve")).await;
         for (units, expected) in [(1, Ok(cancelled)), (5, Err(Refusal::Reused))] {
-            let repeat = wish("s", "eve", "r", &[("tea", units)]);
+            let repeat = purchase("s", "eve", "r", &[("tea", units)]);
             let answer = overloaded.buy(repeat.clone(), LOCALHOST).await;
             assert!(answer == expected || !is_final(&answer), "{shop}: {answer:?}");
             let known = node.cache().unwrap().known(&name("s")).await.unwrap().unwrap();
             assert_eq!(known.available["tea"], 5, "{shop}: a repeat for {units} has reserved units");
             assert_eq!(final_answer(&node, &repeat).await, expected, "{shop}");
         }
-        final_answer(&node, &wish("s", "bob", "r", &[("tea", 5)])).await.unwrap();
-        assert_sound(node.books(), "s", 5, 1).await;
+        final_answer(&node, &purchase("s", "bob", "r", &[("tea", 5)])).await.unwrap();
+        assert_sound(node.database(), "s", 5, 1).await;
     })
     .await;
 }
@@ -55,7 +56,7 @@ async fn repeats_of_an_old_key_do_not_release_the_reservation_of_a_new_one() {
     with_each_cache(async |shop| {
         let node = open(shop.layers().await, 1).await;
         let cancelled = order_and_cancel(&node, &tea("ann")).await;
-        let newer = wish("s", "ann", "newer", &[("tea", 1)]);
+        let newer = purchase("s", "ann", "newer", &[("tea", 1)]);
         let shed = shop.overloaded_node().await.buy(newer.clone(), LOCALHOST).await;
         assert!(matches!(shed, Err(Refusal::Overloaded(_))), "{shop}: {shed:?}");
         for _ in 0..2 {
@@ -69,7 +70,7 @@ async fn repeats_of_an_old_key_do_not_release_the_reservation_of_a_new_one() {
             "{shop}: the unit is ann's"
         );
         final_answer(&node, &newer).await.unwrap();
-        assert_sound(node.books(), "s", 1, 1).await;
+        assert_sound(node.database(), "s", 1, 1).await;
     })
     .await;
 }
@@ -82,7 +83,7 @@ async fn repeating_an_order_that_was_paid_late_does_not_deduct_it_again() {
         let order = final_answer(&node, &tea("ann")).await.unwrap();
         until("the order has expired", async || {
             node.expire(&order.number).await.unwrap();
-            node.books().order(&order.number).await.unwrap().state == State::Expired
+            node.database().order(&order.number).await.unwrap().state == State::Expired
         })
         .await;
         until_the_cache_agrees(&node).await;
@@ -93,7 +94,7 @@ async fn repeating_an_order_that_was_paid_late_does_not_deduct_it_again() {
         assert_eq!(final_answer(&node, &tea("ann")).await, Ok(paid), "{shop}");
         let answer = final_answer(&node, &tea("bob")).await;
         assert!(answer.is_ok(), "{shop}: one unit is left: {answer:?}");
-        assert_sound(node.books(), "s", 2, 2).await;
+        assert_sound(node.database(), "s", 2, 2).await;
     })
     .await;
 }
@@ -194,7 +195,7 @@ async fn a_double_click_shares_the_lock_and_the_write_of_the_first_click() {
         "create table writes (buyer text);
          create trigger count_writes before insert on seckill_orders begin insert into writes values (new.buyer); end",
     );
-    let other_basket = node.buy(wish("s", "ann", "r", &[("tea", 2)]), LOCALHOST);
+    let other_basket = node.buy(purchase("s", "ann", "r", &[("tea", 2)]), LOCALHOST);
     let (first, second, third) = tokio::join!(biased; buy(&node, "ann"), buy(&node, "ann"), other_basket);
     assert_eq!(first.unwrap(), second.unwrap());
     assert_eq!(third, Err(Refusal::Reused));

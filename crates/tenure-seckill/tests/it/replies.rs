@@ -1,12 +1,12 @@
 //! Lost replies: the server has carried out the request, and the service does not know.
 
 use tenure_lab::proxy::{Direction, Message, Proxy, Resp, Verdict};
-use tenure_seckill::books::{Books, BooksError, Bought, Guard};
 use tenure_seckill::cache::RedisCache;
+use tenure_seckill::database::{Bought, Database, DatabaseError, Guard};
 use tenure_seckill::service::Refusal;
 
 use crate::support::{
-    Database, assert_sound, buy, in_memory, open, redis, tea, until, until_the_cache_agrees, with_cache,
+    TestDatabase, assert_sound, buy, in_memory, open, redis, tea, until, until_the_cache_agrees, with_cache,
 };
 
 /// Drops all replies on the first connection whose request contains `text`.
@@ -25,18 +25,18 @@ fn drop_replies_after(text: &'static str) -> impl FnMut(&Message<'_>) -> Verdict
 }
 
 /// Opens a database with the default timeouts, which a busy machine may exceed while it connects.
-async fn open_with_default_timeouts(url: &str, connections: u32) -> Books {
-    let books = Books::later(url, Guard::Decrement, connections).unwrap();
-    until("the database is prepared", async || books.prepare().await.is_ok()).await;
-    books
+async fn open_with_default_timeouts(url: &str, connections: u32) -> Database {
+    let db = Database::later(url, Guard::Decrement, connections).unwrap();
+    until("the database is prepared", async || db.prepare().await.is_ok()).await;
+    db
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_repeated_request_finds_the_order_whose_commit_reply_was_lost() {
-    for database in Database::production() {
+    for database in TestDatabase::production() {
         let (proxy, url) = database.proxy();
-        let books = open_with_default_timeouts(&url, 4).await;
-        let service = open(with_cache(books, in_memory()), 2).await;
+        let db = open_with_default_timeouts(&url, 4).await;
+        let service = open(with_cache(db, in_memory()), 2).await;
         proxy.rule(drop_replies_after("COMMIT"));
         assert!(matches!(buy(&service, "ann").await, Err(Refusal::Busy(_))), "the outcome is unknown");
         let found = buy(&service, "ann").await.unwrap();
@@ -44,23 +44,24 @@ async fn a_repeated_request_finds_the_order_whose_commit_reply_was_lost() {
         buy(&service, "bob").await.unwrap();
         assert_eq!(buy(&service, "eve").await, Err(Refusal::SoldOut));
         until_the_cache_agrees(&service).await;
-        assert_sound(service.books(), "s", 2, 2).await;
+        assert_sound(service.database(), "s", 2, 2).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_reply_to_a_batch_is_an_unknown_outcome_for_each_of_its_orders() {
     // On PostgreSQL the statement that carries the buyers commits itself.
-    for (database, parameters, last_request) in
-        [(Database::postgres(), "?pgbouncer=false", "buyer-0,buyer-1"), (Database::mariadb(), "", "COMMIT")]
-    {
+    for (database, parameters, last_request) in [
+        (TestDatabase::postgres(), "?pgbouncer=false", "buyer-0,buyer-1"),
+        (TestDatabase::mariadb(), "", "COMMIT"),
+    ] {
         let direct = database.selling(&[("tea", 9)]).await;
         let (proxy, url) = database.proxy();
-        let books = open_with_default_timeouts(&format!("{url}{parameters}"), 2).await;
+        let db = open_with_default_timeouts(&format!("{url}{parameters}"), 2).await;
         let batch: Vec<_> = (0..5).map(|buyer| (tea(format!("buyer-{buyer}")), None)).collect();
         proxy.rule(drop_replies_after(last_request));
-        for outcome in books.buy_batch(&batch).await {
-            assert!(matches!(outcome, Err(BooksError::Failed(_))), "{outcome:?}");
+        for outcome in db.buy_batch(&batch).await {
+            assert!(matches!(outcome, Err(DatabaseError::Failed(_))), "{outcome:?}");
         }
         until("the batch has committed", async || database.count("select count(*) from seckill_orders") == 5)
             .await;
@@ -74,10 +75,10 @@ async fn a_lost_reply_to_a_batch_is_an_unknown_outcome_for_each_of_its_orders() 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_reply_from_the_cache_loses_no_units() {
     let server = redis();
-    let database = Database::postgres();
+    let database = TestDatabase::postgres();
     let proxy = Proxy::start(server.address(), Resp).unwrap();
     let cache = RedisCache::connect(&format!("redis://{}", proxy.address())).await.unwrap();
-    let service = open(with_cache(database.books().await, std::sync::Arc::new(cache)), 3).await;
+    let service = open(with_cache(database.connect().await, std::sync::Arc::new(cache)), 3).await;
     buy(&service, "ann").await.unwrap();
     proxy.rule(drop_replies_after("EVALSHA"));
     buy(&service, "bob").await.unwrap();
@@ -85,5 +86,5 @@ async fn a_lost_reply_from_the_cache_loses_no_units() {
     until_the_cache_agrees(&service).await;
     buy(&service, "eve").await.unwrap();
     assert_eq!(buy(&service, "joe").await, Err(Refusal::SoldOut));
-    assert_sound(service.books(), "s", 3, 3).await;
+    assert_sound(service.database(), "s", 3, 3).await;
 }

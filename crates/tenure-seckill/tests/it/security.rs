@@ -9,15 +9,15 @@ use tenure_lab::proxy::{Opaque, Proxy};
 use tenure_lab::server::{
     Data, MariadbOptions, MariadbServer, PostgresOptions, PostgresServer, RedisOptions, RedisServer,
 };
-use tenure_seckill::books::{Books, Guard};
 use tenure_seckill::cache::{Cache, RedisCache};
+use tenure_seckill::database::{Database, Guard};
 
-use crate::support::{Database, with_parameter};
+use crate::support::{TestDatabase, with_parameter};
 
 /// `other_host` leads to the same server as `url`, at an address that the certificate does not name.
 async fn check_database(url: &str, other_host: &str, ca: &Path) {
     let ca = ca.display();
-    let open = async |url: &str| Books::open(&format!("{url}&timeout=60s"), Guard::Decrement, 2).await;
+    let open = async |url: &str| Database::open(&format!("{url}&timeout=60s"), Guard::Decrement, 2).await;
     for url in [
         format!("{url}?sslmode=verify-ca&ca={ca}"),
         format!("{url}?ssl=true&sslrootcert={ca}"),
@@ -62,11 +62,13 @@ async fn mysql_is_verified_as_the_url_asks() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_database_without_tls_is_rejected_if_the_url_asks_for_it() {
-    for database in Database::production() {
+    for database in TestDatabase::production() {
         let url = with_parameter(database.url(), "sslmode=require");
-        let error = Books::open(&url, Guard::Decrement, 2).await.unwrap_err();
+        let error = Database::open(&url, Guard::Decrement, 2).await.unwrap_err();
         assert!(error.to_string().contains("sslmode=disable") && !error.is_away(), "{error}");
-        Books::open(&with_parameter(database.url(), "sslmode=disable"), Guard::Decrement, 2).await.unwrap();
+        Database::open(&with_parameter(database.url(), "sslmode=disable"), Guard::Decrement, 2)
+            .await
+            .unwrap();
     }
 }
 
@@ -76,7 +78,7 @@ async fn naming_an_authority_does_not_select_other_tables() {
     let _ = server.value("create schema sale");
     let ca = server.certificate();
     let url = format!("{}?timeout=60s&options=-csearch_path%3Dsale&ca={}", server.url(), ca.display());
-    Books::open(&url, Guard::Decrement, 2).await.unwrap();
+    Database::open(&url, Guard::Decrement, 2).await.unwrap();
     let schema = server.value("select schemaname::text from pg_tables where tablename = 'seckill_sales'");
     assert_eq!(schema.as_deref(), Some("sale"));
 }
@@ -146,9 +148,9 @@ async fn the_database_pool_follows_renewed_certificates() {
     let extra = vec![format!("ssl_ca_file={}/certificate.pem", client.path().display())];
     let server = PostgresServer::start(PostgresOptions { tls: true, extra, ..Default::default() }).unwrap();
     let url = format!("{}?{}", server.url(), certificate_parameters(server.folder(), client.path()));
-    let books = Books::open(&url, Guard::Decrement, 2).await.unwrap();
+    let db = Database::open(&url, Guard::Decrement, 2).await.unwrap();
     renew(client.path());
     renew(server.folder());
     server.restart(Data::Kept).unwrap();
-    assert_recovers(async || books.ping().await).await;
+    assert_recovers(async || db.ping().await).await;
 }

@@ -11,11 +11,11 @@ use crate::support::served::{
     ADMIN_TOKEN, FAR_FUTURE, OPERATOR, SECRET, Served, assert_failed, buyer_header, new_sale, report,
     seckill, serve, wait_until,
 };
-use crate::support::{Database, redis, redis_url, with_long_timeout};
+use crate::support::{TestDatabase, redis, redis_url, with_long_timeout};
 
 #[test]
 fn an_order_and_a_load_run_work_end_to_end_over_http() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let served = Served::start(&database.url(), "memory");
     served.open(5);
     let (status, order) = served.buy("ann").unwrap();
@@ -48,7 +48,7 @@ fn an_order_and_a_load_run_work_end_to_end_over_http() {
 
 #[test]
 fn the_listen_backlog_holds_a_burst_of_connections() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let served = Served::start(&database.url(), "memory");
     let allowed = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap();
     served.signal(Signal::STOP);
@@ -62,7 +62,7 @@ fn the_listen_backlog_holds_a_burst_of_connections() {
 /// On SIGTERM the service finishes the order in flight first. An audit then finds that order.
 #[test]
 fn a_shutdown_finishes_the_orders_in_flight() {
-    let database = Database::postgres();
+    let database = TestDatabase::postgres();
     let mut served = Served::start(&database.url(), "memory");
     served.open(3);
     let with_default_timeouts = Served::start(&database.plain_url(), "none");
@@ -95,7 +95,7 @@ fn a_shutdown_finishes_the_orders_in_flight() {
 
 #[test]
 fn only_the_operator_can_record_a_payment() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let served = Served::with_auth(&database.url(), &[]);
     let ann = buyer_header("ann");
     let new = new_sale("s", (0, FAR_FUTURE), &[("tea", 1)]).to_string();
@@ -130,7 +130,7 @@ fn the_service_works_behind_a_transaction_pooler() {
 
 #[test]
 fn an_interrupted_or_unauthorized_load_fails_and_removes_its_sale() {
-    let database = Database::postgres();
+    let database = TestDatabase::postgres();
     let served = Served::with_auth(&database.url(), &[]);
     let load = |secret: &str, buyers: &str| {
         let mut load = seckill(&["load", &served.url, "--rate", "10", "--buyers", buyers]);
@@ -149,9 +149,9 @@ fn an_interrupted_or_unauthorized_load_fails_and_removes_its_sale() {
 fn a_node_with_a_private_database_does_not_block_the_reconciler() {
     let redis = redis();
     let url = redis_url(&redis);
-    let file = Database::sqlite();
-    let database = Database::postgres();
-    let node = |books: &Database| Served::ready(serve(&books.url(), &url).args(["--dev", "--lock", &url]));
+    let file = TestDatabase::sqlite();
+    let database = TestDatabase::postgres();
+    let node = |db: &TestDatabase| Served::ready(serve(&db.url(), &url).args(["--dev", "--lock", &url]));
     let _stray = node(&file);
     let served = node(&database);
     served.open(1);
@@ -175,7 +175,7 @@ fn an_audit_creates_no_file_however_its_url_is_written() {
 
 #[test]
 fn an_unknown_query_parameter_and_an_expiry_in_milliseconds_are_rejected() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let served = Served::with_auth(&database.url(), &[]);
     assert_eq!(served.send("GET", "/sales/s/orders?status=paid", &[OPERATOR], "").0, 400);
     let in_milliseconds = tenure_seckill::http::signed(SECRET, "ann", tenure_seckill::now_ms());
@@ -195,7 +195,7 @@ fn a_node_sells_even_if_it_cannot_fill_its_connection_pool() {
 fn a_log_on_a_full_disk_changes_no_outcome() {
     let full = || std::fs::File::options().write(true).open("/dev/full").unwrap();
     assert_eq!(serve("unknown:", "memory").arg("--dev").stderr(full()).status().unwrap().code(), Some(69));
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let mut command = serve(&database.url(), "memory");
     let served =
         Served::ready(command.args(["--dev", "--patience", "60"]).env("RUST_LOG", "info").stderr(full()));
@@ -210,7 +210,7 @@ mod alone {
     /// The rate limit admits only the click that arrives first, which can be either.
     #[test]
     fn a_buyer_of_load_cancels_the_order_whichever_click_has_won() {
-        let database = Database::sqlite();
+        let database = TestDatabase::sqlite();
         let options = ["--dev", "--patience", "60", "--per-buyer", "1"];
         let served = Served::ready(serve(&database.url(), "memory").args(options));
         let mut load =

@@ -3,13 +3,13 @@
 use tenure_lab::server::{ReplicatedMariadb, ReplicatedRedis};
 
 use crate::support::served::{Log, Served, report, seckill, serve, wait_until};
-use crate::support::{Database, redis, redis_url, with_long_timeout};
+use crate::support::{TestDatabase, redis, redis_url, with_long_timeout};
 
 const WITHOUT_CACHE: &str = "seckill_degraded_total{without=\"cache\"}";
 
 #[test]
 fn a_node_follows_a_failover_of_its_cache() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let pair = ReplicatedRedis::start().unwrap();
     let node = Served::start(&database.url(), &with_long_timeout(pair.url()));
     node.open(10_000);
@@ -28,7 +28,7 @@ fn a_node_follows_a_failover_of_its_cache() {
 
 #[test]
 fn a_cache_that_is_a_replica_is_reported_and_its_counts_are_not_used() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let cache = redis();
     let primary = redis();
     let node = Served::start(&database.url(), &redis_url(&cache));
@@ -58,7 +58,7 @@ fn a_node_follows_a_switchover_of_mariadb() {
 fn two_shops_with_one_cache_have_separate_counts() {
     let redis = redis();
     let url = redis_url(&redis);
-    let [staging_database, database] = [Database::sqlite(), Database::postgres()];
+    let [staging_database, database] = [TestDatabase::sqlite(), TestDatabase::postgres()];
     let staging = Served::start(&staging_database.url(), &url);
     let mut command = serve(&database.url(), &url);
     let log = Log::of(&mut command);
@@ -93,7 +93,7 @@ fn two_shops_with_one_cache_have_separate_counts() {
 fn two_shops_with_one_lock_store_both_expire_their_orders() {
     let redis = redis();
     let url = redis_url(&redis);
-    let _running = [Database::postgres(), Database::postgres()].map(|database| {
+    let _running = [TestDatabase::postgres(), TestDatabase::postgres()].map(|database| {
         let node =
             Served::ready(serve(&database.url(), &url).args(["--dev", "--patience", "60", "--lock", &url]));
         node.open(1);
@@ -111,9 +111,9 @@ fn two_shops_with_one_lock_store_both_expire_their_orders() {
 #[tokio::test]
 async fn a_copy_of_a_database_is_another_shop() {
     for [original, copy] in
-        [Database::sqlite, Database::postgres, Database::mariadb].map(|start| [start(), start()])
+        [TestDatabase::sqlite, TestDatabase::postgres, TestDatabase::mariadb].map(|start| [start(), start()])
     {
-        let shop = async |database: &Database| database.books().await.shop().get().unwrap().to_owned();
+        let shop = async |database: &TestDatabase| database.connect().await.shop().get().unwrap().to_owned();
         let first = shop(&original).await;
         assert_eq!(shop(&original).await, first);
         shop(&copy).await;

@@ -9,7 +9,7 @@ use tenure_seckill::now_ms;
 use crate::support::served::{
     FAR_FUTURE, Log, OPERATOR, Served, buyer_header, items, new_sale, serve, wait_until,
 };
-use crate::support::{Database, HOUR, redis, redis_url};
+use crate::support::{HOUR, TestDatabase, redis, redis_url};
 
 type Reply = (u16, Value);
 
@@ -44,13 +44,13 @@ fn assert_rejected((status, problem): &Reply, expected_status: u16, words: &[&st
 /// Runs a test on a node with each kind of cache, and so also on each database.
 fn with_each_cache(test: impl Fn(&Served)) {
     let redis = redis();
-    for (database, cache) in Database::all().into_iter().zip(["memory", &redis_url(&redis), "none"]) {
+    for (database, cache) in TestDatabase::all().into_iter().zip(["memory", &redis_url(&redis), "none"]) {
         test(&Served::start(&database.url(), cache));
     }
 }
 
-fn node() -> (Served, Database) {
-    let database = Database::sqlite();
+fn node() -> (Served, TestDatabase) {
+    let database = TestDatabase::sqlite();
     (Served::start(&database.url(), "memory"), database)
 }
 
@@ -227,7 +227,7 @@ fn a_sale_says_when_it_is_open_and_stays_editable_after_an_early_close() {
 
 #[test]
 fn everybody_reads_the_time_with_a_sale() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let node = Served::with_auth(&database.url(), &[]);
     node.open(5);
     for headers in [&[][..], &[buyer_header("ann").as_str()], &[OPERATOR]] {
@@ -241,7 +241,7 @@ fn everybody_reads_the_time_with_a_sale() {
 
 #[test]
 fn the_fields_of_a_sale_can_be_sent_as_an_array() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let node = Served::with_auth(&database.url(), &[]);
     let new = json!(["s", 0, FAR_FUTURE, 2, 900_000, [{ "item": "tea", "quantity": 1 }]]);
     assert_eq!(node.send("POST", "/sales", &[OPERATOR], &new.to_string()).0, 201);
@@ -268,7 +268,7 @@ fn sales_are_listed_in_pages() {
 
 #[test]
 fn whole_numbers_may_have_a_fraction_and_invalid_fields_are_located() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let mut command = serve(&database.url(), "memory");
     let log = Log::of(&mut command);
     let node = Served::ready(command.args(["--dev", "--patience", "60"]));
@@ -304,7 +304,7 @@ fn whole_numbers_may_have_a_fraction_and_invalid_fields_are_located() {
 
 #[test]
 fn polling_and_mistakes_of_buyers_do_not_reach_the_database() {
-    let database = Database::postgres();
+    let database = TestDatabase::postgres();
     let (proxy, url) = database.proxy();
     let node = Served::start(&format!("{url}?timeout=60s&pgbouncer=false"), "memory");
     node.open(5);
@@ -340,7 +340,7 @@ fn polling_and_mistakes_of_buyers_do_not_reach_the_database() {
 
 #[test]
 fn reads_have_their_own_limit_for_each_client_behind_a_proxy() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let node = Served::with_auth(&database.url(), &["--per-address", "1", "--trusted-proxy", "127.0.0.1"]);
     node.open(5);
     let read = |header: &str| node.send("GET", "/sales/s", &[header], "").0;
@@ -355,7 +355,7 @@ fn reads_have_their_own_limit_for_each_client_behind_a_proxy() {
 
 #[test]
 fn a_low_limit_on_open_files_does_not_stop_a_node() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     for (limit, warns) in [("-S", false), ("-SH", true)] {
         let mut command = Command::new("bash");
         let script = format!("ulimit {limit} -n 200 && exec \"$0\" \"$@\"");

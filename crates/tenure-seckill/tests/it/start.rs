@@ -7,7 +7,7 @@ use tempfile::TempDir;
 use crate::support::served::{
     ADMIN_TOKEN, Log, SECRET, Served, assert_failed, free_port, seckill, serve, wait_until,
 };
-use crate::support::{Database, redis, redis_url, with_parameter};
+use crate::support::{TestDatabase, redis, redis_url, with_parameter};
 
 /// Asserts that a node exits with status 69 instead of serving, and returns its log.
 #[track_caller]
@@ -25,7 +25,7 @@ fn rejection(command: &mut Command) -> String {
 #[test]
 fn missing_short_and_equal_secrets_are_rejected() {
     const SHORTEST: &str = "0123456789abcdef";
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let node = |buyers: &str, admin: &str| {
         let mut command = serve(&database.url(), "memory");
         command.env("SECKILL_SECRET", buyers).env("SECKILL_ADMIN_TOKEN", admin);
@@ -46,7 +46,7 @@ fn missing_short_and_equal_secrets_are_rejected() {
 
 #[test]
 fn dev_is_rejected_together_with_either_secret() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     for variable in ["SECKILL_SECRET", "SECKILL_ADMIN_TOKEN"] {
         let log = rejection(serve(&database.url(), "memory").arg("--dev").env(variable, SECRET));
         assert!(log.contains("remove --dev") && !log.contains(SECRET), "{log}");
@@ -76,7 +76,7 @@ fn only_dev_has_a_default_database() {
 
 #[test]
 fn the_log_names_the_three_stores_without_their_secrets() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let redis = redis();
     redis
         .raw(0)
@@ -101,7 +101,7 @@ fn the_log_names_the_three_stores_without_their_secrets() {
 
 #[test]
 fn the_cache_accepts_the_parameters_of_a_lock_store() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let redis = redis();
     let url = with_parameter(redis_url(&redis), "accept=eviction");
     let node = Served::start(&database.url(), &url);
@@ -112,7 +112,7 @@ fn the_cache_accepts_the_parameters_of_a_lock_store() {
 
 #[test]
 fn a_lock_store_that_evicts_is_rejected() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let redis = redis();
     for setting in [["maxmemory", "100mb"], ["maxmemory-policy", "volatile-lru"]] {
         redis.raw(0).unwrap().demand(&[&["CONFIG", "SET"], &setting[..]].concat()).unwrap();

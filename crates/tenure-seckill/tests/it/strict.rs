@@ -2,13 +2,13 @@
 
 use serde_json::json;
 
-use crate::support::Database;
+use crate::support::TestDatabase;
 use crate::support::served::{FAR_FUTURE, Log, Served, new_sale, serve, wait_until};
 
 const BUYER: [&str; 2] = ["x-buyer: ann", "idempotency-key: r"];
 
 /// Starts a node, and returns it with the path of an order and its log.
-fn selling(database: &Database, options: &[&str]) -> (Served, String, Log) {
+fn selling(database: &TestDatabase, options: &[&str]) -> (Served, String, Log) {
     let mut command = serve(&database.url(), "memory");
     let log = Log::of(command.args(["--dev", "--patience", "60"]).args(options));
     let node = Served::ready(&mut command);
@@ -20,7 +20,7 @@ fn selling(database: &Database, options: &[&str]) -> (Served, String, Log) {
 #[test]
 fn an_unused_parameter_is_rejected_by_every_change_and_by_every_read_of_a_strict_node() {
     for options in [&[][..], &["--strict"]] {
-        let database = Database::sqlite();
+        let database = TestDatabase::sqlite();
         let (node, order, _log) = selling(&database, options);
         let api = node.get("/openapi.json").1;
         for (template, operations) in api["paths"].as_object().unwrap() {
@@ -43,7 +43,7 @@ fn an_unused_parameter_is_rejected_by_every_change_and_by_every_read_of_a_strict
 
 #[test]
 fn a_change_rejects_every_unused_field_and_changes_nothing() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let (node, order, _log) = selling(&database, &[]);
     let before = (node.get(&order).1, node.terms("s"));
     let payment = format!("{order}/payment");
@@ -88,7 +88,7 @@ fn a_change_rejects_every_unused_field_and_changes_nothing() {
 
 #[test]
 fn a_strict_node_rejects_the_body_of_a_read() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let (node, _, _log) = selling(&database, &["--strict"]);
     for path in ["/sales/s/orders", "/sales/s/stock"] {
         let (status, problem) = node.send("GET", path, &BUYER, r#"{"state": "paid"}"#);
@@ -98,7 +98,7 @@ fn a_strict_node_rejects_the_body_of_a_read() {
 
 #[test]
 fn by_default_a_read_ignores_unused_input_and_logs_it_at_a_bounded_rate() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let (node, order, log) = selling(&database, &[]);
     assert_eq!(node.get(&format!("{order}?nocache=private")).1["state"], "reserved");
     wait_until("the name is logged", || log.text().contains("nocache"));
@@ -114,7 +114,7 @@ fn by_default_a_read_ignores_unused_input_and_logs_it_at_a_bounded_rate() {
 #[test]
 fn a_sale_that_was_read_can_be_sent_back_and_copied_without_a_remark() {
     for options in [&[][..], &["--strict"]] {
-        let database = Database::sqlite();
+        let database = TestDatabase::sqlite();
         let (node, _, log) = selling(&database, options);
         let mut terms = node.terms("s");
         let mut read = node.get("/sales/s").1;

@@ -7,7 +7,8 @@ use tenure_seckill::turns::Turns;
 use tenure_testkit::harness::RedlockHarness;
 
 use crate::support::{
-    Database, LOCALHOST, assert_sound, basket, in_memory, redis, sale, wish, with_cache, with_long_timeout,
+    LOCALHOST, TestDatabase, assert_sound, basket, in_memory, purchase, redis, sale, with_cache,
+    with_long_timeout,
 };
 
 /// Each buyer sends two requests concurrently.
@@ -17,8 +18,8 @@ async fn on_each_engine_all_units_are_sold_and_no_buyer_gets_two() {
     let redlock = RedlockHarness::of(3);
     let etcd = EtcdServer::start(Default::default()).unwrap();
     let zookeeper = ZookeeperServer::start(Default::default()).unwrap();
-    let postgres = Database::postgres();
-    let mariadb = Database::mariadb();
+    let postgres = TestDatabase::postgres();
+    let mariadb = TestDatabase::mariadb();
     let urls = [
         format!("redis://{}?restart_wait=0", redis.address()),
         redlock.url(),
@@ -27,7 +28,7 @@ async fn on_each_engine_all_units_are_sold_and_no_buyer_gets_two() {
         postgres.plain_url(),
         mariadb.plain_url(),
     ];
-    let books = postgres.books().await;
+    let db = postgres.connect().await;
     for (number, url) in urls.map(with_long_timeout).iter().enumerate() {
         tenure::init(url).await.unwrap();
         let tenure = tenure::connect(url).await.unwrap();
@@ -35,10 +36,10 @@ async fn on_each_engine_all_units_are_sold_and_no_buyer_gets_two() {
         tenure.mutex("first").acquire().await.unwrap().release().await.unwrap().or_lost().unwrap();
         let turns = Some(Turns::new(tenure.clone()));
         let id = format!("s{number}");
-        let service = Service::new(Layers { turns, ..with_cache(books.clone(), in_memory()) });
+        let service = Service::new(Layers { turns, ..with_cache(db.clone(), in_memory()) });
         service.create(&sale(&id), &basket(&[("tea", 3)])).await.unwrap();
         let buy = |buyer: usize, request: &str| {
-            service.buy(wish(&id, &format!("b{buyer}"), request, &[("tea", 1)]), LOCALHOST)
+            service.buy(purchase(&id, &format!("b{buyer}"), request, &[("tea", 1)]), LOCALHOST)
         };
         let bought =
             join_all((0..10).map(async |buyer| tokio::join!(buy(buyer, "r1"), buy(buyer, "r2")))).await;
@@ -53,7 +54,7 @@ async fn on_each_engine_all_units_are_sold_and_no_buyer_gets_two() {
         assert_eq!(orders.sum::<usize>(), 3, "{url}: {bought:?}");
         let turns = format!("select count(*) from seckill_turns where sale = '{id}' and token > 0");
         assert_eq!(postgres.value(&turns).as_deref(), Some("3"), "{url}: each order has a fencing token");
-        assert_sound(service.books(), &id, 3, 3).await;
+        assert_sound(service.database(), &id, 3, 3).await;
         tenure.close().await.unwrap();
     }
 }

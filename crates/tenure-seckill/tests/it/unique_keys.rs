@@ -4,21 +4,23 @@ use std::fmt::Debug;
 
 use serde_json::json;
 use tenure_lab::server::{MariadbServer, PostgresOptions, PostgresServer};
-use tenure_seckill::books::{Books, BooksError, Bought, Guard};
+use tenure_seckill::database::{Bought, Database, DatabaseError, Guard};
 use tenure_seckill::sale::State;
 
 use crate::support::served::{Log, Served, free_port, report, seckill, serve, wait_until};
-use crate::support::{Database, assert_sound, basket, name, new_order, redis, redis_url, sale, tea, wish};
+use crate::support::{
+    TestDatabase, assert_sound, basket, name, new_order, purchase, redis, redis_url, sale, tea,
+};
 
 /// Replaces a table with a copy that has its rows, but no index.
-fn drop_keys(database: &Database, table: &str) {
+fn drop_keys(database: &TestDatabase, table: &str) {
     database.run(&format!("create table keyless as select * from {table}"));
     database.run(&format!("drop table {table}"));
     database.run(&format!("alter table keyless rename to {table}"));
 }
 
 /// Runs the first statement of each repair that the audit prints. Returns their number.
-fn repair(database: &Database) -> usize {
+fn repair(database: &TestDatabase) -> usize {
     let audit = seckill(&["audit", "s", "--db", &database.url()]).output().unwrap();
     assert_eq!(audit.status.code(), Some(1), "{audit:?}");
     let report = report(&audit);
@@ -33,113 +35,111 @@ fn repair(database: &Database) -> usize {
 }
 
 #[track_caller]
-fn assert_lacks<T: Debug>(result: Result<T, BooksError>, table: &str, columns: &str) {
-    let Err(BooksError::Failed(error)) = result else { panic!("{table}: {result:?}") };
+fn assert_lacks<T: Debug>(result: Result<T, DatabaseError>, table: &str, columns: &str) {
+    let Err(DatabaseError::Failed(error)) = result else { panic!("{table}: {result:?}") };
     assert!(error.to_string().contains(&format!("{table} lacks its unique key on ({columns})")), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_order_is_created_or_revived_without_the_keys_of_the_orders() {
-    for database in Database::all() {
-        let books = database.selling(&[("tea", 9)]).await;
-        let ended = new_order(books.buy(&wish("s", "ann", "earlier", &[("tea", 1)]), None).await);
-        books.end(&ended, State::Cancelled).await.unwrap();
-        let live = new_order(books.buy(&tea("ann"), None).await);
+    for database in TestDatabase::all() {
+        let db = database.selling(&[("tea", 9)]).await;
+        let ended = new_order(db.buy(&purchase("s", "ann", "earlier", &[("tea", 1)]), None).await);
+        db.end(&ended, State::Cancelled).await.unwrap();
+        let live = new_order(db.buy(&tea("ann"), None).await);
 
         drop_keys(&database, "seckill_orders");
         database.run("create index not_unique on seckill_orders (sale, live)");
         database.run("create unique index too_wide on seckill_orders (sale, live, number)");
         database.run(match database {
-            Database::Mariadb(_) => "create unique index incomplete on seckill_orders (sale, live(9))",
+            TestDatabase::Mariadb(_) => "create unique index incomplete on seckill_orders (sale, live(9))",
             _ => "create unique index incomplete on seckill_orders (sale, live) where state = 'paid'",
         });
-        assert_lacks(books.buy(&tea("bob"), None).await, "seckill_orders", "sale, live");
-        assert!(!books.is_ready().await);
+        assert_lacks(db.buy(&tea("bob"), None).await, "seckill_orders", "sale, live");
+        assert!(!db.is_ready().await);
         database.run(match database {
-            Database::Mariadb(_) => "drop index incomplete on seckill_orders",
+            TestDatabase::Mariadb(_) => "drop index incomplete on seckill_orders",
             _ => "drop index incomplete",
         });
-        assert_lacks(books.pay(&ended.number).await, "seckill_orders", "sale, live");
+        assert_lacks(db.pay(&ended.number).await, "seckill_orders", "sale, live");
 
         database.run(match database {
-            Database::Mariadb(_) => "create unique index `any (name)` on seckill_orders (live desc, sale)",
+            TestDatabase::Mariadb(_) => {
+                "create unique index `any (name)` on seckill_orders (live desc, sale)"
+            }
             _ => "create unique index \"any (name)\" on seckill_orders (live desc, sale)",
         });
-        assert_lacks(books.buy(&tea("ann"), None).await, "seckill_orders", "sale, buyer, request");
+        assert_lacks(db.buy(&tea("ann"), None).await, "seckill_orders", "sale, buyer, request");
 
         assert_eq!(repair(&database), 2, "{}", database.product());
-        assert!(books.is_ready().await);
-        assert_eq!(books.buy(&tea("ann"), None).await.unwrap(), Bought::Before(live));
-        new_order(books.buy(&tea("bob"), None).await);
-        assert_sound(&books, "s", 2, 2).await;
+        assert!(db.is_ready().await);
+        assert_eq!(db.buy(&tea("ann"), None).await.unwrap(), Bought::Before(live));
+        new_order(db.buy(&tea("bob"), None).await);
+        assert_sound(&db, "s", 2, 2).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_other_write_fails_without_its_key_and_works_after_the_repair() {
-    for database in Database::all() {
-        let books = database.selling(&[("tea", 9)]).await;
-        let order = new_order(books.buy(&tea("ann"), Some(5)).await);
-        let restock = async || books.restock(&name("s"), &name("tea"), 1, &name("more"), "test").await;
+    for database in TestDatabase::all() {
+        let db = database.selling(&[("tea", 9)]).await;
+        let order = new_order(db.buy(&tea("ann"), Some(5)).await);
+        let restock = async || db.restock(&name("s"), &name("tea"), 1, &name("more"), "test").await;
 
         drop_keys(&database, "seckill_turns");
         for (buyer, token) in [("ann", 4), ("ann", 6), ("bob", 1)] {
-            assert_lacks(books.buy(&tea(buyer), Some(token)).await, "seckill_turns", "sale, buyer");
+            assert_lacks(db.buy(&tea(buyer), Some(token)).await, "seckill_turns", "sale, buyer");
         }
         drop_keys(&database, "seckill_ledger");
         assert_lacks(restock().await, "seckill_ledger", "sale, item, request, kind");
-        assert_lacks(
-            books.end(&order, State::Cancelled).await,
-            "seckill_ledger",
-            "sale, item, request, kind",
-        );
+        assert_lacks(db.end(&order, State::Cancelled).await, "seckill_ledger", "sale, item, request, kind");
         database.run(match database {
-            Database::Postgres(_) => "alter table seckill_stock drop constraint seckill_stock_pkey",
-            Database::Mariadb(_) => "alter table seckill_stock drop primary key",
-            Database::Sqlite(_) => {
+            TestDatabase::Postgres(_) => "alter table seckill_stock drop constraint seckill_stock_pkey",
+            TestDatabase::Mariadb(_) => "alter table seckill_stock drop primary key",
+            TestDatabase::Sqlite(_) => {
                 "drop table seckill_stock;
                  create table seckill_stock (sale text, item text, available bigint, version bigint,
                      epoch bigint default 0, barrier bigint default 0);
                  insert into seckill_stock values ('s', 'tea', 8, 1, 0, 0)"
             }
         });
-        assert_lacks(books.offer(&name("s"), &name("tea")).await, "seckill_stock", "sale, item");
+        assert_lacks(db.offer(&name("s"), &name("tea")).await, "seckill_stock", "sale, item");
         drop_keys(&database, "seckill_sales");
-        assert_lacks(books.create(&sale("s"), &basket(&[("tea", 9)]), "test").await, "seckill_sales", "id");
+        assert_lacks(db.create(&sale("s"), &basket(&[("tea", 9)]), "test").await, "seckill_sales", "id");
 
         assert_eq!(repair(&database), 4, "{}", database.product());
-        new_order(books.buy(&tea("bob"), Some(1)).await);
+        new_order(db.buy(&tea("bob"), Some(1)).await);
         assert!(restock().await.unwrap());
-        assert!(books.end(&order, State::Cancelled).await.unwrap());
-        assert_sound(&books, "s", 1, 1).await;
+        assert!(db.end(&order, State::Cancelled).await.unwrap());
+        assert_sound(&db, "s", 1, 1).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn postgres_needs_the_key_of_the_new_events_and_accepts_no_deferrable_key() {
-    let database = Database::postgres();
-    let books = database.selling(&[("tea", 9)]).await;
-    let order = new_order(books.buy(&tea("ann"), None).await);
+    let database = TestDatabase::postgres();
+    let db = database.selling(&[("tea", 9)]).await;
+    let order = new_order(db.buy(&tea("ann"), None).await);
     database.run("alter table seckill_new_events drop constraint seckill_new_events_pkey");
-    assert_lacks(books.buy(&tea("bob"), None).await, "seckill_new_events", "id");
-    assert_lacks(books.pay(&order.number).await, "seckill_new_events", "id");
+    assert_lacks(db.buy(&tea("bob"), None).await, "seckill_new_events", "id");
+    assert_lacks(db.pay(&order.number).await, "seckill_new_events", "id");
     assert_eq!(repair(&database), 1);
 
     database.run(
         "alter table seckill_orders drop constraint seckill_orders_sale_live_key, add unique (sale, live) deferrable",
     );
-    assert_lacks(books.buy(&tea("bob"), None).await, "seckill_orders", "sale, live");
+    assert_lacks(db.buy(&tea("bob"), None).await, "seckill_orders", "sale, live");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rule_can_make_the_ledger_append_only_on_postgres() {
-    let database = Database::postgres();
-    let books = database.selling(&[("tea", 9)]).await;
+    let database = TestDatabase::postgres();
+    let db = database.selling(&[("tea", 9)]).await;
     database.run("create rule append_only as on update to seckill_ledger do instead nothing");
-    let order = new_order(books.buy(&tea("ann"), None).await);
-    assert!(books.restock(&name("s"), &name("tea"), 1, &name("more"), "test").await.unwrap());
-    assert!(books.end(&order, State::Cancelled).await.unwrap());
-    assert_sound(&books, "s", 0, 0).await;
+    let order = new_order(db.buy(&tea("ann"), None).await);
+    assert!(db.restock(&name("s"), &name("tea"), 1, &name("more"), "test").await.unwrap());
+    assert!(db.end(&order, State::Cancelled).await.unwrap());
+    assert_sound(&db, "s", 0, 0).await;
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn a_node_checks_its_keys_without_the_catalog_of_indexes_on_postgres() {
     server.spoil();
     let login = server.login();
     let (user, _) = login.split_once(':').unwrap();
-    let database = Database::Postgres(server);
+    let database = TestDatabase::Postgres(server);
     database.run("revoke select on pg_index from public");
     let node = Served::start(&database.url(), "memory");
     node.open(5);
@@ -171,7 +171,7 @@ fn a_node_checks_its_keys_without_the_catalog_of_indexes_on_postgres() {
 #[test]
 fn a_node_that_starts_without_keys_reports_them_adds_no_row_and_recovers() {
     const TABLES: [&str; 4] = ["seckill_epochs", "seckill_events", "seckill_feed", "seckill_identity"];
-    let start = |database: &Database| {
+    let start = |database: &TestDatabase| {
         let redis = redis();
         Served::start(&database.url(), "memory").open(5);
         for table in TABLES {
@@ -191,7 +191,7 @@ fn a_node_that_starts_without_keys_reports_them_adds_no_row_and_recovers() {
         assert_eq!(repair(database), TABLES.len());
         (node, redis)
     };
-    let databases = Database::all();
+    let databases = TestDatabase::all();
     // The nodes wait for their next check concurrently.
     let nodes = databases.each_ref().map(start);
     for (database, (node, _)) in databases.iter().zip(&nodes) {
@@ -209,14 +209,14 @@ fn a_node_that_starts_without_keys_reports_them_adds_no_row_and_recovers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_audit_reports_a_table_of_another_engine() {
-    let database = Database::mariadb();
-    let books = database.selling(&[("tea", 9)]).await;
+    let database = TestDatabase::mariadb();
+    let db = database.selling(&[("tea", 9)]).await;
     database.run("alter table seckill_stock engine = MyISAM");
-    let findings = books.audit(&name("s")).await.unwrap();
+    let findings = db.audit(&name("s")).await.unwrap();
     let [finding] = &findings[..] else { panic!("{findings:?}") };
     assert_eq!(finding.invariant, "engine");
     database.run(finding.what.split('`').nth(1).unwrap());
-    assert_sound(&books, "s", 0, 0).await;
+    assert_sound(&db, "s", 0, 0).await;
 }
 
 /// The driver adds `NO_ENGINE_SUBSTITUTION` to the mode of each session.
@@ -229,7 +229,8 @@ async fn no_table_is_created_in_an_enforced_engine() {
         return;
     }
     server.sql("set global enforce_storage_engine = Aria, global sql_mode = ''");
-    let error = Books::open(&server.url(), Guard::default(), 1).await.expect_err("no table can be created");
+    let error =
+        Database::open(&server.url(), Guard::default(), 1).await.expect_err("no table can be created");
     assert!(format!("{error:?}").contains("NO_ENGINE_SUBSTITUTION"), "{error}");
     assert!(server.sql("show tables").is_empty());
 }

@@ -11,7 +11,7 @@ use tenure_seckill::now_ms;
 
 use crate::browser::{Browser, shows};
 use crate::support::served::{FAR_FUTURE, OPERATOR, SECRET, Served, new_sale, serve, wait_until};
-use crate::support::{Database, HOUR};
+use crate::support::{HOUR, TestDatabase};
 
 /// Opens the page on a phone's screen.
 pub(crate) fn visit(url: &str) -> Browser {
@@ -36,7 +36,7 @@ fn reload(browser: &mut Browser) {
 
 #[test]
 fn a_buyer_waits_for_the_opening_and_then_buys_cancels_and_pays() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let node = Served::start(&database.url(), "memory");
     let mut browser = visit(&node.url);
     browser.until("the page knows no sale", &shows("No sale has been announced"));
@@ -85,7 +85,7 @@ fn a_buyer_waits_for_the_opening_and_then_buys_cancels_and_pays() {
 /// The device's clock is slow by less than the `Date` header could show, and the buyer may ask once per second.
 #[test]
 fn an_early_click_is_sent_at_the_opening() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let node = Served::ready(serve(&database.url(), "memory").args(["--dev", "--per-buyer", "1"]));
     node.send(
         "POST",
@@ -125,7 +125,7 @@ fn visit_real_shop(node: &Served, sale: &str, clock_error_ms: i64) -> Browser {
 
 #[test]
 fn a_real_shop_opens_on_time_on_a_device_whose_clock_is_wrong() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let node = Served::with_auth(&database.url(), &[]);
     for (sale, clock_error_ms) in [("slow", -10_000), ("fast", 10_000)] {
         let new = new_sale(sale, (now_ms() + HOUR, FAR_FUTURE), &[("tea", 1)]);
@@ -146,7 +146,7 @@ fn a_real_shop_opens_on_time_on_a_device_whose_clock_is_wrong() {
 
 #[test]
 fn an_order_whose_reply_is_lost_is_repeated_with_its_key_after_a_reload() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let node = Served::start(&database.url(), "memory");
     node.open(5);
     let proxy = Proxy::start(SocketAddr::from(([127, 0, 0, 1], node.port)), Opaque).unwrap();
@@ -164,7 +164,7 @@ fn an_order_whose_reply_is_lost_is_repeated_with_its_key_after_a_reload() {
 
 #[test]
 fn a_buyer_who_must_retry_waits_for_retry_after_even_across_reloads() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let node = Served::ready(serve(&database.url(), "memory").args(["--dev", "--per-buyer", "1"]));
     node.open(5);
     let mut browser = visit(&node.url);

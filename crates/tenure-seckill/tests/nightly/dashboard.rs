@@ -7,7 +7,7 @@ use tenure_seckill::now_ms;
 
 use crate::browser::{Browser, shows};
 use crate::support::served::{ADMIN_TOKEN, FAR_FUTURE, OPERATOR, Served, buyer_header, new_sale, serve};
-use crate::support::{Database, HOUR, redis, redis_url};
+use crate::support::{HOUR, TestDatabase, redis, redis_url};
 
 const CARD: &str = "document.querySelector('[data-sale=s]')";
 
@@ -42,7 +42,7 @@ fn log_in(node: &Served) -> Browser {
 
 #[test]
 fn the_dashboard_follows_a_sale_and_controls_it() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let node = Served::with_auth(&database.url(), &[]);
     for (id, opens_at) in [("a-closed", 0), ("b-upcoming", now_ms() + HOUR)] {
         node.send(
@@ -127,7 +127,7 @@ const NO_ALERT: &str = "document.getElementById('alert').hidden";
 
 #[test]
 fn the_dashboard_shows_a_stalled_database() {
-    let database = Database::postgres();
+    let database = TestDatabase::postgres();
     let redis = redis();
     let node = Served::start(&database.url(), &redis_url(&redis));
     node.open(5);
@@ -182,7 +182,7 @@ fn the_dashboard_shows_a_stalled_database() {
 
 #[test]
 fn the_dashboard_shows_outages_without_orders_and_counts_a_restarted_node_once() {
-    let database = Database::sqlite();
+    let database = TestDatabase::sqlite();
     let cache = redis();
     let locks = redis();
     let command = || {

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use tenure_lab::patience::{HANG, check_bound, until};
 use tenure_lab::proxy::Kind;
-use tenure_seckill::books::Guard;
+use tenure_seckill::database::Guard;
 use tenure_seckill::service::Service;
 
-use crate::support::retries::open_books;
-use crate::support::{Database, buy, layers, name, new_order, tea};
+use crate::support::retries::open_database;
+use crate::support::{TestDatabase, buy, layers, name, new_order, tea};
 
 /// The 10 s by which a dead node may delay an item, plus the timeout of the order that is waiting then.
 const LONGEST_DELAY: Duration = Duration::from_secs(13);
@@ -22,22 +22,22 @@ enum LastWrite {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_dies_before_the_commit_of_an_order_does_not_stop_the_item() {
-    join_all(Database::production().map(|database| sell_after_death(database, LastWrite::Order))).await;
+    join_all(TestDatabase::production().map(|database| sell_after_death(database, LastWrite::Order))).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_dies_before_the_commit_of_a_cancellation_does_not_stop_the_item() {
-    join_all(Database::production().map(|database| sell_after_death(database, LastWrite::Cancellation)))
+    join_all(TestDatabase::production().map(|database| sell_after_death(database, LastWrite::Cancellation)))
         .await;
 }
 
-async fn sell_after_death(database: Database, last_write: LastWrite) {
-    let books = database.selling(&[("tea", 5)]).await;
-    let order = new_order(books.buy(&tea("ann"), None).await);
-    let survivor = Service::new(layers(open_books(&database.plain_url(), Guard::Decrement, 4).await));
+async fn sell_after_death(database: TestDatabase, last_write: LastWrite) {
+    let db = database.selling(&[("tea", 5)]).await;
+    let order = new_order(db.buy(&tea("ann"), None).await);
+    let survivor = Service::new(layers(open_database(&database.plain_url(), Guard::Decrement, 4).await));
     // The node takes the proxy for a pooler, so on PostgreSQL too its orders end with a separate commit.
     let (proxy, url) = database.proxy();
-    let dying = Service::new(layers(open_books(&url, Guard::Decrement, 4).await));
+    let dying = Service::new(layers(open_database(&url, Guard::Decrement, 4).await));
 
     // The commit is never delivered, and the closing of its connection waits behind it.
     let mut writer = None;
@@ -61,5 +61,5 @@ async fn sell_after_death(database: Database, last_write: LastWrite) {
     let begun = Instant::now();
     until(&what, HANG, async || buy(&survivor, "bob").await.is_ok()).await;
     check_bound(begun.elapsed(), LONGEST_DELAY);
-    assert_eq!(books.audit(&name("s")).await.unwrap(), []);
+    assert_eq!(db.audit(&name("s")).await.unwrap(), []);
 }

@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tenure_seckill::books::Guard;
+use tenure_seckill::database::Guard;
 use tenure_seckill::service::{Layers, Refusal, Service};
 use tokio::time::sleep;
 
-use crate::support::retries::{final_answer, open_books};
-use crate::support::{Database, assert_sound, buy, in_memory, open, tea, with_cache};
+use crate::support::retries::{final_answer, open_database};
+use crate::support::{TestDatabase, assert_sound, buy, in_memory, open, tea, with_cache};
 
 /// Starts a node with the default timeouts, whose database sleeps for each `statement` or `row` of new orders.
-async fn node_with_delay(database: &Database, unit: &str, seconds: f64) -> Service {
-    let layers = with_cache(open_books(&database.plain_url(), Guard::Decrement, 8).await, in_memory());
+async fn node_with_delay(database: &TestDatabase, unit: &str, seconds: f64) -> Service {
+    let layers = with_cache(open_database(&database.plain_url(), Guard::Decrement, 8).await, in_memory());
     let node = open(Layers { patience: Duration::from_secs(8), ..layers }, 1000).await;
     database.run(&format!(
         "create function delay() returns trigger language plpgsql
@@ -24,7 +24,7 @@ async fn node_with_delay(database: &Database, unit: &str, seconds: f64) -> Servi
 
 /// Sends 20 buyers per second for 10 s. Returns how many got an order, and the number of commits.
 async fn sell_with_slow_commits(seconds: f64) -> (i64, i64) {
-    let database = Database::postgres();
+    let database = TestDatabase::postgres();
     let node = node_with_delay(&database, "statement", seconds).await;
     let visit = async |buyer: u32| {
         sleep(Duration::from_millis(50) * buyer).await;
@@ -52,10 +52,10 @@ async fn batches_stay_large_if_each_commit_takes_two_thirds_of_the_timeout() {
 
 #[tokio::test]
 async fn batches_shrink_until_a_database_with_slow_rows_finishes_them() {
-    let database = Database::postgres();
+    let database = TestDatabase::postgres();
     let node = node_with_delay(&database, "row", 0.1).await;
     for answer in join_all((0..50).map(async |buyer| final_answer(&node, &tea(buyer)).await)).await {
         answer.unwrap();
     }
-    assert_sound(node.books(), "s", 50, 50).await;
+    assert_sound(node.database(), "s", 50, 50).await;
 }

@@ -13,7 +13,7 @@ use crate::process::Process;
 use crate::programs::Program;
 use crate::store::{Kind, Store};
 use crate::support::served::{FAR_FUTURE, Served, free_port, new_sale, serve, wait_until};
-use crate::support::{Database, redis, redis_url};
+use crate::support::{TestDatabase, redis, redis_url};
 
 /// Too many to expire in time if each waits for the cache.
 const UNPAID_ORDERS: u32 = 80;
@@ -22,7 +22,7 @@ pub(crate) struct Sale {
     nodes: [(Served, Process); 2],
     kind: Kind,
     /// Present unless the store is the database.
-    database: Option<Database>,
+    database: Option<TestDatabase>,
     _cache: RedisServer,
     /// The sale that was opened before the current fault. It has tea, and its cups are sold out.
     current: Option<String>,
@@ -33,9 +33,9 @@ impl Sale {
     pub(crate) fn start(store: &Store) -> Sale {
         // The sale has no URL file.
         let url = store.url_at(store.proxy.address());
-        let database = (!store.kind.is_sql()).then(Database::postgres);
+        let database = (!store.kind.is_sql()).then(TestDatabase::postgres);
         let cache = redis();
-        let database_url = database.as_ref().map_or(url.clone(), Database::url);
+        let database_url = database.as_ref().map_or(url.clone(), TestDatabase::url);
         let cache_url = if store.kind == Kind::Redis { url.clone() } else { redis_url(&cache) };
         let nodes = ["the first node", "the second node"].map(|name| {
             let mut command = serve(&database_url, &cache_url);
@@ -102,7 +102,7 @@ impl Sale {
     }
 }
 
-fn assert_orders_expire(database: &Database) {
+fn assert_orders_expire(database: &TestDatabase) {
     let begun = Instant::now();
     database.run("update seckill_orders set pay_until = 0");
     wait_until("the unpaid orders have expired", || {

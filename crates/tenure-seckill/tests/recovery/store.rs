@@ -14,7 +14,7 @@ use tenure_lab::server::{
     Data, EtcdOptions, EtcdServer, MariadbOptions, MariadbServer, PostgresOptions, PostgresServer,
     RedisOptions, RedisServer,
 };
-use tenure_seckill::books::{Books, Guard};
+use tenure_seckill::database::{Database, Guard};
 
 use crate::programs::tenure_program;
 use crate::support::with_long_timeout;
@@ -189,7 +189,7 @@ impl Store {
         assert!(output.status.success(), "{output:?}");
         if self.kind.is_sql() {
             let runtime = tokio::runtime::Runtime::new().unwrap();
-            runtime.block_on(async { drop(Books::open(&url, Guard::Decrement, 1).await.unwrap()) });
+            runtime.block_on(async { drop(Database::open(&url, Guard::Decrement, 1).await.unwrap()) });
         }
     }
 

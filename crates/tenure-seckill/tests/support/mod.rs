@@ -17,9 +17,9 @@ use tenure_lab::patience::HANG;
 use tenure_lab::proxy::{Opaque, Proxy};
 use tenure_lab::server::{Data, MariadbServer, PostgresServer, RedisServer};
 use tenure_seckill::admission::{Admission, Rules};
-use tenure_seckill::books::{Books, BooksError, Bought, Guard};
 use tenure_seckill::cache::{Cache, MemoryCache, RedisCache};
-use tenure_seckill::sale::{Basket, Line, Name, Order, Sale, Wish};
+use tenure_seckill::database::{Bought, Database, DatabaseError, Guard};
+use tenure_seckill::sale::{Basket, Line, Name, Order, Purchase, Sale};
 use tenure_seckill::service::{Layers, Refusal, Service};
 use tenure_seckill::{now_ms, reconcile};
 
@@ -31,7 +31,7 @@ pub(crate) const LOCALHOST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 pub(crate) const HOUR: i64 = 3_600_000;
 
 /// A database that lasts as long as the test.
-pub(crate) enum Database {
+pub(crate) enum TestDatabase {
     Postgres(PostgresServer),
     Mariadb(MariadbServer),
     Sqlite(tempfile::TempDir),
@@ -41,34 +41,34 @@ pub(crate) enum Database {
 macro_rules! server {
     ($database:expr, $server:ident => $call:expr) => {
         match $database {
-            Database::Postgres($server) => $call,
-            Database::Mariadb($server) => $call,
-            Database::Sqlite(_) => panic!("SQLite has no server"),
+            TestDatabase::Postgres($server) => $call,
+            TestDatabase::Mariadb($server) => $call,
+            TestDatabase::Sqlite(_) => panic!("SQLite has no server"),
         }
     };
 }
 
-impl Database {
+impl TestDatabase {
     /// Starts one database of each kind.
-    pub(crate) fn all() -> [Database; 3] {
-        [Database::sqlite(), Database::postgres(), Database::mariadb()]
+    pub(crate) fn all() -> [TestDatabase; 3] {
+        [TestDatabase::sqlite(), TestDatabase::postgres(), TestDatabase::mariadb()]
     }
 
-    pub(crate) fn sqlite() -> Database {
-        Database::Sqlite(tempfile::TempDir::new().unwrap())
+    pub(crate) fn sqlite() -> TestDatabase {
+        TestDatabase::Sqlite(tempfile::TempDir::new().unwrap())
     }
 
-    pub(crate) fn postgres() -> Database {
-        Database::Postgres(PostgresServer::start(Default::default()).unwrap())
+    pub(crate) fn postgres() -> TestDatabase {
+        TestDatabase::Postgres(PostgresServer::start(Default::default()).unwrap())
     }
 
-    pub(crate) fn mariadb() -> Database {
-        Database::Mariadb(MariadbServer::start(Default::default()).unwrap())
+    pub(crate) fn mariadb() -> TestDatabase {
+        TestDatabase::Mariadb(MariadbServer::start(Default::default()).unwrap())
     }
 
     /// Starts the databases that have a server.
-    pub(crate) fn production() -> [Database; 2] {
-        [Database::postgres(), Database::mariadb()]
+    pub(crate) fn production() -> [TestDatabase; 2] {
+        [TestDatabase::postgres(), TestDatabase::mariadb()]
     }
 
     /// Returns the URL with a long timeout, for a database into which the test injects no fault.
@@ -79,9 +79,11 @@ impl Database {
     /// Returns the URL with the default timeouts, for a database that the test makes unresponsive.
     pub(crate) fn plain_url(&self) -> String {
         match self {
-            Database::Postgres(server) => server.url(),
-            Database::Mariadb(server) => server.url(),
-            Database::Sqlite(folder) => format!("sqlite:{}", folder.path().join("seckill.sqlite").display()),
+            TestDatabase::Postgres(server) => server.url(),
+            TestDatabase::Mariadb(server) => server.url(),
+            TestDatabase::Sqlite(folder) => {
+                format!("sqlite:{}", folder.path().join("seckill.sqlite").display())
+            }
         }
     }
 
@@ -97,7 +99,7 @@ impl Database {
     /// Queries the database directly for one value.
     pub(crate) fn value(&self, sql: &str) -> Option<String> {
         match self {
-            Database::Sqlite(_) => Session::open(self).run(sql),
+            TestDatabase::Sqlite(_) => Session::open(self).run(sql),
             _ => server!(self, server => server.value(sql)),
         }
     }
@@ -133,18 +135,18 @@ impl Database {
     /// Waits for all transactions that have written to the ledger, and keeps out new ones, as `create index` does.
     pub(crate) fn lock_ledger(&self) -> Session {
         match self {
-            Database::Postgres(_) => self.hold("lock table seckill_ledger in share mode"),
-            Database::Mariadb(_) => self.hold("lock tables seckill_ledger read"),
-            Database::Sqlite(_) => self.stall(),
+            TestDatabase::Postgres(_) => self.hold("lock table seckill_ledger in share mode"),
+            TestDatabase::Mariadb(_) => self.hold("lock tables seckill_ledger read"),
+            TestDatabase::Sqlite(_) => self.stall(),
         }
     }
 
     /// Returns the name of the product, for the message of a failed assertion.
     pub(crate) fn product(&self) -> &'static str {
         match self {
-            Database::Postgres(_) => "PostgreSQL",
-            Database::Mariadb(_) => "MariaDB",
-            Database::Sqlite(_) => "SQLite",
+            TestDatabase::Postgres(_) => "PostgreSQL",
+            TestDatabase::Mariadb(_) => "MariaDB",
+            TestDatabase::Sqlite(_) => "SQLite",
         }
     }
 
@@ -164,19 +166,19 @@ impl Database {
         server!(self, server => server.restart(Data::Kept).unwrap())
     }
 
-    pub(crate) async fn books(&self) -> Books {
-        self.books_with(Guard::Decrement).await
+    pub(crate) async fn connect(&self) -> Database {
+        self.connect_with(Guard::Decrement).await
     }
 
-    pub(crate) async fn books_with(&self, guard: Guard) -> Books {
-        Books::open(&self.url(), guard, 6).await.unwrap()
+    pub(crate) async fn connect_with(&self, guard: Guard) -> Database {
+        Database::open(&self.url(), guard, 6).await.unwrap()
     }
 
     /// Opens the database, and creates the sale named `s`.
-    pub(crate) async fn selling(&self, stock: &[(&str, u32)]) -> Books {
-        let books = self.books().await;
-        books.create(&sale("s"), &basket(stock), "test").await.unwrap();
-        books
+    pub(crate) async fn selling(&self, stock: &[(&str, u32)]) -> Database {
+        let db = self.connect().await;
+        db.create(&sale("s"), &basket(stock), "test").await.unwrap();
+        db
     }
 }
 
@@ -205,7 +207,7 @@ pub(crate) async fn buy(service: &Service, buyer: impl Display) -> Result<Order,
 
 /// Asserts that a purchase has created an order, and returns the order.
 #[track_caller]
-pub(crate) fn new_order(bought: Result<Bought, BooksError>) -> Order {
+pub(crate) fn new_order(bought: Result<Bought, DatabaseError>) -> Order {
     let Ok(Bought::New(order)) = bought else { panic!("{bought:?}") };
     order
 }
@@ -226,13 +228,13 @@ pub(crate) fn basket(lines: &[(&str, u32)]) -> Basket {
     Basket::try_from(lines.iter().map(line).collect::<Vec<_>>()).unwrap()
 }
 
-pub(crate) fn wish(sale: &str, buyer: &str, request: &str, lines: &[(&str, u32)]) -> Wish {
-    Wish { sale: name(sale), buyer: name(buyer), request: name(request), basket: basket(lines) }
+pub(crate) fn purchase(sale: &str, buyer: &str, request: &str, lines: &[(&str, u32)]) -> Purchase {
+    Purchase { sale: name(sale), buyer: name(buyer), request: name(request), basket: basket(lines) }
 }
 
 /// A request for one unit of tea in the sale named `s`.
-pub(crate) fn tea(buyer: impl Display) -> Wish {
-    wish("s", &buyer.to_string(), "r", &[("tea", 1)])
+pub(crate) fn tea(buyer: impl Display) -> Purchase {
+    purchase("s", &buyer.to_string(), "r", &[("tea", 1)])
 }
 
 pub(crate) async fn on_redis(server: &RedisServer) -> Arc<dyn Cache> {
@@ -244,20 +246,20 @@ pub(crate) fn in_memory() -> Arc<dyn Cache> {
 }
 
 /// Returns layers that consist of the database alone. Tests add the others.
-pub(crate) fn layers(books: Books) -> Layers {
+pub(crate) fn layers(db: Database) -> Layers {
     Layers {
         admission: Admission::new(Rules::default()),
         cache: None,
         sold_out_for: Duration::ZERO,
         turns: None,
-        books,
+        database: db,
         writers: (8, 10_000),
         patience: HANG,
     }
 }
 
-pub(crate) fn with_cache(books: Books, cache: Arc<dyn Cache>) -> Layers {
-    Layers { cache: Some(cache), sold_out_for: Duration::from_millis(300), ..layers(books) }
+pub(crate) fn with_cache(db: Database, cache: Arc<dyn Cache>) -> Layers {
+    Layers { cache: Some(cache), sold_out_for: Duration::from_millis(300), ..layers(db) }
 }
 
 /// Starts a service, and opens the sale named `s` with `units` units of tea.
@@ -281,9 +283,9 @@ pub(crate) async fn until_the_cache_agrees(service: &Service) {
 }
 
 /// Asserts that the audit finds no violation, and that the sale has these totals.
-pub(crate) async fn assert_sound(books: &Books, sale: &str, units: i64, orders: i64) {
+pub(crate) async fn assert_sound(db: &Database, sale: &str, units: i64, orders: i64) {
     let sale = name(sale);
-    assert_eq!(books.audit(&sale).await.unwrap(), []);
-    let totals = books.totals(&sale).await.unwrap();
+    assert_eq!(db.audit(&sale).await.unwrap(), []);
+    let totals = db.totals(&sale).await.unwrap();
     assert_eq!((totals.sold, totals.orders), (units, orders), "{totals:?}");
 }

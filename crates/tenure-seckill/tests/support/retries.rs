@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use tenure_seckill::books::{Books, Guard};
+use tenure_seckill::database::{Database, Guard};
 use tenure_seckill::reconcile;
-use tenure_seckill::sale::{Order, Wish};
+use tenure_seckill::sale::{Order, Purchase};
 use tenure_seckill::service::{Refusal, Service};
 use tenure_seckill::turns::Locks;
 use tokio_util::task::AbortOnDropHandle;
@@ -40,15 +40,15 @@ pub(crate) async fn decided<T>(mut call: impl AsyncFnMut() -> Result<T, Refusal>
     answer
 }
 
-pub(crate) async fn final_answer(node: &Service, wish: &Wish) -> Result<Order, Refusal> {
-    decided(async || node.buy(wish.clone(), LOCALHOST).await).await
+pub(crate) async fn final_answer(node: &Service, purchase: &Purchase) -> Result<Order, Refusal> {
+    decided(async || node.buy(purchase.clone(), LOCALHOST).await).await
 }
 
 /// Repeats a request until it gets an order, even after `sold-out` or `closed`.
-pub(crate) async fn eventual_order(node: &Service, wish: &Wish) -> Order {
+pub(crate) async fn eventual_order(node: &Service, purchase: &Purchase) -> Order {
     let mut order = None;
-    until(&format!("{} gets an order", wish.buyer), async || {
-        order = node.buy(wish.clone(), LOCALHOST).await.ok();
+    until(&format!("{} gets an order", purchase.buyer), async || {
+        order = node.buy(purchase.clone(), LOCALHOST).await.ok();
         order.is_some()
     })
     .await;
@@ -56,10 +56,10 @@ pub(crate) async fn eventual_order(node: &Service, wish: &Wish) -> Order {
 }
 
 /// Opens a database whose timeout a busy machine may exceed while it connects.
-pub(crate) async fn open_books(url: &str, guard: Guard, connections: u32) -> Books {
-    let books = Books::later(url, guard, connections).unwrap();
-    until("the database is prepared", async || books.prepare().await.is_ok()).await;
-    books
+pub(crate) async fn open_database(url: &str, guard: Guard, connections: u32) -> Database {
+    let db = Database::later(url, guard, connections).unwrap();
+    until("the database is prepared", async || db.prepare().await.is_ok()).await;
+    db
 }
 
 /// Runs a node's reconciler until the handle is dropped.

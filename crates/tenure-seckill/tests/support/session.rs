@@ -5,7 +5,7 @@ use std::thread::JoinHandle;
 
 use sqlx::{AnyConnection, AssertSqlSafe, Connection, Row};
 
-use super::Database;
+use super::TestDatabase;
 
 /// Dropping the session closes its connection, which rolls back an open transaction.
 pub(crate) struct Session {
@@ -15,9 +15,9 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    pub(super) fn open(database: &Database) -> Session {
+    pub(super) fn open(database: &TestDatabase) -> Session {
         let url = database.plain_url();
-        let is_file = matches!(database, Database::Sqlite(_));
+        let is_file = matches!(database, TestDatabase::Sqlite(_));
         let (statements, inbox) = channel::<String>();
         let (outbox, values) = channel();
         let serve = async move {

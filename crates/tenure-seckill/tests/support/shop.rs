@@ -7,15 +7,17 @@ use futures_util::future::join_all;
 use tenure_lab::proxy::{Proxy, Resp};
 use tenure_lab::server::RedisServer;
 use tenure_seckill::cache::{Cache, RedisCache};
-use tenure_seckill::sale::{Order, Wish};
+use tenure_seckill::sale::{Order, Purchase};
 use tenure_seckill::service::{Layers, Service};
 use tokio::time::sleep;
 
 use super::retries::{PROPAGATION, final_answer};
-use super::{Database, in_memory, on_redis, redis, until_the_cache_agrees, with_cache, with_long_timeout};
+use super::{
+    TestDatabase, in_memory, on_redis, redis, until_the_cache_agrees, with_cache, with_long_timeout,
+};
 
 pub(crate) struct Shop {
-    pub(crate) database: Database,
+    pub(crate) database: TestDatabase,
     cache: SharedCache,
 }
 
@@ -26,7 +28,7 @@ enum SharedCache {
 
 /// Runs a scene concurrently on each database with Redis.
 pub(crate) async fn with_redis(scene: impl AsyncFn(&Shop)) {
-    let shops = Database::all().map(Shop::on_redis);
+    let shops = TestDatabase::all().map(Shop::on_redis);
     join_all(shops.iter().map(|shop| scene(shop))).await;
 }
 
@@ -37,12 +39,12 @@ pub(crate) async fn with_each_cache(scene: impl AsyncFn(&Shop)) {
 }
 
 impl Shop {
-    pub(crate) fn on_redis(database: Database) -> Shop {
+    pub(crate) fn on_redis(database: TestDatabase) -> Shop {
         Shop { database, cache: SharedCache::Redis(Box::new(redis())) }
     }
 
     pub(crate) fn in_memory() -> Shop {
-        Shop { database: Database::sqlite(), cache: SharedCache::Memory(in_memory()) }
+        Shop { database: TestDatabase::sqlite(), cache: SharedCache::Memory(in_memory()) }
     }
 
     pub(crate) fn redis(&self) -> &RedisServer {
@@ -56,7 +58,7 @@ impl Shop {
             SharedCache::Redis(server) => on_redis(server).await,
             SharedCache::Memory(cache) => cache.clone(),
         };
-        with_cache(self.database.books().await, cache)
+        with_cache(self.database.connect().await, cache)
     }
 
     /// Starts a node that sheds every new order, so that whatever it reserves stays reserved.
@@ -69,7 +71,7 @@ impl Shop {
         let proxy = Proxy::start(self.redis().address(), Resp).unwrap();
         let url = with_long_timeout(format!("redis://{}", proxy.address()));
         let cache = Arc::new(RedisCache::connect(&url).await.unwrap());
-        (Service::new(with_cache(self.database.books().await, cache)), proxy)
+        (Service::new(with_cache(self.database.connect().await, cache)), proxy)
     }
 }
 
@@ -84,8 +86,8 @@ impl fmt::Display for Shop {
 }
 
 /// Orders in the sale named `s`, cancels, and waits until the units are on sale again. Returns the cancelled order.
-pub(crate) async fn order_and_cancel(node: &Service, wish: &Wish) -> Order {
-    let order = final_answer(node, wish).await.unwrap();
+pub(crate) async fn order_and_cancel(node: &Service, purchase: &Purchase) -> Order {
+    let order = final_answer(node, purchase).await.unwrap();
     let cancelled = node.cancel(&order.number, &order.buyer).await.unwrap();
     until_the_cache_agrees(node).await;
     sleep(PROPAGATION).await;

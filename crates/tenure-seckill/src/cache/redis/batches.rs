@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use super::{FINISH, RedisCache, TAKE, reservation_field};
 use crate::batcher::{Batcher, Job, Queue};
 use crate::cache::{CacheError, Decision, KeyCheck, MAX_RENEWAL_MS, Open, Taken};
-use crate::sale::{Name, Shortage, Wish};
+use crate::sale::{Name, Purchase, Shortage};
 
 /// The most order lines in one call. A script blocks the server while it runs.
 const MAX_BATCH_LINES: usize = 128;
@@ -53,18 +53,23 @@ pub(super) enum Action {
 }
 
 impl RedisCache {
-    pub(super) async fn take_in_batch(&self, wish: &Wish, key_check: KeyCheck) -> Reply<Decision> {
+    pub(super) async fn take_in_batch(&self, purchase: &Purchase, key_check: KeyCheck) -> Reply<Decision> {
         let mut basket = String::new();
-        for line in wish.basket.lines() {
+        for line in purchase.basket.lines() {
             // Writing to a string cannot fail.
             let _ = write!(basket, "{} {} ", line.item, line.quantity);
         }
         basket.pop();
-        let lines = wish.basket.lines().len();
-        let take =
-            Take { buyer: wish.buyer.clone(), request: wish.request.clone(), basket, lines, key_check };
+        let lines = purchase.basket.lines().len();
+        let take = Take {
+            buyer: purchase.buyer.clone(),
+            request: purchase.request.clone(),
+            basket,
+            lines,
+            key_check,
+        };
         let batches = &self.0.batches;
-        let reply = batches.takes.submit(&wish.sale, take, |queue| self.clone().send_takes(queue));
+        let reply = batches.takes.submit(&purchase.sale, take, |queue| self.clone().send_takes(queue));
         self.await_reply(reply).await.unwrap_or_else(|| {
             batches.has_lost_a_reply.store(true, Ordering::Relaxed);
             Err(timed_out())

@@ -19,8 +19,8 @@ use super::{
     Cache, CacheError, Contents, Correction, Decision, KeyCheck, LeaseRequest, LoadLock, Open,
     RejectionLease, Reservation, Snapshot, Stock,
 };
-use crate::books::ShopId;
-use crate::sale::{Line, Name, Order, Sale, Wish};
+use crate::database::ShopId;
+use crate::sale::{Line, Name, Order, Purchase, Sale};
 use crate::{millis, now_ms};
 
 /// How long the keys of a sale outlive it.
@@ -184,12 +184,12 @@ impl Cache for RedisCache {
         self.0.shop.get_or_init(|| shop.clone());
     }
 
-    async fn reserve(&self, wish: &Wish) -> Result<Decision, CacheError> {
-        self.take_in_batch(wish, KeyCheck::Done).await
+    async fn reserve(&self, purchase: &Purchase) -> Result<Decision, CacheError> {
+        self.take_in_batch(purchase, KeyCheck::Done).await
     }
 
-    async fn reserve_unless_former(&self, wish: &Wish) -> Result<Decision, CacheError> {
-        self.take_in_batch(wish, KeyCheck::Required).await
+    async fn reserve_unless_former(&self, purchase: &Purchase) -> Result<Decision, CacheError> {
+        self.take_in_batch(purchase, KeyCheck::Required).await
     }
 
     async fn lease(
@@ -235,9 +235,9 @@ impl Cache for RedisCache {
         self.run(UNLOCK_LOAD.key(SaleKeys::load_lock(sale, self.shop())).arg(load)).await.map(drop)
     }
 
-    async fn reservation_epoch(&self, wish: &Wish, admitted: i64) -> Result<Option<i64>, CacheError> {
-        let mut call = self.call(&RESERVATION_EPOCH, &wish.sale);
-        call.arg(reservation_field(&Open::by(wish))).arg(admitted);
+    async fn reservation_epoch(&self, purchase: &Purchase, admitted: i64) -> Result<Option<i64>, CacheError> {
+        let mut call = self.call(&RESERVATION_EPOCH, &purchase.sale);
+        call.arg(reservation_field(&Open::by(purchase))).arg(admitted);
         Ok(self.0.connection.invoke(&call).await?)
     }
 
@@ -336,20 +336,20 @@ impl Cache for RedisCache {
     }
 
     async fn install(&self, contents: &Contents, changes: Option<i64>) -> Result<bool, CacheError> {
-        let Contents { sale, truth, customers, epoch, hold } = contents;
+        let Contents { sale, inventory, customers, epoch, hold } = contents;
         let mut call = self.call(&LOAD, &sale.id);
         call.arg(number_or_nothing(changes))
             .arg(retention(sale))
             .arg(number_or_nothing(epoch.map(|epoch| epoch.number)))
             .arg(millis(*hold))
             .arg(number_or_nothing(epoch.and_then(|epoch| epoch.previous)));
-        call.arg((truth.available.len() + 2) * 2);
+        call.arg((inventory.available.len() + 2) * 2);
         call.arg("#opens").arg(sale.opens_at).arg("#closes").arg(sale.closes_at);
-        for (item, available) in &truth.available {
+        for (item, available) in &inventory.available {
             call.arg(item).arg(*available);
         }
-        call.arg(truth.buyers.len() * 2);
-        for (buyer, request) in &truth.buyers {
+        call.arg(inventory.buyers.len() * 2);
+        for (buyer, request) in &inventory.buyers {
             call.arg(buyer).arg(request);
         }
         call.arg(customers.len()).arg(customers);

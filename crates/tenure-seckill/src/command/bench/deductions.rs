@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use tenure_seckill::books::Truth;
 use tenure_seckill::cache::{Cache, RedisCache, Taken};
+use tenure_seckill::database::Inventory;
 use tenure_seckill::now_ms;
-use tenure_seckill::sale::{Basket, Line, Sale, Wish};
+use tenure_seckill::sale::{Basket, Line, Purchase, Sale};
 
 use super::node::ITEM;
 use super::traffic::{closed_loop, median};
@@ -39,8 +39,9 @@ async fn load_sale(stores: &Stores) -> Result<Sale> {
     let id = stores.new_sale_id().parse()?;
     let sale =
         Sale { id, opens_at: 0, closes_at: now_ms() + 3_600_000, most_per_order: 1, pay_within_ms: 1000 };
-    let truth = Truth { available: [(ITEM.to_owned(), 1_000_000_000)].into(), ..Truth::default() };
-    stores.cache.load(&sale, &truth, None).await?;
+    let inventory =
+        Inventory { available: [(ITEM.to_owned(), 1_000_000_000)].into(), ..Inventory::default() };
+    stores.cache.load(&sale, &inventory, None).await?;
     Ok(sale)
 }
 
@@ -52,8 +53,9 @@ async fn through_library(cache: &RedisCache, sale: Sale) -> Result<f64> {
         let sale = sale.id.clone();
         let basket = basket.clone();
         async move {
-            let wish = Wish { sale, buyer: format!("b{buyer}").try_into()?, request: "r".parse()?, basket };
-            Ok(cache.take(&wish).await? == Taken::Held)
+            let purchase =
+                Purchase { sale, buyer: format!("b{buyer}").try_into()?, request: "r".parse()?, basket };
+            Ok(cache.take(&purchase).await? == Taken::Held)
         }
     })
     .await

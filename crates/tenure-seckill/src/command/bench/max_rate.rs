@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use tenure_seckill::books::Guard;
+use tenure_seckill::database::Guard;
 
 use super::mixed::Mix;
 use super::steady::{ORDERS_PER_SECOND, Steady};

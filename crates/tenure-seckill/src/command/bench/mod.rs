@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::{Value, json};
-use tenure_seckill::books::Guard;
+use tenure_seckill::database::Guard;
 
 use self::mixed::Mix;
 use self::node::{Node, guard_name};

@@ -10,7 +10,7 @@ use axum::http::Method;
 use clap::ValueEnum;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
-use tenure_seckill::books::Guard;
+use tenure_seckill::database::Guard;
 use tenure_seckill::now_ms;
 use tokio::time::sleep;
 

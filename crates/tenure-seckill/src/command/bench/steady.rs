@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tenure::unpoisoned::Mutex;
 use tenure_measure::cpu::named_threads_seconds;
 use tenure_measure::plot::{BLUE, GREEN, LineChart, ORANGE};
-use tenure_seckill::books::Guard;
+use tenure_seckill::database::Guard;
 use tokio::time::sleep;
 
 use super::Stores;

@@ -3,8 +3,8 @@
 use sqlx::any::AnyPoolOptions;
 use sqlx::{AnyPool, AssertSqlSafe};
 use tenure::unpoisoned::Mutex;
-use tenure_seckill::books::{Books, Guard};
 use tenure_seckill::cache::{Cache, RedisCache};
+use tenure_seckill::database::{Database, Guard};
 use tenure_seckill::now_ms;
 use uuid::Uuid;
 
@@ -19,14 +19,14 @@ pub(super) struct Stores {
     pub(super) db: String,
     pub(super) cache_url: String,
     pub(super) cache: RedisCache,
-    pub(super) database: Database,
+    pub(super) database: DirectDatabase,
     /// The sales that have not been removed yet.
     sales: Mutex<Vec<String>>,
 }
 
 /// A plain connection pool. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Database {
+pub(super) struct DirectDatabase {
     pool: AnyPool,
     is_postgres: bool,
 }
@@ -35,16 +35,16 @@ impl Stores {
     pub(super) async fn connect(db: &str, cache_url: &str) -> Result<Stores> {
         let cache = RedisCache::connect(cache_url).await?;
         cache.ping().await?;
-        let books = Books::open(db, Guard::Decrement, 1).await?;
-        cache.belongs_to(books.shop());
+        let database = Database::open(db, Guard::Decrement, 1).await?;
+        cache.belongs_to(database.shop());
         let options = AnyPoolOptions::new().max_connections(CONNECTIONS).min_connections(CONNECTIONS);
-        let pool = options.test_before_acquire(false).connect_with(books.connect_options()).await?;
-        let database = Database { pool, is_postgres: db.starts_with("postgres") };
+        let pool = options.test_before_acquire(false).connect_with(database.connect_options()).await?;
+        let direct = DirectDatabase { pool, is_postgres: db.starts_with("postgres") };
         Ok(Stores {
             db: db.to_owned(),
             cache_url: cache_url.to_owned(),
             cache,
-            database,
+            database: direct,
             sales: Mutex::default(),
         })
     }
@@ -76,7 +76,7 @@ impl Stores {
     }
 }
 
-impl Database {
+impl DirectDatabase {
     fn sql(&self, text: &str) -> AssertSqlSafe<String> {
         let mut sql = text.to_owned();
         if self.is_postgres {

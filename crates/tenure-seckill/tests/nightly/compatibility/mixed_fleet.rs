@@ -7,12 +7,12 @@ use tenure_lab::server::RedisServer;
 
 use crate::releases;
 use crate::support::served::{Served, report, seckill, serve_with, wait_until};
-use crate::support::{Database, redis, redis_url};
+use crate::support::{TestDatabase, redis, redis_url};
 
 /// How many sales a node may take to reach its crash point.
 const MAX_SALES: u32 = 20;
 
-fn node(program: &Path, database: &Database, redis: &RedisServer) -> Command {
+fn node(program: &Path, database: &TestDatabase, redis: &RedisServer) -> Command {
     let url = redis_url(redis);
     let url = if program == current() { url } else { releases::url(&url) };
     let mut node = serve_with(program, &database.url(), &url);
@@ -36,7 +36,7 @@ fn repairs(node: &Served) -> u64 {
 
 #[test]
 fn released_and_current_nodes_share_their_keys_and_release_a_reservation_once() {
-    for database in [Database::postgres, Database::mariadb] {
+    for database in [TestDatabase::postgres, TestDatabase::mariadb] {
         for [first, second] in &mixed_pairs() {
             let database = database();
             let redis = redis();
@@ -60,7 +60,7 @@ fn released_and_current_nodes_share_their_keys_and_release_a_reservation_once() 
 #[test]
 fn a_flag_of_either_version_spares_the_winner_of_the_other() {
     for [first, second] in &mixed_pairs() {
-        let database = Database::postgres();
+        let database = TestDatabase::postgres();
         let redis = redis();
         let [first, second] =
             [first, second].map(|program| Served::ready(&mut node(program, &database, &redis)));
@@ -78,7 +78,7 @@ fn a_flag_of_either_version_spares_the_winner_of_the_other() {
 }
 
 /// Lets a current node sell one unit to bob and shed eve, who never returns.
-fn park_a_reservation(database: &Database, redis: &RedisServer, observer: &Served) {
+fn park_a_reservation(database: &TestDatabase, redis: &RedisServer, observer: &Served) {
     let small = Served::ready(node(current(), database, redis).args(["--writers", "1", "--queue", "0"]));
     let stall = database.stall();
     std::thread::scope(|scope| {
@@ -93,7 +93,7 @@ fn park_a_reservation(database: &Database, redis: &RedisServer, observer: &Serve
 
 #[test]
 fn released_and_current_nodes_sell_each_unit_once_while_one_of_them_dies() {
-    for database in Database::all() {
+    for database in TestDatabase::all() {
         for [survivor, victim] in &mixed_pairs() {
             let redis = redis();
             let survivor = Served::ready(&mut node(survivor, &database, &redis));

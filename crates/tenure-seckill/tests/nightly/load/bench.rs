@@ -1,11 +1,11 @@
 //! `seckill bench` runs to its end and leaves nothing behind. Its figures are not checked against goals.
 
 use crate::support::served::{report, seckill};
-use crate::support::{Database, redis, redis_url};
+use crate::support::{TestDatabase, redis, redis_url};
 
 #[test]
 fn the_benchmark_reports_its_figures_and_removes_its_sales() {
-    let database = Database::postgres();
+    let database = TestDatabase::postgres();
     let redis = redis();
     let mut bench = seckill(&["bench", "--cache", &redis_url(&redis), "--db", &database.plain_url()]);
     let end = bench.args(["--only", "rejections,orders,deductions"]).output().unwrap();
@@ -22,7 +22,7 @@ fn the_benchmark_reports_its_figures_and_removes_its_sales() {
 
 #[test]
 fn the_benchmark_measures_each_guard() {
-    let database = Database::postgres();
+    let database = TestDatabase::postgres();
     let redis = redis();
     let mut bench = seckill(&["bench", "--cache", &redis_url(&redis), "--db", &database.url()]);
     bench.args(["--only", "steady,peak,order-cpu,cpu", "--lock", "memory:", "--peak-rate", "3000"]);
@@ -49,7 +49,7 @@ fn the_benchmark_measures_each_guard() {
 
 #[test]
 fn the_benchmark_searches_for_the_highest_rate_with_and_without_pipelining_and_the_lock() {
-    let database = Database::postgres();
+    let database = TestDatabase::postgres();
     let redis = redis();
     let mut bench = seckill(&["bench", "--cache", &redis_url(&redis), "--db", &database.url()]);
     bench.args(["--only=max-rate", "--lock=memory:", "--guard=version", "--duration=1", "--peak-rate=20000"]);
@@ -82,7 +82,7 @@ fn the_benchmark_searches_for_the_highest_rate_with_and_without_pipelining_and_t
     assert_nothing_is_left(&database);
 }
 
-fn assert_nothing_is_left(database: &Database) {
+fn assert_nothing_is_left(database: &TestDatabase) {
     for table in ["sales", "stock", "orders", "lines", "ledger", "turns"] {
         assert_eq!(database.count(&format!("select count(*) from seckill_{table}")), 0, "{table}");
     }

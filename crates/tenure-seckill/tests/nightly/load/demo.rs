@@ -11,7 +11,7 @@ use tenure_lab::server::EtcdServer;
 use crate::browser::shows;
 use crate::buyer_page::visit;
 use crate::support::served::seckill;
-use crate::support::{Database, redis, redis_url};
+use crate::support::{TestDatabase, redis, redis_url};
 
 struct Demo(Child);
 
@@ -25,7 +25,7 @@ impl Drop for Demo {
 
 #[test]
 fn a_person_who_clicks_after_the_opening_wins_and_an_interrupt_ends_the_nodes() {
-    let database = Database::postgres();
+    let database = TestDatabase::postgres();
     let cache = redis();
     let locks = EtcdServer::start(Default::default()).unwrap();
     let mut command = seckill(&["demo"]);

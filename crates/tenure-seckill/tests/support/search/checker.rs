@@ -1,7 +1,7 @@
 //! Compares every answer with the final database.
 
-use tenure_seckill::books::Books;
-use tenure_seckill::sale::{Order, Wish};
+use tenure_seckill::database::Database;
+use tenure_seckill::sale::{Order, Purchase};
 use tenure_seckill::service::Refusal;
 
 use super::history::{Call, History};
@@ -39,26 +39,31 @@ pub(super) struct Finding {
 
 impl Finding {
     /// Creates a finding about one idempotency key, with its buyer's history.
-    pub(super) fn about(history: &History, wish: &Wish, kind: Kind, what: &str) -> Finding {
+    pub(super) fn about(history: &History, purchase: &Purchase, kind: Kind, what: &str) -> Finding {
         Finding {
             kind,
-            details: format!("{} of {} {what}:{}", wish.request, wish.buyer, history.of_buyer(wish)),
+            details: format!(
+                "{} of {} {what}:{}",
+                purchase.request,
+                purchase.buyer,
+                history.of_buyer(purchase)
+            ),
         }
     }
 }
 
-pub(super) async fn check(books: &Books, history: &History, sales: &[SalePlan]) -> Vec<Finding> {
+pub(super) async fn check(db: &Database, history: &History, sales: &[SalePlan]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for SalePlan { id, .. } in sales {
-        for violation in books.audit(id).await.unwrap() {
+        for violation in db.audit(id).await.unwrap() {
             findings.push(Finding { kind: Kind::Unsound, details: format!("{id}: {violation:?}") });
         }
-        let orders = books.orders(id, None, "", i64::from(i32::MAX)).await.unwrap();
+        let orders = db.orders(id, None, "", i64::from(i32::MAX)).await.unwrap();
         for calls in history.calls_by_key(id) {
-            let wish = &calls[0].wish;
+            let purchase = &calls[0].purchase;
             let mut order = None;
-            if orders.iter().any(|order| order.buyer == wish.buyer) {
-                order = books.order_of(id, &wish.buyer, &wish.request).await.unwrap();
+            if orders.iter().any(|order| order.buyer == purchase.buyer) {
+                order = db.order_of(id, &purchase.buyer, &purchase.request).await.unwrap();
             }
             if let Some(kind) = check_key(&calls, order.as_ref(), &orders) {
                 let what = match &order {
@@ -67,7 +72,7 @@ pub(super) async fn check(books: &Books, history: &History, sales: &[SalePlan]) 
                     }
                     None => "has no order".to_owned(),
                 };
-                findings.push(Finding::about(history, wish, kind, &what));
+                findings.push(Finding::about(history, purchase, kind, &what));
             }
         }
     }
@@ -101,14 +106,16 @@ fn check_key(calls: &[Call], order: Option<&Order>, orders: &[Order]) -> Option<
 }
 
 fn check_answer(call: &Call, order: Option<&Order>, orders: &[Order]) -> Option<Kind> {
-    let wish = &call.wish;
+    let purchase = &call.purchase;
     let is_true = match &call.answer {
         Ok(named) => order.is_some_and(|order| {
-            order.number == named.number && order.lines == named.lines && order.lines == wish.basket.lines()
+            order.number == named.number
+                && order.lines == named.lines
+                && order.lines == purchase.basket.lines()
         }),
         Err(Refusal::AlreadyBought(Some(number))) => {
             order.is_none_or(|order| order.number != *number)
-                && orders.iter().any(|other| other.number == *number && other.buyer == wish.buyer)
+                && orders.iter().any(|other| other.number == *number && other.buyer == purchase.buyer)
         }
         Err(Refusal::AlreadyBought(None) | Refusal::SoldOut | Refusal::Closed) => true,
         answer => return is_final(answer).then_some(Kind::UnexpectedAnswer),

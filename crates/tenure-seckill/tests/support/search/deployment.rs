@@ -10,15 +10,15 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use tenure_lab::proxy::{Opaque, Proxy, Resp};
 use tenure_lab::server::{EtcdServer, RedisServer};
-use tenure_seckill::books::{Books, Guard};
 use tenure_seckill::cache::RedisCache;
+use tenure_seckill::database::{Database, Guard};
 use tenure_seckill::reconcile;
 use tenure_seckill::service::{Layers, Service};
 use tenure_seckill::turns::{Locks, Turns};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::support::retries::open_books;
-use crate::support::{Database, redis, until, with_cache, with_long_timeout, with_parameter};
+use crate::support::retries::open_database;
+use crate::support::{TestDatabase, redis, until, with_cache, with_long_timeout, with_parameter};
 
 pub(super) const NODES: usize = 2;
 /// The node that may lose a store for good.
@@ -87,8 +87,8 @@ pub(super) enum Store {
 pub(super) struct Deployment {
     pub(super) nodes: Vec<Node>,
     /// Reads the database without faults and with a long timeout.
-    pub(super) books: Books,
-    pub(super) database: Arc<Database>,
+    pub(super) db: Database,
+    pub(super) database: Arc<TestDatabase>,
     pub(super) cache: RedisServer,
     pub(super) lost_store: Option<Store>,
     _lock_server: Option<LockServer>,
@@ -108,11 +108,11 @@ enum LockServer {
 impl Deployment {
     pub(super) async fn start(setup: Setup) -> Deployment {
         let database = match setup.database {
-            Product::Postgres | Product::PooledPostgres => Database::postgres(),
-            Product::Mariadb => Database::mariadb(),
-            Product::Sqlite => Database::sqlite(),
+            Product::Postgres | Product::PooledPostgres => TestDatabase::postgres(),
+            Product::Mariadb => TestDatabase::mariadb(),
+            Product::Sqlite => TestDatabase::sqlite(),
         };
-        let books = database.books().await;
+        let db = database.connect().await;
         let cache = redis();
         let lock_server = setup.lock_store.map(LockServer::start);
         if let Some(server) = &lock_server {
@@ -124,7 +124,7 @@ impl Deployment {
         }
         Deployment {
             nodes,
-            books,
+            db,
             database: Arc::new(database),
             cache,
             lost_store: setup.lost_store,
@@ -141,7 +141,7 @@ impl Deployment {
 impl Node {
     async fn start(
         setup: Setup,
-        database: &Database,
+        database: &TestDatabase,
         cache: &RedisServer,
         lock_server: Option<&LockServer>,
     ) -> Node {
@@ -156,7 +156,7 @@ impl Node {
             // The node would take the proxy for a pooler.
             url = with_parameter(url, "pgbouncer=false");
         }
-        let books = open_books(&with_parameter(url, DATABASE_TIMEOUT), setup.guard, CONNECTIONS).await;
+        let db = open_database(&with_parameter(url, DATABASE_TIMEOUT), setup.guard, CONNECTIONS).await;
 
         let proxy = Proxy::start(cache.address(), Resp).unwrap();
         let url = with_parameter(format!("redis://{}", proxy.address()), STORE_TIMEOUT);
@@ -177,7 +177,7 @@ impl Node {
             turns,
             writers: (WRITERS, 100),
             patience: PATIENCE,
-            ..with_cache(books, cache)
+            ..with_cache(db, cache)
         });
         let reconciler = AbortOnDropHandle::new(tokio::spawn(reconcile::run(service.clone(), locks)));
         Node { service, _reconciler: reconciler, proxies }

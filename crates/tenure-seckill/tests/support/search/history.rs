@@ -6,7 +6,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use tenure_seckill::now_ms;
-use tenure_seckill::sale::{Name, Order, Wish};
+use tenure_seckill::sale::{Name, Order, Purchase};
 use tenure_seckill::service::Refusal;
 
 use super::deployment::Deployment;
@@ -18,7 +18,7 @@ const MAX_SHOWN_LINES: usize = 60;
 /// One request for an order.
 #[derive(Clone)]
 pub(super) struct Call {
-    pub(super) wish: Wish,
+    pub(super) purchase: Purchase,
     pub(super) node: usize,
     pub(super) sent: i64,
     pub(super) answered: i64,
@@ -48,11 +48,12 @@ impl History {
         &self,
         deployment: &Deployment,
         node: usize,
-        wish: &Wish,
+        purchase: &Purchase,
     ) -> Result<Order, Refusal> {
         let sent = now_ms();
-        let answer = deployment.nodes[node].service.buy(wish.clone(), LOCALHOST).await;
-        let call = Call { wish: wish.clone(), node, sent, answered: now_ms(), answer: answer.clone() };
+        let answer = deployment.nodes[node].service.buy(purchase.clone(), LOCALHOST).await;
+        let call =
+            Call { purchase: purchase.clone(), node, sent, answered: now_ms(), answer: answer.clone() };
         self.calls.borrow_mut().push(call);
         answer
     }
@@ -64,9 +65,9 @@ impl History {
     /// Returns the calls for each idempotency key in a sale, in the order of their answers.
     pub(super) fn calls_by_key(&self, sale: &Name) -> Vec<Vec<Call>> {
         let mut by_key: BTreeMap<(Name, Name), Vec<Call>> = BTreeMap::new();
-        for call in self.calls.borrow().iter().filter(|call| call.wish.sale == *sale) {
+        for call in self.calls.borrow().iter().filter(|call| call.purchase.sale == *sale) {
             by_key
-                .entry((call.wish.buyer.clone(), call.wish.request.clone()))
+                .entry((call.purchase.buyer.clone(), call.purchase.request.clone()))
                 .or_default()
                 .push(call.clone());
         }
@@ -79,19 +80,20 @@ impl History {
     }
 
     /// Lists the calls and events of a request's buyer, and the events of its sale.
-    pub(super) fn of_buyer(&self, wish: &Wish) -> String {
+    pub(super) fn of_buyer(&self, purchase: &Purchase) -> String {
         let mut lines = Vec::new();
-        for call in self.calls.borrow().iter().filter(|call| call.wish.buyer == wish.buyer) {
+        for call in self.calls.borrow().iter().filter(|call| call.purchase.buyer == purchase.buyer) {
             let answer = match &call.answer {
                 Ok(order) => format!("{} {:?}", order.number, order.state),
                 Err(refusal) => refusal.code().to_owned(),
             };
-            let Call { wish, node, .. } = call;
+            let Call { purchase, node, .. } = call;
             let answered = self.offset(call.answered);
-            lines.push((call.sent, format!("{} on node {node}: {answer} at {answered}", wish.request)));
+            lines.push((call.sent, format!("{} on node {node}: {answer} at {answered}", purchase.request)));
         }
         let events = self.events.borrow();
-        let related = events.iter().filter(|event| event.subject == wish.buyer || event.subject == wish.sale);
+        let related =
+            events.iter().filter(|event| event.subject == purchase.buyer || event.subject == purchase.sale);
         lines.extend(related.map(|event| (event.at, event.text.clone())));
         lines.sort_by_key(|(at, _)| *at);
         lines

@@ -56,7 +56,7 @@ pub(crate) async fn run(seed: u64, faults_for: Duration) -> Report {
     tokio::join!(workload.run(&mut random), inject);
 
     let mut findings = recovery::check(&deployment, &history, &workload.sales).await;
-    findings.extend(checker::check(&deployment.books, &history, &workload.sales).await);
+    findings.extend(checker::check(&deployment.db, &history, &workload.sales).await);
     findings.sort_by_key(|finding| finding.kind);
     Report { seed, setup, summary: history.summary(), findings }
 }

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use futures_util::future::join_all;
 use tenure_lab::patience::{HANG, pause};
-use tenure_seckill::sale::{Name, State, Wish};
+use tenure_seckill::sale::{Name, Purchase, State};
 use tokio::time::sleep;
 
 use super::checker::{Finding, Kind};
@@ -37,13 +37,13 @@ impl Recovery<'_> {
         let node = &deployment.nodes[HEALTHY_NODE].service;
         let cache = node.cache().unwrap();
         // The operator's last reopening may have failed, or a late closing may have undone it.
-        let mut terms = deployment.books.sale(sale).await.unwrap();
+        let mut terms = deployment.db.sale(sale).await.unwrap();
         if terms.closes_at <= tenure_seckill::now_ms() {
             terms = decided(async || node.change(sale, &reopening()).await).await.unwrap();
         }
         let start = Instant::now();
         loop {
-            let unpaid = deployment.books.orders(sale, Some(State::Reserved), "", 1).await.unwrap();
+            let unpaid = deployment.db.orders(sale, Some(State::Reserved), "", 1).await.unwrap();
             let hours = cache.hours(sale).await.ok().flatten();
             if unpaid.is_empty()
                 && hours == Some((terms.opens_at, terms.closes_at))
@@ -53,10 +53,11 @@ impl Recovery<'_> {
             }
             if start.elapsed() > HANG {
                 let known = cache.known(sale).await;
-                let truth = deployment.books.truth(sale).await;
+                let inventory = deployment.db.inventory(sale).await;
                 let kind = if unpaid.is_empty() { Kind::CacheNeverAgrees } else { Kind::OrderNeverExpires };
-                let details =
-                    format!("{terms:?} has {truth:?} and {unpaid:?}; the cache has {known:?} and {hours:?}");
+                let details = format!(
+                    "{terms:?} has {inventory:?} and {unpaid:?}; the cache has {known:?} and {hours:?}"
+                );
                 return Err(Finding { kind, details });
             }
             sleep(pause(start)).await;
@@ -68,12 +69,12 @@ impl Recovery<'_> {
         let Recovery { deployment, history, sale } = self;
         let keys = history.calls_by_key(sale);
         let with_order = keys.iter().filter_map(|calls| calls.iter().find(|call| call.answer.is_ok()));
-        let repeats: Vec<&Wish> = with_order.map(|call| &call.wish).collect();
+        let repeats: Vec<&Purchase> = with_order.map(|call| &call.purchase).collect();
         sleep(PROPAGATION).await;
         let repeat_all = async || {
-            for (node, wish) in deployment.healthy_nodes().cycle().zip(&repeats) {
+            for (node, purchase) in deployment.healthy_nodes().cycle().zip(&repeats) {
                 // The checker judges the answer.
-                let _ = history.buy(deployment, node, wish).await;
+                let _ = history.buy(deployment, node, purchase).await;
             }
         };
         tokio::select! {
@@ -84,16 +85,17 @@ impl Recovery<'_> {
     }
 
     /// Returns when one of the requests has a reservation.
-    async fn watch_reservations(&self, repeats: &[&Wish]) -> Finding {
+    async fn watch_reservations(&self, repeats: &[&Purchase]) -> Finding {
         let cache = self.deployment.nodes[HEALTHY_NODE].service.cache().unwrap();
         loop {
             for open in cache.known(self.sale).await.ok().flatten().unwrap_or_default().open {
-                if let Some(wish) =
-                    repeats.iter().find(|wish| wish.buyer == open.buyer && wish.request == open.request)
+                if let Some(purchase) = repeats
+                    .iter()
+                    .find(|purchase| purchase.buyer == open.buyer && purchase.request == open.request)
                 {
                     return Finding::about(
                         self.history,
-                        wish,
+                        purchase,
                         Kind::RepeatReserves,
                         "has an order and a reservation",
                     );
@@ -105,7 +107,7 @@ impl Recovery<'_> {
 
     async fn order_all_stock(&self) -> Result<(), Finding> {
         let Recovery { deployment, history, sale } = *self;
-        let stock = deployment.books.available(sale).await.unwrap();
+        let stock = deployment.db.available(sale).await.unwrap();
         let in_stock = stock.iter().filter(|(_, units)| **units > 0);
         let lines: Vec<_> =
             in_stock.map(|(item, units)| (item.as_str(), u32::try_from(*units).unwrap())).collect();
@@ -113,13 +115,14 @@ impl Recovery<'_> {
             return Ok(());
         }
         let buyer = name(&format!("{BUYER_PREFIX}{sale}-last"));
-        let wish = Wish { sale: sale.clone(), buyer, request: name("key-0"), basket: basket(&lines) };
-        let Err(refusal) = decided(async || history.buy(deployment, HEALTHY_NODE, &wish).await).await else {
+        let purchase = Purchase { sale: sale.clone(), buyer, request: name("key-0"), basket: basket(&lines) };
+        let Err(refusal) = decided(async || history.buy(deployment, HEALTHY_NODE, &purchase).await).await
+        else {
             return Ok(());
         };
         Err(Finding::about(
             history,
-            &wish,
+            &purchase,
             Kind::StockNotOnSale,
             &format!("did not get {lines:?}: {refusal}"),
         ))

@@ -12,7 +12,7 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use tenure_lab::patience::HANG;
 use tenure_seckill::now_ms;
-use tenure_seckill::sale::{Basket, Name, Order, Sale, State, Terms, Wish};
+use tenure_seckill::sale::{Basket, Name, Order, Purchase, Sale, State, Terms};
 use tenure_seckill::service::{Refusal, Service};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -101,7 +101,7 @@ struct Actor<'a> {
 impl<'a> Actor<'a> {
     async fn shop(mut self, buyer: Name) {
         let double_clicks = self.random.random_bool(0.4);
-        let mut with_order: Vec<Wish> = Vec::new();
+        let mut with_order: Vec<Purchase> = Vec::new();
         let mut last_state = None;
         for number in 0.. {
             // A buyer who returns immediately competes for the units that she has just returned.
@@ -118,14 +118,14 @@ impl<'a> Actor<'a> {
                 continue;
             }
             let request = name(&format!("{KEY_PREFIX}{number}"));
-            let wish =
-                Wish { sale: self.sale.id.clone(), buyer: buyer.clone(), request, basket: self.basket() };
-            if let Some(order) = self.order(&wish, double_clicks).await {
+            let purchase =
+                Purchase { sale: self.sale.id.clone(), buyer: buyer.clone(), request, basket: self.basket() };
+            if let Some(order) = self.order(&purchase, double_clicks).await {
                 if self.random.random_bool(0.3) {
-                    self.order(&wish, double_clicks).await;
+                    self.order(&purchase, double_clicks).await;
                 }
                 last_state = self.pay_cancel_or_leave(&order).await;
-                with_order.push(wish);
+                with_order.push(purchase);
             }
         }
     }
@@ -139,7 +139,7 @@ impl<'a> Actor<'a> {
     }
 
     /// Repeats a request until its answer is final. The checker reports a buyer who gives up.
-    async fn order(&mut self, wish: &Wish, double_clicks: bool) -> Option<Order> {
+    async fn order(&mut self, purchase: &Purchase, double_clicks: bool) -> Option<Order> {
         let Workload { deployment, history, faults_ended, .. } = self.workload;
         let mut deadline = None;
         loop {
@@ -151,7 +151,7 @@ impl<'a> Actor<'a> {
                 let delay = Duration::from_millis(self.random.random_range(0..max_delay_ms));
                 async move {
                     sleep(delay).await;
-                    history.buy(deployment, node, wish).await
+                    history.buy(deployment, node, purchase).await
                 }
             };
             let answers = join_all((0..clicks).map(click)).await;

@@ -8,7 +8,7 @@ use serde_json::Value;
 use tenure_lab::server::Data;
 
 use crate::support::served::{Served, command_of, free_port, report, serve_with};
-use crate::support::{Database, redis};
+use crate::support::{TestDatabase, redis};
 
 const UNITS: u32 = 1000;
 
@@ -30,12 +30,12 @@ fn optimized() -> PathBuf {
 #[test]
 fn many_buyers_while_everything_is_killed() {
     let program = optimized();
-    for database in Database::all() {
+    for database in TestDatabase::all() {
         sell_while_everything_is_killed(&program, &database);
     }
 }
 
-fn sell_while_everything_is_killed(program: &Path, database: &Database) {
+fn sell_while_everything_is_killed(program: &Path, database: &TestDatabase) {
     let cache = redis();
     let lock = redis();
     let db = database.plain_url();

@@ -4,7 +4,7 @@ use sqlx::AnyConnection;
 
 use super::error::is_unique_violation;
 use super::ledger::{Entry, NO_ITEM};
-use super::{Books, BooksError, keys};
+use super::{Database, DatabaseError, keys};
 use crate::sale::{Order, State};
 
 /// The condition for an order that has ended without a payment.
@@ -19,23 +19,28 @@ pub(crate) struct Payment {
     pub(crate) has_revived: bool,
 }
 
-impl Books {
+impl Database {
     /// Ends an order and returns its units to the stock. Returns whether this call ended the order.
     ///
     /// `Cancelled` ends an unpaid order, `Expired` ends an overdue one, and `RefundDue` ends a paid one.
     ///
     /// # Errors
     /// `Contended`.
-    pub async fn end(&self, order: &Order, state: State) -> Result<bool, BooksError> {
+    pub async fn end(&self, order: &Order, state: State) -> Result<bool, DatabaseError> {
         let largest_order = match self.sale(&order.sale).await {
             // The sale was removed with all of its orders.
-            Err(BooksError::Unknown) => return Ok(false),
+            Err(DatabaseError::Unknown) => return Ok(false),
             sale => i64::from(sale?.most_per_order),
         };
         self.retry_conflicts(|| self.try_to_end(order, state, largest_order)).await
     }
 
-    async fn try_to_end(&self, order: &Order, state: State, largest_order: i64) -> Result<bool, BooksError> {
+    async fn try_to_end(
+        &self,
+        order: &Order,
+        state: State,
+        largest_order: i64,
+    ) -> Result<bool, DatabaseError> {
         // An order that was paid late can end a second time, so a paid order has its own kind of ledger entry.
         let (condition, kind) = match state {
             State::Expired => ("state = 'reserved' and pay_until <= {now}", "RESTORE"),
@@ -56,7 +61,7 @@ impl Books {
     }
 
     /// Records that the operator cancelled an order, so that a later payment cannot revive it.
-    pub(crate) async fn void(&self, order: &Order) -> Result<(), BooksError> {
+    pub(crate) async fn void(&self, order: &Order) -> Result<(), DatabaseError> {
         self.retry_conflicts(|| async {
             let mut tx = self.begin().await?;
             // A concurrent payment holds the same row lock while it looks for the entry.
@@ -94,12 +99,12 @@ impl Books {
     ///
     /// # Errors
     /// `Unknown` or `Contended`.
-    pub async fn pay(&self, number: &str) -> Result<Order, BooksError> {
+    pub async fn pay(&self, number: &str) -> Result<Order, DatabaseError> {
         Ok(self.record_payment(&self.order(number).await?).await?.order)
     }
 
-    /// Like [`pay`](Books::pay), and tells how this call has changed the stock.
-    pub(crate) async fn record_payment(&self, order: &Order) -> Result<Payment, BooksError> {
+    /// Like [`pay`](Database::pay), and tells how this call has changed the stock.
+    pub(crate) async fn record_payment(&self, order: &Order) -> Result<Payment, DatabaseError> {
         let number = &order.number;
         self.change_state(order, State::Paid, "state = 'reserved' and pay_until > {now}").await?;
         let mut order = self.order(number).await?;
@@ -119,7 +124,7 @@ impl Books {
     }
 
     /// Marks an ended order as paid and deducts its units again. Returns false if that is not possible.
-    async fn try_to_revive(&self, order: &Order) -> Result<bool, BooksError> {
+    async fn try_to_revive(&self, order: &Order) -> Result<bool, DatabaseError> {
         let mut tx = self.begin().await?;
         let is_revived = match self.enter_state(&mut tx, order, State::Paid, HAS_LAPSED).await {
             // The buyer has another live order by now.
@@ -146,7 +151,7 @@ impl Books {
     ///
     /// # Errors
     /// `Unknown` or `Contended`.
-    pub async fn settle(&self, number: &str, state: State) -> Result<Order, BooksError> {
+    pub async fn settle(&self, number: &str, state: State) -> Result<Order, DatabaseError> {
         let (state, condition) = match state {
             State::Shipped => (State::Shipped, "state = 'paid'"),
             _ => (State::Refunded, "state = 'refund-due'"),
@@ -155,8 +160,8 @@ impl Books {
         self.order(number).await
     }
 
-    /// Like [`enter_state`](Books::enter_state), for a change that moves no units.
-    async fn change_state(&self, order: &Order, state: State, condition: &str) -> Result<(), BooksError> {
+    /// Like [`enter_state`](Database::enter_state), for a change that moves no units.
+    async fn change_state(&self, order: &Order, state: State, condition: &str) -> Result<(), DatabaseError> {
         self.retry_conflicts(|| async {
             let mut tx = self.begin().await?;
             self.enter_state(&mut tx, order, state, condition).await?;

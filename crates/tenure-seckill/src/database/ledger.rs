@@ -2,7 +2,7 @@
 
 use sqlx::AnyConnection;
 
-use super::{Books, BooksError, keys};
+use super::{Database, DatabaseError, keys};
 use crate::sale::{Line, Name, Order};
 
 /// The item of an entry that concerns no particular item.
@@ -39,9 +39,15 @@ impl<'a> Entry<'a> {
     }
 }
 
-impl Books {
+impl Database {
     /// Records a repair that was made outside the database. `run` must be unique.
-    pub async fn repaired(&self, sale: &Name, run: &str, kind: &str, reason: &str) -> Result<(), BooksError> {
+    pub async fn repaired(
+        &self,
+        sale: &Name,
+        run: &str,
+        kind: &str,
+        reason: &str,
+    ) -> Result<(), DatabaseError> {
         let entry = Entry {
             sale: sale.as_str(),
             item: NO_ITEM,

@@ -9,7 +9,7 @@ use sqlx::any::AnyRow;
 use uuid::Builder;
 
 use super::pool::within;
-use super::{Books, BooksError, read_name, read_pair};
+use super::{Database, DatabaseError, read_name, read_pair};
 use crate::now_ms;
 use crate::sale::{Name, Sale};
 
@@ -63,9 +63,9 @@ struct ItemStatus {
     paid: i64,
 }
 
-impl Books {
+impl Database {
     /// Returns the figures of all sales, except those that closed more than a day ago.
-    pub async fn figures(&self) -> Result<Vec<Figures>, BooksError> {
+    pub async fn figures(&self) -> Result<Vec<Figures>, DatabaseError> {
         let figures = |status: SaleStatus| Figures {
             sale: status.sale,
             orders_per_second: status.orders_per_second,
@@ -74,7 +74,7 @@ impl Books {
         Ok(self.sale_statuses().await?.into_iter().map(figures).collect())
     }
 
-    pub(crate) async fn sale_statuses(&self) -> Result<Vec<SaleStatus>, BooksError> {
+    pub(crate) async fn sale_statuses(&self) -> Result<Vec<SaleStatus>, DatabaseError> {
         within(FIGURES_TIMEOUT, async {
             let recent_orders = self.recent_orders().await?;
             let text = "select sale, cast(count(*) as {int}) from seckill_orders
@@ -99,7 +99,7 @@ impl Books {
         .await
     }
 
-    async fn item_statuses(&self, sale: &Name) -> Result<Vec<ItemStatus>, BooksError> {
+    async fn item_statuses(&self, sale: &Name) -> Result<Vec<ItemStatus>, DatabaseError> {
         // One statement reads one snapshot, so the counts add up to the stock. The unpaid units are the remainder,
         // because joining their orders every second would take the database's time during the rush.
         let text = "select item, 'available', available from seckill_stock where sale = ?
@@ -130,7 +130,7 @@ impl Books {
     }
 
     /// Counts the recent orders of each sale. Order numbers start with the time, so the primary key finds them.
-    async fn recent_orders(&self) -> Result<HashMap<String, i64>, BooksError> {
+    async fn recent_orders(&self) -> Result<HashMap<String, i64>, DatabaseError> {
         let since = u64::try_from(now_ms() - RATE_SECONDS * 1000).unwrap_or(0);
         let first = Builder::from_unix_timestamp_millis(since, &[0; 10]).into_uuid().to_string();
         let text = "select sale, cast(count(*) as {int}) from seckill_orders where number >= ? group by sale";

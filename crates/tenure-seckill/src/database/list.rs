@@ -6,8 +6,8 @@ use sqlx::Row;
 use sqlx::any::AnyRow;
 
 use super::schema::{self, placeholders};
-use super::{Books, BooksError, Bought, Query, read_name, read_text};
-use crate::sale::{Line, Name, Order, State, Wish};
+use super::{Bought, Database, DatabaseError, Query, read_name, read_text};
+use crate::sale::{Line, Name, Order, Purchase, State};
 
 /// The columns of an order `o` and one of its lines `n`. One statement reads both, so an order is never seen in part.
 const COLUMNS: &str = "o.number, o.sale, o.buyer, o.state, o.pay_until, n.item, n.quantity, o.request";
@@ -50,37 +50,40 @@ impl BuyerOrders {
     }
 
     /// Returns the outcome of a purchase, if the buyer's existing orders already decide it.
-    pub(crate) fn decide(&self, wish: &Wish) -> Option<Result<Bought, BooksError>> {
-        if let Some(order) = self.of_request(&wish.buyer, &wish.request) {
-            let is_same_basket = order.lines == wish.basket.lines();
+    pub(crate) fn decide(&self, purchase: &Purchase) -> Option<Result<Bought, DatabaseError>> {
+        if let Some(order) = self.of_request(&purchase.buyer, &purchase.request) {
+            let is_same_basket = order.lines == purchase.basket.lines();
             return Some(if is_same_basket {
                 Ok(Bought::Before(order.clone()))
             } else {
-                Err(BooksError::Reused)
+                Err(DatabaseError::Reused)
             });
         }
-        let live = self.0.get(&wish.buyer)?.iter().find(|stored| stored.order.state.has_units())?;
-        Some(Err(BooksError::AlreadyBought(live.order.number.clone())))
+        let live = self.0.get(&purchase.buyer)?.iter().find(|stored| stored.order.state.has_units())?;
+        Some(Err(DatabaseError::AlreadyBought(live.order.number.clone())))
     }
 }
 
-impl Books {
+impl Database {
     /// Returns an order by its number.
     ///
     /// # Errors
     /// `Unknown`.
-    pub async fn order(&self, number: &str) -> Result<Order, BooksError> {
+    pub async fn order(&self, number: &str) -> Result<Order, DatabaseError> {
         let text = format!(
             "select {COLUMNS} from seckill_orders o join seckill_lines n on n.number = o.number where o.number = ?"
         );
         let stored = self.fetch_orders(query!(self, &text, number)).await?.pop();
-        Ok(stored.ok_or(BooksError::Unknown)?.order)
+        Ok(stored.ok_or(DatabaseError::Unknown)?.order)
     }
 
     /// Returns the idempotency key of an order.
-    pub(crate) async fn request_of(&self, number: &str) -> Result<Name, BooksError> {
+    pub(crate) async fn request_of(&self, number: &str) -> Result<Name, DatabaseError> {
         let query = query!(self, "select request from seckill_orders where number = ?", number);
-        self.with_timeout(self.fetch(query, |row| read_name(row, 0))).await?.pop().ok_or(BooksError::Unknown)
+        self.with_timeout(self.fetch(query, |row| read_name(row, 0)))
+            .await?
+            .pop()
+            .ok_or(DatabaseError::Unknown)
     }
 
     /// Returns the order that a request created, if there is one.
@@ -89,7 +92,7 @@ impl Books {
         sale: &Name,
         buyer: &Name,
         request: &Name,
-    ) -> Result<Option<Order>, BooksError> {
+    ) -> Result<Option<Order>, DatabaseError> {
         Ok(self.orders_of_buyers(sale, &[buyer]).await?.of_request(buyer, request).cloned())
     }
 
@@ -100,7 +103,7 @@ impl Books {
         state: Option<State>,
         after: &str,
         most: i64,
-    ) -> Result<Vec<Order>, BooksError> {
+    ) -> Result<Vec<Order>, DatabaseError> {
         self.find_orders(sale, &OrderFilter { state, buyer: None, after, limit: most }).await
     }
 
@@ -108,7 +111,7 @@ impl Books {
         &self,
         sale: &Name,
         filter: &OrderFilter<'_>,
-    ) -> Result<Vec<Order>, BooksError> {
+    ) -> Result<Vec<Order>, DatabaseError> {
         let mut conditions = "sale = ? and number > ?".to_owned();
         let mut values = vec![sale.as_str(), filter.after];
         if let Some(state) = filter.state {
@@ -131,7 +134,7 @@ impl Books {
         &self,
         sale: &Name,
         buyers: &[&Name],
-    ) -> Result<BuyerOrders, BooksError> {
+    ) -> Result<BuyerOrders, DatabaseError> {
         let mut orders = BuyerOrders::default();
         for chunk in buyers.chunks(MAX_BUYERS_PER_QUERY) {
             let text = format!(
@@ -152,13 +155,13 @@ impl Books {
     }
 
     /// Returns the buyers who have any order.
-    pub(crate) async fn customers(&self, sale: &Name) -> Result<Vec<String>, BooksError> {
+    pub(crate) async fn customers(&self, sale: &Name) -> Result<Vec<String>, DatabaseError> {
         let text = "select distinct buyer from seckill_orders where sale = ?";
         self.with_timeout(self.fetch(query!(self, text, sale.as_str()), read_text)).await
     }
 
     /// Runs a query that returns the lines of each order in adjacent rows.
-    async fn fetch_orders(&self, query: Query<'_>) -> Result<Vec<StoredOrder>, BooksError> {
+    async fn fetch_orders(&self, query: Query<'_>) -> Result<Vec<StoredOrder>, DatabaseError> {
         let mut orders: Vec<StoredOrder> = Vec::new();
         for row in self.with_timeout(self.fetch(query, read_order_with_one_line)).await? {
             match orders.last_mut() {

@@ -14,7 +14,7 @@ use sqlx::{AnyConnection, AssertSqlSafe, Row};
 
 use super::error::{has_code, is_conflict_target_missing};
 use super::schema::Dialect;
-use super::{Books, BooksError, read_pair, read_text};
+use super::{Database, DatabaseError, read_pair, read_text};
 
 /// PostgreSQL's error codes.
 const INSUFFICIENT_PRIVILEGE: &str = "42501";
@@ -211,7 +211,7 @@ async fn probe_each(
     Ok(missing)
 }
 
-impl Books {
+impl Database {
     /// Fails unless all `keys` exist. Call it after the insert that needs them, in the same transaction.
     pub(super) async fn require_keys(
         &self,
@@ -232,7 +232,7 @@ impl Books {
     }
 
     /// Returns the keys that existing tables lack.
-    pub(super) async fn missing_keys(&self) -> Result<Vec<UniqueKey>, BooksError> {
+    pub(super) async fn missing_keys(&self) -> Result<Vec<UniqueKey>, DatabaseError> {
         self.with_timeout(async {
             let existing = self.catalog().await?;
             let mut keys = ALL.to_vec();
@@ -255,12 +255,12 @@ impl Books {
     }
 
     /// Describes each missing key with its repair.
-    pub(super) async fn key_repairs(&self) -> Result<Vec<String>, BooksError> {
+    pub(super) async fn key_repairs(&self) -> Result<Vec<String>, DatabaseError> {
         Ok(self.missing_keys().await?.iter().map(|key| key.repair(self.endpoints.dialect)).collect())
     }
 
     /// Describes each MySQL table that does not use InnoDB, with its repair.
-    pub(super) async fn engine_repairs(&self) -> Result<Vec<String>, BooksError> {
+    pub(super) async fn engine_repairs(&self) -> Result<Vec<String>, DatabaseError> {
         if self.endpoints.dialect != Dialect::Mysql {
             return Ok(Vec::new());
         }
@@ -280,7 +280,7 @@ impl Books {
     }
 
     /// Replaces the server's error for an `on conflict` of a purchase, which does not name the key.
-    pub(super) async fn name_missing_key(&self, error: sqlx::Error) -> BooksError {
+    pub(super) async fn name_missing_key(&self, error: sqlx::Error) -> DatabaseError {
         let missing = self.missing_keys().await.unwrap_or_default();
         let is_needed = |key: &UniqueKey| {
             PURCHASE.iter().any(|needed| (needed.table, needed.columns) == (key.table, key.columns))

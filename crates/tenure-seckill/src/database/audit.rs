@@ -6,7 +6,7 @@ use sqlx::Row;
 use sqlx::any::AnyRow;
 
 use super::pool::{SCAN_TIMEOUT, within};
-use super::{Books, BooksError, Query};
+use super::{Database, DatabaseError, Query};
 use crate::sale::Name;
 
 /// A violation of an invariant.
@@ -85,9 +85,9 @@ impl Totals {
     }
 }
 
-impl Books {
+impl Database {
     /// Returns all violations in a sale, while it runs or after it.
-    pub async fn audit(&self, sale: &Name) -> Result<Vec<Finding>, BooksError> {
+    pub async fn audit(&self, sale: &Name) -> Result<Vec<Finding>, DatabaseError> {
         let repairs = self.key_repairs().await?;
         let mut findings: Vec<Finding> =
             repairs.into_iter().map(|what| Finding { invariant: "keys", what }).collect();
@@ -111,7 +111,7 @@ impl Books {
     }
 
     /// Counts the units and orders of a sale.
-    pub async fn totals(&self, sale: &Name) -> Result<Totals, BooksError> {
+    pub async fn totals(&self, sale: &Name) -> Result<Totals, DatabaseError> {
         // One statement, so that it reads one snapshot.
         let text = "select
             (select cast(coalesce(sum(delta), 0) as {int}) from seckill_ledger

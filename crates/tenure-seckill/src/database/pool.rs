@@ -14,7 +14,7 @@ use super::endpoints::Endpoints;
 use super::error::{is_conflict, timed_out};
 use super::keys::UniqueKey;
 use super::schema::Dialect;
-use super::{Books, BooksError, Query, read_pair, session};
+use super::{Database, DatabaseError, Query, read_pair, session};
 use crate::sale::Name;
 
 /// How long to wait for a connection, unless the URL sets a timeout.
@@ -52,7 +52,7 @@ impl DerefMut for Transaction<'_> {
     }
 }
 
-impl Books {
+impl Database {
     /// Whether the database is a local file, which one connection writes at a time.
     #[must_use]
     pub fn is_file(&self) -> bool {
@@ -104,7 +104,7 @@ impl Books {
         &self,
         query: Query<'_>,
         read: impl Fn(&AnyRow) -> Result<T, sqlx::Error>,
-    ) -> Result<Vec<T>, BooksError> {
+    ) -> Result<Vec<T>, DatabaseError> {
         let rows = if self.is_pooled() {
             let mut tx = self.begin().await?;
             let rows = query.fetch_all(&mut *tx).await?;
@@ -121,7 +121,7 @@ impl Books {
         &self,
         text: &str,
         sale: &Name,
-    ) -> Result<BTreeMap<String, T>, BooksError>
+    ) -> Result<BTreeMap<String, T>, DatabaseError>
     where
         T: for<'r> Decode<'r, Any> + Type<Any>,
     {
@@ -130,7 +130,7 @@ impl Books {
     }
 
     /// Runs a statement in a transaction of its own. Returns the number of rows that it changed.
-    pub(super) async fn execute(&self, query: Query<'_>) -> Result<u64, BooksError> {
+    pub(super) async fn execute(&self, query: Query<'_>) -> Result<u64, DatabaseError> {
         let mut tx = self.begin().await?;
         let result = query.execute(&mut *tx).await?;
         tx.commit().await?;
@@ -138,7 +138,11 @@ impl Books {
     }
 
     /// Runs an `insert {ignore}` in a transaction of its own. Fails without `key`, by which it skips an existing row.
-    pub(super) async fn insert_if_absent(&self, insert: Query<'_>, key: UniqueKey) -> Result<(), BooksError> {
+    pub(super) async fn insert_if_absent(
+        &self,
+        insert: Query<'_>,
+        key: UniqueKey,
+    ) -> Result<(), DatabaseError> {
         let mut tx = self.begin().await?;
         if insert.execute(&mut *tx).await?.rows_affected() > 0 {
             self.require_keys(&mut tx, &[key]).await?;
@@ -147,19 +151,19 @@ impl Books {
     }
 
     /// Runs `work` with the operation timeout, and again after each conflict with another transaction.
-    pub(super) async fn retry_conflicts<T, F>(&self, work: impl Fn() -> F) -> Result<T, BooksError>
+    pub(super) async fn retry_conflicts<T, F>(&self, work: impl Fn() -> F) -> Result<T, DatabaseError>
     where
-        F: Future<Output = Result<T, BooksError>>,
+        F: Future<Output = Result<T, DatabaseError>>,
     {
         for attempt in 1..=MAX_ATTEMPTS {
             match self.with_timeout(work()).await {
-                Err(BooksError::Failed(error)) if is_conflict(&error) => {}
-                Err(BooksError::Contended) => {}
+                Err(DatabaseError::Failed(error)) if is_conflict(&error) => {}
+                Err(DatabaseError::Contended) => {}
                 done => return done,
             }
             back_off(attempt).await;
         }
-        Err(BooksError::Contended)
+        Err(DatabaseError::Contended)
     }
 }
 

@@ -13,7 +13,7 @@ use super::endpoints::Endpoints;
 use super::error::timed_out;
 use super::pool::{self, CONNECT_TIMEOUT, within};
 use super::schema::{ADDED_STOCK_COLUMNS, Dialect, OVERDUE_INDEX};
-use super::{Books, BooksError, Guard, ShopId, keys, read_text, session, tls};
+use super::{Database, DatabaseError, Guard, ShopId, keys, read_text, session, tls};
 
 /// If two nodes create the same table concurrently, PostgreSQL fails one of them in spite of `if not exists`. A
 /// column or an index fails on every database.
@@ -24,29 +24,29 @@ const MIGRATION_LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 const PRIMARY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-impl Books {
+impl Database {
     /// Connects to a `postgres://`, `mysql://` or `sqlite:` URL, and creates any missing tables.
     ///
     /// # Errors
     /// If the URL has another scheme, or the database does not reply.
-    pub async fn open(url: &str, guard: Guard, connections: u32) -> Result<Books, BooksError> {
-        let books = Books::later(url, guard, connections)?;
-        books.prepare().await?;
-        Ok(books)
+    pub async fn open(url: &str, guard: Guard, connections: u32) -> Result<Database, DatabaseError> {
+        let database = Database::later(url, guard, connections)?;
+        database.prepare().await?;
+        Ok(database)
     }
 
-    /// Like [`open`](Books::open), but does not connect. Call [`prepare`](Books::prepare) before use.
+    /// Like [`open`](Database::open), but does not connect. Call [`prepare`](Database::prepare) before use.
     ///
     /// # Errors
     /// If the URL is invalid.
     #[doc(alias = "lazy")]
-    pub fn later(url: &str, guard: Guard, connections: u32) -> Result<Books, BooksError> {
+    pub fn later(url: &str, guard: Guard, connections: u32) -> Result<Database, DatabaseError> {
         sqlx::any::install_default_drivers();
         let endpoints = Arc::new(Endpoints::of(url)?);
         let pool = pool::options(connections, endpoints.clone())
             .acquire_timeout(endpoints.timeout.unwrap_or(CONNECT_TIMEOUT))
             .connect_lazy_with(endpoints.servers[0].clone());
-        Ok(Books {
+        Ok(Database {
             pool,
             endpoints,
             guard,
@@ -63,7 +63,7 @@ impl Books {
     ///
     /// # Errors
     /// `Unopened` or `Failed`.
-    pub async fn prepare(&self) -> Result<(), BooksError> {
+    pub async fn prepare(&self) -> Result<(), DatabaseError> {
         self.find().await?;
         self.open_connections().await?;
         retry_creation(|| self.create_missing_tables()).await?;
@@ -85,7 +85,7 @@ impl Books {
         Ok(())
     }
 
-    /// Does what [`prepare`](Books::prepare) has left undone because of a missing key, once all keys exist.
+    /// Does what [`prepare`](Database::prepare) has left undone because of a missing key, once all keys exist.
     pub async fn finish_preparing(&self) {
         while self.lacks_keys.load(Ordering::SeqCst) {
             sleep(KEY_CHECK_INTERVAL).await;
@@ -101,7 +101,7 @@ impl Books {
     }
 
     /// Creates the rows and the index that a restore would bring, so it must not run during one.
-    async fn complete_tables(&self) -> Result<(), BooksError> {
+    async fn complete_tables(&self) -> Result<(), DatabaseError> {
         retry_creation(|| self.create_feed_row()).await?;
         retry_creation(|| self.create_overdue_index()).await?;
         match retry_creation(|| self.create_identity()).await {
@@ -117,7 +117,7 @@ impl Books {
     }
 
     /// Gives each connection its own timeout, because a busy server would not open all of them within one.
-    async fn open_connections(&self) -> Result<(), BooksError> {
+    async fn open_connections(&self) -> Result<(), DatabaseError> {
         let wanted = self.pool.options().get_max_connections();
         let mut connections = Vec::new();
         for opened in 0..wanted {
@@ -174,7 +174,7 @@ impl Books {
     ///
     /// # Errors
     /// If it does not.
-    pub async fn ping(&self) -> Result<(), BooksError> {
+    pub async fn ping(&self) -> Result<(), DatabaseError> {
         self.with_timeout(sqlx::raw_sql("select 1").fetch_one(&self.pool)).await?;
         Ok(())
     }
@@ -194,7 +194,7 @@ impl Books {
     ///
     /// # Errors
     /// `Unopened`.
-    pub async fn find(&self) -> Result<(), BooksError> {
+    pub async fn find(&self) -> Result<(), DatabaseError> {
         let endpoints = &self.endpoints;
         let mut last_error = timed_out();
         for server in &endpoints.servers {
@@ -209,7 +209,7 @@ impl Books {
                 Err(error) => last_error = with_advice(error),
             }
         }
-        Err(BooksError::Unopened { place: endpoints.name(), error: last_error })
+        Err(DatabaseError::Unopened { place: endpoints.name(), error: last_error })
     }
 
     /// Returns the address, the login and the TLS settings of the current server, for a separate pool.
@@ -232,7 +232,7 @@ impl Books {
 
     /// Sends DDL only for what the catalog lacks, because even `if not exists` can wait for a table lock, and the
     /// orders of running nodes would queue behind it.
-    async fn create_missing_tables(&self) -> Result<(), BooksError> {
+    async fn create_missing_tables(&self) -> Result<(), DatabaseError> {
         let dialect = self.endpoints.dialect;
         if dialect == Dialect::Sqlite {
             self.run_script("pragma journal_mode = wal".to_owned()).await?;
@@ -255,11 +255,11 @@ impl Books {
     }
 
     /// Returns the names of the tables, the indexes and the columns of `seckill_stock`.
-    pub(super) async fn catalog(&self) -> Result<Vec<String>, BooksError> {
+    pub(super) async fn catalog(&self) -> Result<Vec<String>, DatabaseError> {
         self.fetch(query!(self, self.endpoints.dialect.catalog()).persistent(false), read_text).await
     }
 
-    async fn create_feed_row(&self) -> Result<(), BooksError> {
+    async fn create_feed_row(&self) -> Result<(), DatabaseError> {
         if self.fetch(query!(self, "select slot from seckill_feed"), |_| Ok(())).await?.is_empty() {
             let text = "insert {ignore} into seckill_feed (slot, last_place) values (1, 0) {nothing}";
             self.insert_if_absent(query!(self, text), keys::FEED).await?;
@@ -267,7 +267,7 @@ impl Books {
         Ok(())
     }
 
-    async fn create_overdue_index(&self) -> Result<(), BooksError> {
+    async fn create_overdue_index(&self) -> Result<(), DatabaseError> {
         if self.catalog().await?.iter().any(|name| name == OVERDUE_INDEX) {
             return Ok(());
         }
@@ -284,21 +284,21 @@ impl Books {
         }
     }
 
-    async fn change_table(&self, statement: String) -> Result<(), BooksError> {
+    async fn change_table(&self, statement: String) -> Result<(), DatabaseError> {
         let mut tx = self.begin_with_lock_timeout(MIGRATION_LOCK_TIMEOUT).await?;
         sqlx::raw_sql(AssertSqlSafe(statement)).execute(&mut *tx).await?;
         Ok(tx.commit().await?)
     }
 
-    pub(super) async fn run_script(&self, sql: String) -> Result<(), BooksError> {
+    pub(super) async fn run_script(&self, sql: String) -> Result<(), DatabaseError> {
         sqlx::raw_sql(AssertSqlSafe(sql)).execute(&self.pool).await?;
         Ok(())
     }
 }
 
-async fn retry_creation<F>(create: impl Fn() -> F) -> Result<(), BooksError>
+async fn retry_creation<F>(create: impl Fn() -> F) -> Result<(), DatabaseError>
 where
-    F: Future<Output = Result<(), BooksError>>,
+    F: Future<Output = Result<(), DatabaseError>>,
 {
     for _ in 0..MAX_CREATE_RETRIES {
         match create().await {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use sqlx::Row;
 use sqlx::any::AnyRow;
 
-use super::{Books, BooksError, keys};
+use super::{Database, DatabaseError, keys};
 use crate::millis;
 use crate::sale::Name;
 
@@ -19,7 +19,7 @@ pub(crate) struct Epoch {
     pub(crate) bypass: Option<Duration>,
 }
 
-/// The result of [`Books::open_epoch`].
+/// The result of [`Database::open_epoch`].
 #[derive(Clone, Copy)]
 pub(crate) struct NewEpoch {
     pub(crate) number: i64,
@@ -27,9 +27,9 @@ pub(crate) struct NewEpoch {
     pub(crate) previous: Option<i64>,
 }
 
-impl Books {
+impl Database {
     /// Returns the epoch of a sale, or `None` if no shared cache has loaded it.
-    pub(crate) async fn epoch(&self, sale: &Name) -> Result<Option<Epoch>, BooksError> {
+    pub(crate) async fn epoch(&self, sale: &Name) -> Result<Option<Epoch>, DatabaseError> {
         let text = "select epoch, opened_at, bypass_until, {now} from seckill_epochs where sale = ?";
         let read = |row: &AnyRow| {
             let now: i64 = row.try_get(3)?;
@@ -44,14 +44,14 @@ impl Books {
     }
 
     /// Records that orders bypass the cache in the current epoch, and will probably do so for `duration`.
-    pub(crate) async fn announce_bypass(&self, sale: &Name, duration: Duration) -> Result<(), BooksError> {
+    pub(crate) async fn announce_bypass(&self, sale: &Name, duration: Duration) -> Result<(), DatabaseError> {
         let text = "update seckill_epochs set bypass_until = {now} + ? where sale = ?";
         self.retry_conflicts(|| self.execute(query!(self, text, millis(duration), sale.as_str()))).await?;
         Ok(())
     }
 
     /// Starts a new epoch. When this method returns, each write of an earlier epoch has committed or never will.
-    pub(crate) async fn open_epoch(&self, sale: &Name) -> Result<NewEpoch, BooksError> {
+    pub(crate) async fn open_epoch(&self, sale: &Name) -> Result<NewEpoch, DatabaseError> {
         let id = sale.as_str();
         self.with_timeout(async {
             // Orders for other items queue behind this transaction while it waits for a stuck one.
@@ -62,7 +62,7 @@ impl Books {
                 .await?
                 .is_none()
             {
-                return Err(BooksError::Unknown);
+                return Err(DatabaseError::Unknown);
             }
             let text = "select epoch from seckill_epochs where sale = ?";
             let previous = query!(self, text, id).fetch_optional(&mut *tx).await?;

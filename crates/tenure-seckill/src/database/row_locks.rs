@@ -10,7 +10,7 @@ use sqlx::AnyConnection;
 
 use super::error::is_conflict;
 use super::schema::{Dialect, placeholders};
-use super::{Books, BooksError, Query, read_text};
+use super::{Database, DatabaseError, Query, read_text};
 use crate::sale::Name;
 
 /// How long to wait for the rows of a sale. The batches of a healthy sale keep a row for a few milliseconds each.
@@ -19,9 +19,9 @@ const BRIEF_WAIT: Duration = Duration::from_millis(200);
 /// Names of items.
 pub(crate) type Items = BTreeSet<String>;
 
-impl Books {
+impl Database {
     /// Waits briefly for the writes in progress. Returns those of `items` whose rows stay locked.
-    pub(crate) async fn stuck_items(&self, sale: &Name, items: &Items) -> Result<Items, BooksError> {
+    pub(crate) async fn stuck_items(&self, sale: &Name, items: &Items) -> Result<Items, DatabaseError> {
         let lock_all = self.with_timeout(async {
             let mut tx = self.begin_with_lock_timeout(BRIEF_WAIT).await?;
             self.lock_stock(&mut tx, sale, Some(items)).await?;
@@ -37,7 +37,11 @@ impl Books {
 
     /// Raises the barrier of the given items, or of all items of the sale. When this method returns, each write that
     /// was sent earlier has committed or never will.
-    pub(crate) async fn raise_barrier(&self, sale: &Name, items: Option<&Items>) -> Result<(), BooksError> {
+    pub(crate) async fn raise_barrier(
+        &self,
+        sale: &Name,
+        items: Option<&Items>,
+    ) -> Result<(), DatabaseError> {
         self.with_timeout(async {
             let mut tx = self.begin_with_lock_timeout(self.operation_timeout() / 4).await?;
             self.lock_stock(&mut tx, sale, items).await?;
@@ -53,7 +57,7 @@ impl Books {
     }
 
     /// Returns those of `items` whose rows another transaction has locked right now. SQLite locks no single rows.
-    pub(super) async fn locked_items(&self, sale: &Name, items: &Items) -> Result<Items, BooksError> {
+    pub(super) async fn locked_items(&self, sale: &Name, items: &Items) -> Result<Items, DatabaseError> {
         if self.is_file() {
             return Ok(Items::new());
         }

@@ -15,7 +15,7 @@ use sqlx::{AnyConnection, Row};
 
 use super::error::{is_conflict_target_missing, is_index_missing};
 use super::schema::{self, placeholders};
-use super::{Books, BooksError, keys, read_name};
+use super::{Database, DatabaseError, keys, read_name};
 use crate::millis;
 use crate::sale::{Line, Name, Order, State};
 
@@ -47,7 +47,7 @@ pub(crate) struct FeedBounds {
     pub(crate) last: i64,
 }
 
-impl Books {
+impl Database {
     /// Stores the events for orders that enter `state`. The transaction must have locked their rows.
     pub(super) async fn record_events(
         &self,
@@ -81,7 +81,7 @@ impl Books {
         &self,
         after: i64,
         limit: i64,
-    ) -> Result<(Vec<Event>, FeedBounds), BooksError> {
+    ) -> Result<(Vec<Event>, FeedBounds), DatabaseError> {
         if self.oldest_new_event_age().await?.is_some() {
             self.retry_conflicts(|| self.publish_events()).await?;
         }
@@ -103,7 +103,7 @@ impl Books {
     }
 
     /// Deletes some of the events that are past their retention. Returns whether more may be.
-    pub(crate) async fn prune_events(&self) -> Result<bool, BooksError> {
+    pub(crate) async fn prune_events(&self) -> Result<bool, DatabaseError> {
         // Events that nobody has read get their positions first, so that a late reader notices the gap.
         if self.oldest_new_event_age().await?.is_some_and(|age_ms| age_ms > millis(RETENTION)) {
             self.retry_conflicts(|| self.publish_events()).await?;
@@ -124,13 +124,13 @@ impl Books {
         Ok(true)
     }
 
-    async fn oldest_new_event_age(&self) -> Result<Option<i64>, BooksError> {
+    async fn oldest_new_event_age(&self) -> Result<Option<i64>, DatabaseError> {
         let query =
             query!(self, "select {now} - at from seckill_new_events order by id limit 1").persistent(false);
         Ok(self.with_timeout(self.fetch(query, |row| row.try_get(0))).await?.pop())
     }
 
-    async fn feed_bounds(&self) -> Result<FeedBounds, BooksError> {
+    async fn feed_bounds(&self) -> Result<FeedBounds, DatabaseError> {
         let text = "select coalesce((select min(place) - 1 from seckill_events), last_place), last_place
                     from seckill_feed";
         let read = |row: &AnyRow| Ok(FeedBounds { deleted: row.try_get(0)?, last: row.try_get(1)? });
@@ -138,7 +138,7 @@ impl Books {
         Ok(bounds.pop().ok_or(sqlx::Error::RowNotFound)?)
     }
 
-    async fn publish_events(&self) -> Result<(), BooksError> {
+    async fn publish_events(&self) -> Result<(), DatabaseError> {
         let mut tx = self.begin().await?;
         // The reads follow this lock, so on MySQL too their snapshot includes the work of the previous publisher.
         let locked =

@@ -10,11 +10,11 @@ use uuid::Uuid;
 
 use super::writer::{ClockReading, StockRows};
 use super::{Draft, Group, Receipt, Written};
-use crate::books::error::has_code;
-use crate::books::schema::Dialect;
-use crate::books::{Books, BooksError, Guard, Query};
 use crate::crash_points::reached;
-use crate::sale::Wish;
+use crate::database::error::has_code;
+use crate::database::schema::Dialect;
+use crate::database::{Database, DatabaseError, Guard, Query};
+use crate::sale::Purchase;
 
 const STATEMENT: &str = include_str!("statement.sql");
 /// PostgreSQL plans this many executions of a prepared statement, before it keeps the last plan.
@@ -32,19 +32,19 @@ const STOCK_CHANGED: &str = "22P02";
 pub(super) struct KeptConnection(Option<PoolConnection<Any>>);
 
 impl KeptConnection {
-    /// Like [`Books::fetch`]. Only PostgreSQL writes with single statements, so no other connection is kept.
+    /// Like [`Database::fetch`]. Only PostgreSQL writes with single statements, so no other connection is kept.
     pub(super) async fn fetch<T>(
         &mut self,
-        books: &Books,
+        database: &Database,
         query: Query<'_>,
         read: impl Fn(&AnyRow) -> Result<T, sqlx::Error>,
-    ) -> Result<Vec<T>, BooksError> {
-        if books.is_pooled() || books.endpoints.dialect != Dialect::Postgres {
-            return books.fetch(query, read).await;
+    ) -> Result<Vec<T>, DatabaseError> {
+        if database.is_pooled() || database.endpoints.dialect != Dialect::Postgres {
+            return database.fetch(query, read).await;
         }
         let mut connection = match self.0.take() {
             Some(connection) => connection,
-            None => books.pool.acquire().await?,
+            None => database.pool.acquire().await?,
         };
         let rows = query.fetch_all(&mut *connection).await?;
         self.0 = Some(connection);
@@ -56,15 +56,15 @@ impl KeptConnection {
 type ResultRow = (String, String, String);
 
 pub(super) async fn write(
-    books: &Books,
+    database: &Database,
     group: &Group<'_>,
     connection: &mut KeptConnection,
-) -> Result<Written, BooksError> {
-    let query = bind(query(STATEMENT).persistent(!books.is_pooled()), group);
+) -> Result<Written, DatabaseError> {
+    let query = bind(query(STATEMENT).persistent(!database.is_pooled()), group);
     reached("before-commit");
     let read = |row: &AnyRow| Ok((row.try_get(0)?, row.try_get(1)?, row.try_get(2)?));
-    let rows: Vec<ResultRow> = match connection.fetch(books, query, read).await {
-        Err(BooksError::Failed(error)) if has_code(&error, &[STOCK_CHANGED]) => {
+    let rows: Vec<ResultRow> = match connection.fetch(database, query, read).await {
+        Err(DatabaseError::Failed(error)) if has_code(&error, &[STOCK_CHANGED]) => {
             return Ok(Written::StockChanged);
         }
         result => result?,
@@ -84,43 +84,44 @@ pub(super) async fn write(
 
 /// Runs the statement until the kept connection has a plan for it. Writes nothing, because the sale does not exist.
 pub(super) async fn rehearse(
-    books: &Books,
-    wish: &Wish,
+    database: &Database,
+    purchase: &Purchase,
     connection: &mut KeptConnection,
-) -> Result<(), BooksError> {
+) -> Result<(), DatabaseError> {
     if connection.0.is_none() {
         return Ok(());
     }
-    let draft = |_| Draft { number: Uuid::now_v7().to_string(), wish, token: None };
+    let draft = |_| Draft { number: Uuid::now_v7().to_string(), purchase, token: None };
     let group = Group {
-        sale: &wish.sale,
+        sale: &purchase.sale,
         drafts: (0..REHEARSED_ORDERS).map(draft).collect(),
         expected: &StockRows::new(),
-        guard: books.guard,
+        guard: database.guard,
         epoch: 0,
         deadline: i64::MAX,
-        lock_timeout: books.operation_timeout() / 4,
+        lock_timeout: database.operation_timeout() / 4,
     };
     for _ in 0..PLANNED_EXECUTIONS {
-        connection.fetch(books, bind(query(STATEMENT), &group), |_| Ok(())).await?;
+        connection.fetch(database, bind(query(STATEMENT), &group), |_| Ok(())).await?;
     }
     Ok(())
 }
 
 fn bind<'q>(query: Query<'q>, group: &Group<'_>) -> Query<'q> {
     let drafts = || group.drafts.iter();
-    let lines = || drafts().flat_map(|draft| draft.wish.basket.lines().iter().map(move |line| (draft, line)));
+    let lines =
+        || drafts().flat_map(|draft| draft.purchase.basket.lines().iter().map(move |line| (draft, line)));
     let items: BTreeSet<&str> = lines().map(|(_, line)| line.item.as_str()).collect();
     let expected = || items.iter().filter_map(|item| group.expected.get_key_value(*item));
     query
         .bind(group.sale.as_str())
         .bind(group.lock_timeout.as_millis().max(1).to_string())
         .bind(list(drafts().map(|draft| &draft.number)))
-        .bind(list(drafts().map(|draft| &draft.wish.buyer)))
-        .bind(list(drafts().map(|draft| &draft.wish.request)))
+        .bind(list(drafts().map(|draft| &draft.purchase.buyer)))
+        .bind(list(drafts().map(|draft| &draft.purchase.request)))
         .bind(list(drafts().map(|draft| draft.token.map(|token| token.to_string()).unwrap_or_default())))
         .bind(list(lines().map(|(draft, _)| &draft.number)))
-        .bind(list(lines().map(|(draft, _)| &draft.wish.buyer)))
+        .bind(list(lines().map(|(draft, _)| &draft.purchase.buyer)))
         .bind(list(lines().map(|(_, line)| &line.item)))
         .bind(list(lines().map(|(_, line)| line.quantity)))
         .bind(list(expected().map(|(item, _)| item)))

@@ -6,22 +6,22 @@ use sqlx::any::AnyRow;
 
 use super::row_locks::Items;
 use super::schema::placeholders;
-use super::{Books, BooksError, read_name, read_pair, read_text};
+use super::{Database, DatabaseError, read_name, read_pair, read_text};
 use crate::sale::Name;
 
 /// In a subquery the clock is read once, so that PostgreSQL can use it as a bound of the index.
 const IS_OVERDUE: &str = "o.state = 'reserved' and o.pay_until <= (select {now})";
 
-impl Books {
+impl Database {
     /// Returns the numbers of up to `most` orders whose payment deadline has passed, the oldest first.
-    pub async fn overdue(&self, most: i64) -> Result<Vec<String>, BooksError> {
+    pub async fn overdue(&self, most: i64) -> Result<Vec<String>, DatabaseError> {
         let text =
             format!("select number from seckill_orders o where {IS_OVERDUE} order by pay_until limit ?");
         self.with_timeout(self.fetch(query!(self, &text, most), read_text)).await
     }
 
     /// Returns the items of the overdue orders of each sale.
-    pub(crate) async fn overdue_items(&self) -> Result<BTreeMap<Name, Items>, BooksError> {
+    pub(crate) async fn overdue_items(&self) -> Result<BTreeMap<Name, Items>, DatabaseError> {
         let text = format!(
             "select distinct o.sale, n.item from seckill_orders o join seckill_lines n on n.number = o.number
              where {IS_OVERDUE}"
@@ -37,7 +37,7 @@ impl Books {
     }
 
     /// Returns for how many milliseconds the oldest overdue order of each sale has been overdue.
-    pub(crate) async fn overdue_ages(&self) -> Result<BTreeMap<String, i64>, BooksError> {
+    pub(crate) async fn overdue_ages(&self) -> Result<BTreeMap<String, i64>, DatabaseError> {
         let text = format!(
             "select sale, {{now}} - min(pay_until) from seckill_orders o where {IS_OVERDUE} group by sale"
         );
@@ -51,7 +51,7 @@ impl Books {
         sale: &Name,
         stuck: &Items,
         most: i64,
-    ) -> Result<Vec<String>, BooksError> {
+    ) -> Result<Vec<String>, DatabaseError> {
         // No item has the empty name, which keeps the list valid SQL.
         let text = format!(
             "select number from seckill_orders o where {IS_OVERDUE} and o.sale = ?
@@ -67,7 +67,7 @@ impl Books {
     }
 
     /// Returns whether another transaction has locked the row of an order right now.
-    pub(crate) async fn is_order_locked(&self, number: &str) -> Result<bool, BooksError> {
+    pub(crate) async fn is_order_locked(&self, number: &str) -> Result<bool, DatabaseError> {
         if self.is_file() {
             return Ok(false);
         }

@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use sqlx::Row;
 
-use super::{Books, BooksError, keys};
+use super::{Database, DatabaseError, keys};
 
 const ROW: &str = "#cache";
 /// For how long a question is answered. A node whose probes time out repeats it only once for each timeout.
 const QUESTION_MS: i64 = 120_000;
 
-impl Books {
+impl Database {
     /// Asks the other nodes, and returns how long ago one of them last answered that it reaches the cache.
-    pub(crate) async fn ask_who_reaches_the_cache(&self) -> Result<Duration, BooksError> {
+    pub(crate) async fn ask_who_reaches_the_cache(&self) -> Result<Duration, DatabaseError> {
         self.retry_conflicts(|| async {
             let ask = query!(self, "update seckill_epochs set opened_at = {now} where sale = ?", ROW);
             if self.execute(ask).await? == 0 {
@@ -32,7 +32,7 @@ impl Books {
     }
 
     /// Answers that this node reaches the cache. Writes nothing unless a node has asked.
-    pub(crate) async fn attest_the_cache(&self) -> Result<(), BooksError> {
+    pub(crate) async fn attest_the_cache(&self) -> Result<(), DatabaseError> {
         self.retry_conflicts(|| async {
             let text = "select sale from seckill_epochs where sale = ? and opened_at + ? > {now}";
             if !self.fetch(query!(self, text, ROW, QUESTION_MS), |_| Ok(())).await?.is_empty() {

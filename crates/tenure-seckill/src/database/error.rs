@@ -8,7 +8,7 @@ use crate::sale::Name;
 
 /// Why a database operation failed.
 #[derive(Debug, thiserror::Error)]
-pub enum BooksError {
+pub enum DatabaseError {
     /// Too few units of the item are left. Nothing was changed.
     #[error("{0} is sold out")]
     SoldOut(Name),
@@ -46,12 +46,14 @@ pub enum BooksError {
     Failed(#[from] sqlx::Error),
 }
 
-impl BooksError {
+impl DatabaseError {
     /// Whether the error is transient: the database is unreachable, starting, stopping or out of connections, it has
     /// blocked this host, or another transaction holds a lock.
     #[must_use]
     pub fn is_away(&self) -> bool {
-        let (BooksError::Unopened { error, .. } | BooksError::Failed(error)) = self else { return false };
+        let (DatabaseError::Unopened { error, .. } | DatabaseError::Failed(error)) = self else {
+            return false;
+        };
         let code = error.as_database_error().and_then(|error| error.code());
         matches!(error, sqlx::Error::Io(_) | sqlx::Error::PoolTimedOut)
             || matches!(code.as_deref(), Some("57P01" | "57P03" | "53300" | "08004"))
@@ -63,17 +65,17 @@ impl BooksError {
     /// Whether the operation gave up waiting for another transaction's lock.
     #[must_use]
     pub fn is_lock_timeout(&self) -> bool {
-        matches!(self, BooksError::Failed(error) if is_lock_timeout(error))
+        matches!(self, DatabaseError::Failed(error) if is_lock_timeout(error))
     }
 
     /// Whether the database rejected one order of a batch because of that order's own values.
     pub(crate) fn concerns_one_order(&self) -> bool {
-        matches!(self, BooksError::Failed(error) if may_concern_one_row(error))
+        matches!(self, DatabaseError::Failed(error) if may_concern_one_row(error))
     }
 
     /// Whether a constraint or a trigger has rejected an order, and will reject each of its retries too.
     pub(crate) fn is_forbidden_order(&self) -> bool {
-        let BooksError::Failed(sqlx::Error::Database(error)) = self else { return false };
+        let DatabaseError::Failed(sqlx::Error::Database(error)) = self else { return false };
         // The SQLSTATE classes of violated constraints and of raised exceptions, and SQLite's code for a trigger.
         let is_by_rule = |code: &str| match code.len() {
             5 => ["23", "45", "P0"].iter().any(|class| code.starts_with(class)),
@@ -83,15 +85,15 @@ impl BooksError {
     }
 
     /// Returns a `Failed` with the same message, for each order of a batch. The driver's errors cannot be cloned.
-    pub(super) fn duplicate(&self) -> BooksError {
+    pub(super) fn duplicate(&self) -> DatabaseError {
         let message = match self {
-            BooksError::Failed(error) => error.to_string(),
+            DatabaseError::Failed(error) => error.to_string(),
             other => other.to_string(),
         };
         if self.is_away() {
-            BooksError::Failed(io::Error::other(message).into())
+            DatabaseError::Failed(io::Error::other(message).into())
         } else {
-            BooksError::Failed(sqlx::Error::InvalidArgument(message))
+            DatabaseError::Failed(sqlx::Error::InvalidArgument(message))
         }
     }
 }

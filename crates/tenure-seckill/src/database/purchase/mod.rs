@@ -46,9 +46,9 @@ use self::writer::{ClockReading, StockRows};
 use super::error::{is_conflict, is_conflict_target_missing, is_lock_timeout, may_concern_one_row};
 use super::pool::{MAX_ATTEMPTS, back_off};
 use super::schema::Dialect;
-use super::{Books, BooksError, BuyerOrders, Guard, Items};
+use super::{BuyerOrders, Database, DatabaseError, Guard, Items};
 use crate::batcher::Job;
-use crate::sale::{Name, Order, Shortage, State, Wish};
+use crate::sale::{Name, Order, Purchase, Shortage, State};
 
 /// How often a group is attempted while other writers change the versions of its stock.
 const MAX_VERSION_ATTEMPTS: u32 = 20;
@@ -68,7 +68,7 @@ pub enum Bought {
 
 /// A purchase, with the conditions under which it may be written.
 pub(crate) struct OrderRequest {
-    pub(crate) wish: Arc<Wish>,
+    pub(crate) purchase: Arc<Purchase>,
     /// The fencing token of the buyer's lock, if there is one.
     pub(crate) token: Option<i64>,
     /// The epoch in which the request was admitted, if the sale's cache has epochs.
@@ -93,16 +93,16 @@ pub(crate) enum OrderFailure {
     Fenced(Barriers),
     /// Another transaction has kept it from locking its rows.
     Locked,
-    Books(BooksError),
+    Database(DatabaseError),
 }
 
-impl From<OrderFailure> for BooksError {
-    fn from(failure: OrderFailure) -> BooksError {
+impl From<OrderFailure> for DatabaseError {
+    fn from(failure: OrderFailure) -> DatabaseError {
         match failure {
-            OrderFailure::Shortage(shortage) => BooksError::SoldOut(shortage.item),
-            OrderFailure::Fenced(_) => BooksError::Stale,
-            OrderFailure::Locked => BooksError::Contended,
-            OrderFailure::Books(error) => error,
+            OrderFailure::Shortage(shortage) => DatabaseError::SoldOut(shortage.item),
+            OrderFailure::Fenced(_) => DatabaseError::Stale,
+            OrderFailure::Locked => DatabaseError::Contended,
+            OrderFailure::Database(error) => error,
         }
     }
 }
@@ -113,7 +113,7 @@ type OrderJob = Job<OrderRequest, OrderOutcome>;
 /// An order that is about to be written.
 struct Draft<'a> {
     number: String,
-    wish: &'a Wish,
+    purchase: &'a Purchase,
     token: Option<i64>,
 }
 
@@ -121,9 +121,9 @@ impl Draft<'_> {
     fn to_order(&self, pay_until: i64) -> Order {
         Order {
             number: self.number.clone(),
-            sale: self.wish.sale.clone(),
-            buyer: self.wish.buyer.clone(),
-            lines: self.wish.basket.lines().to_vec(),
+            sale: self.purchase.sale.clone(),
+            buyer: self.purchase.buyer.clone(),
+            lines: self.purchase.basket.lines().to_vec(),
             state: State::Reserved,
             pay_until,
         }
@@ -166,32 +166,35 @@ struct Receipt {
     stale: HashSet<String>,
 }
 
-impl Books {
+impl Database {
     /// Creates an order and deducts its stock. `token` is the fencing token of the buyer's lock, if there is one.
     ///
     /// # Errors
     /// `SoldOut`, `AlreadyBought`, `Reused`, `Closed`, `Stale` or `Contended`. After `Failed`, repeat the request to
     /// learn its outcome.
-    pub async fn buy(&self, wish: &Wish, token: Option<i64>) -> Result<Bought, BooksError> {
-        let mut outcomes = self.buy_batch(&[(wish.clone(), token)]).await;
-        outcomes.pop().unwrap_or(Err(BooksError::Contended))
+    pub async fn buy(&self, purchase: &Purchase, token: Option<i64>) -> Result<Bought, DatabaseError> {
+        let mut outcomes = self.buy_batch(&[(purchase.clone(), token)]).await;
+        outcomes.pop().unwrap_or(Err(DatabaseError::Contended))
     }
 
-    /// Like [`buy`](Books::buy) for many requests, which share their commits. Earlier requests get the stock first.
+    /// Like [`buy`](Database::buy) for many requests, which share their commits. Earlier requests get the stock first.
     /// Returns the outcomes in the order of the requests.
-    pub async fn buy_batch(&self, requests: &[(Wish, Option<i64>)]) -> Vec<Result<Bought, BooksError>> {
+    pub async fn buy_batch(
+        &self,
+        requests: &[(Purchase, Option<i64>)],
+    ) -> Vec<Result<Bought, DatabaseError>> {
         let mut jobs_by_sale: BTreeMap<&Name, Vec<OrderJob>> = BTreeMap::new();
         let mut replies = Vec::new();
-        for (wish, token) in requests {
+        for (purchase, token) in requests {
             let (job, reply) = Job::new(OrderRequest {
-                wish: Arc::new(wish.clone()),
+                purchase: Arc::new(purchase.clone()),
                 token: *token,
                 epoch: None,
                 is_reserved: false,
                 barriers: None,
                 deadline: None,
             });
-            jobs_by_sale.entry(&wish.sale).or_default().push(job);
+            jobs_by_sale.entry(&purchase.sale).or_default().push(job);
             replies.push(reply);
         }
         for (sale, jobs) in jobs_by_sale {
@@ -199,8 +202,8 @@ impl Books {
         }
         let mut outcomes = Vec::new();
         for reply in replies {
-            let outcome = reply.await.unwrap_or(Err(OrderFailure::Books(BooksError::Contended)));
-            outcomes.push(outcome.map_err(BooksError::from));
+            let outcome = reply.await.unwrap_or(Err(OrderFailure::Database(DatabaseError::Contended)));
+            outcomes.push(outcome.map_err(DatabaseError::from));
         }
         outcomes
     }
@@ -213,7 +216,7 @@ impl Books {
         writer: &mut SaleWriter,
     ) -> Duration {
         let mut batch = Batch {
-            books: self,
+            database: self,
             sale,
             writer,
             undecided: jobs,
@@ -229,7 +232,7 @@ impl Books {
             if let Err(error) = batch.run_round().await {
                 tracing::warn!(%error, orders = batch.undecided.len(), "a batch of orders has an unknown outcome");
                 for job in batch.undecided.drain(..) {
-                    job.finish(Err(OrderFailure::Books(error.duplicate())));
+                    job.finish(Err(OrderFailure::Database(error.duplicate())));
                 }
             }
             slowest_round = slowest_round.max(start.elapsed());
@@ -241,7 +244,7 @@ impl Books {
 
 /// A batch that is being decided.
 struct Batch<'a> {
-    books: &'a Books,
+    database: &'a Database,
     sale: &'a Name,
     writer: &'a mut SaleWriter,
     /// In order of arrival.
@@ -257,9 +260,9 @@ struct Batch<'a> {
 }
 
 impl Batch<'_> {
-    async fn run_round(&mut self) -> Result<(), BooksError> {
+    async fn run_round(&mut self) -> Result<(), DatabaseError> {
         self.reject_stuck_items().await?;
-        let is_read = self.must_read_stock || !self.writer.can_predict(&self.undecided, self.books.guard);
+        let is_read = self.must_read_stock || !self.writer.can_predict(&self.undecided, self.database.guard);
         if is_read {
             self.read_stock_and_reject().await?;
         }
@@ -279,22 +282,22 @@ impl Batch<'_> {
                 self.must_read_stock = true;
                 if is_read {
                     self.retry_later(&members, MAX_VERSION_ATTEMPTS, || {
-                        OrderFailure::Books(BooksError::Contended)
+                        OrderFailure::Database(DatabaseError::Contended)
                     })
                     .await;
                 }
             }
-            Err(BooksError::Failed(error)) if is_lock_timeout(&error) => {
+            Err(DatabaseError::Failed(error)) if is_lock_timeout(&error) => {
                 self.find_locked_row(&members).await?
             }
-            Err(BooksError::Failed(error)) if is_conflict(&error) => {
+            Err(DatabaseError::Failed(error)) if is_conflict(&error) => {
                 self.retry_later(&members, MAX_ATTEMPTS, || OrderFailure::Locked).await
             }
-            Err(BooksError::Failed(error)) if is_conflict_target_missing(&error) => {
-                return Err(self.books.name_missing_key(error).await);
+            Err(DatabaseError::Failed(error)) if is_conflict_target_missing(&error) => {
+                return Err(self.database.name_missing_key(error).await);
             }
-            Err(BooksError::Failed(error)) if may_concern_one_row(&error) => {
-                self.isolate(&members, OrderFailure::Books(BooksError::Failed(error)));
+            Err(DatabaseError::Failed(error)) if may_concern_one_row(&error) => {
+                self.isolate(&members, OrderFailure::Database(DatabaseError::Failed(error)));
             }
             Err(error) => return Err(error),
         }
@@ -302,10 +305,10 @@ impl Batch<'_> {
     }
 
     /// Finds out why a group has waited for a lock in vain.
-    async fn find_locked_row(&mut self, members: &[usize]) -> Result<(), BooksError> {
+    async fn find_locked_row(&mut self, members: &[usize]) -> Result<(), DatabaseError> {
         let items = items_of(members.iter().map(|position| &self.undecided[*position]));
         self.writer.release_connection();
-        let stuck = self.books.stuck_items(self.sale, &items).await?;
+        let stuck = self.database.stuck_items(self.sale, &items).await?;
         if stuck.is_empty() {
             self.lock_timeout = self.lock_timeout.min(ISOLATION_LOCK_TIMEOUT);
             self.isolate(members, OrderFailure::Locked);
@@ -317,22 +320,23 @@ impl Batch<'_> {
     }
 
     /// Rejects the requests for items that are still stuck, so that the other requests need not wait for them again.
-    async fn reject_stuck_items(&mut self) -> Result<(), BooksError> {
+    async fn reject_stuck_items(&mut self) -> Result<(), DatabaseError> {
         if self.writer.stuck.is_empty() || self.writer.stuck.is_disjoint(&items_of(&self.undecided)) {
             return Ok(());
         }
         self.writer.release_connection();
-        let stuck = self.books.locked_items(self.sale, &self.writer.stuck).await?;
-        let is_stuck =
-            |wish: &Wish| wish.basket.lines().iter().any(|line| stuck.contains(line.item.as_str()));
-        self.answer(|request| is_stuck(&request.wish).then_some(Err(OrderFailure::Locked)));
+        let stuck = self.database.locked_items(self.sale, &self.writer.stuck).await?;
+        let is_stuck = |purchase: &Purchase| {
+            purchase.basket.lines().iter().any(|line| stuck.contains(line.item.as_str()))
+        };
+        self.answer(|request| is_stuck(&request.purchase).then_some(Err(OrderFailure::Locked)));
         self.writer.stuck = stuck;
         Ok(())
     }
 
     /// Reads the stock, and rejects the requests that it rules out.
-    async fn read_stock_and_reject(&mut self) -> Result<(), BooksError> {
-        let stock = self.writer.read_stock(self.books, self.sale, &items_of(&self.undecided)).await?;
+    async fn read_stock_and_reject(&mut self) -> Result<(), DatabaseError> {
+        let stock = self.writer.read_stock(self.database, self.sale, &items_of(&self.undecided)).await?;
         let mut raised = Items::new();
         for (item, row) in &stock {
             if *self.barriers.entry(item.clone()).or_insert(row.barrier) != row.barrier {
@@ -340,16 +344,16 @@ impl Batch<'_> {
             }
         }
         let failure = |request: &OrderRequest| {
-            let lines = request.wish.basket.lines();
+            let lines = request.purchase.basket.lines();
             let rows = || lines.iter().filter_map(|line| stock.get(line.item.as_str()));
             let barriers = Barriers(rows().map(|row| row.barrier).sum());
             if lines.iter().any(|line| raised.contains(line.item.as_str()))
                 || request.barriers.is_some_and(|earlier| earlier != barriers)
             {
-                return Some(OrderFailure::Books(BooksError::Contended));
+                return Some(OrderFailure::Database(DatabaseError::Contended));
             }
             let is_fenced = rows().any(|row| request.epoch.is_some_and(|epoch| epoch < row.epoch));
-            let shortage = request.wish.basket.shortage(|item| available(&stock, item));
+            let shortage = request.purchase.basket.shortage(|item| available(&stock, item));
             // A shortage is true in every epoch. It would end a reservation, though, which may be a later request's.
             if is_fenced && (shortage.is_none() || request.is_reserved) {
                 return Some(OrderFailure::Fenced(barriers));
@@ -372,20 +376,20 @@ impl Batch<'_> {
         let mut claimed: HashMap<&Name, i64> = HashMap::new();
         let mut lines = 0;
         for (position, job) in self.undecided.iter().enumerate() {
-            let wish = &job.request.wish;
-            if !buyers.insert(&wish.buyer) {
+            let purchase = &job.request.purchase;
+            if !buyers.insert(&purchase.buyer) {
                 continue;
             }
-            lines += wish.basket.lines().len();
+            lines += purchase.basket.lines().len();
             if members.len() == self.group_limit || lines > MAX_GROUP_LINES {
                 break;
             }
             let unclaimed =
                 |item: &Name| available(&self.writer.stock, item) - claimed.get(item).unwrap_or(&0);
-            if wish.basket.shortage(unclaimed).is_some() {
+            if purchase.basket.shortage(unclaimed).is_some() {
                 break;
             }
-            for line in wish.basket.lines() {
+            for line in purchase.basket.lines() {
                 *claimed.entry(&line.item).or_default() += i64::from(line.quantity);
             }
             members.push(position);
@@ -393,58 +397,60 @@ impl Batch<'_> {
         members
     }
 
-    async fn write_group(&mut self, members: &[usize]) -> Result<Written, BooksError> {
-        let books = self.books;
+    async fn write_group(&mut self, members: &[usize]) -> Result<Written, DatabaseError> {
+        let database = self.database;
         let requests = || members.iter().map(|position| &self.undecided[*position].request);
         // UUIDv7 values are time-ordered and unique across nodes.
         let mut drafts: Vec<Draft<'_>> = requests()
             .map(|request| Draft {
                 number: Uuid::now_v7().to_string(),
-                wish: &request.wish,
+                purchase: &request.purchase,
                 token: request.token,
             })
             .collect();
-        drafts.sort_by_key(|draft| &draft.wish.buyer);
-        let timeout = Instant::now() + books.operation_timeout();
+        drafts.sort_by_key(|draft| &draft.purchase.buyer);
+        let timeout = Instant::now() + database.operation_timeout();
         let deadline = requests().filter_map(|request| request.deadline).fold(timeout, Instant::min);
         let group = Group {
             sale: self.sale,
             drafts,
             expected: &self.writer.stock,
-            guard: books.guard,
+            guard: database.guard,
             epoch: requests().filter_map(|request| request.epoch).min().unwrap_or(i64::MAX),
             deadline: self.writer.database_time(deadline),
             lock_timeout: self.lock_timeout,
         };
-        let written = match books.endpoints.dialect {
+        let written = match database.endpoints.dialect {
             Dialect::Postgres => {
-                books.with_timeout(statement::write(books, &group, &mut self.writer.connection)).await
+                database.with_timeout(statement::write(database, &group, &mut self.writer.connection)).await
             }
-            Dialect::Mysql | Dialect::Sqlite => books.with_timeout(transaction::write(books, &group)).await,
+            Dialect::Mysql | Dialect::Sqlite => {
+                database.with_timeout(transaction::write(database, &group)).await
+            }
         }?;
         if let Written::Committed(receipt) = &written {
-            let wishes = requests().map(|request| &*request.wish);
-            let created: Vec<&Wish> =
-                wishes.filter(|wish| receipt.created.contains_key(wish.buyer.as_str())).collect();
+            let purchases = requests().map(|request| &*request.purchase);
+            let created: Vec<&Purchase> =
+                purchases.filter(|purchase| receipt.created.contains_key(purchase.buyer.as_str())).collect();
             self.writer.remember_commit(&created, receipt.clock);
         }
         Ok(written)
     }
 
-    async fn answer_group(&mut self, members: &[usize], receipt: &Receipt) -> Result<(), BooksError> {
+    async fn answer_group(&mut self, members: &[usize], receipt: &Receipt) -> Result<(), DatabaseError> {
         if receipt.pay_until.is_none() {
             // An earlier request with the same key may have found the sale open, and still be in flight.
             let items = items_of(members.iter().map(|position| &self.undecided[*position]));
             self.writer.release_connection();
-            self.books.raise_barrier(self.sale, Some(&items)).await?;
+            self.database.raise_barrier(self.sale, Some(&items)).await?;
             self.barriers.retain(|item, _| !items.contains(item));
         }
         let mut without_order = Vec::new();
         for job in self.take(members) {
-            let wish = &job.request.wish;
-            match receipt.created.get(wish.buyer.as_str()).zip(receipt.pay_until) {
+            let purchase = &job.request.purchase;
+            match receipt.created.get(purchase.buyer.as_str()).zip(receipt.pay_until) {
                 Some((number, pay_until)) => {
-                    let order = Draft { number: number.clone(), wish, token: None }.to_order(pay_until);
+                    let order = Draft { number: number.clone(), purchase, token: None }.to_order(pay_until);
                     job.finish(Ok(Bought::New(order)));
                 }
                 None => without_order.push(job),
@@ -463,24 +469,24 @@ impl Batch<'_> {
             }
         };
         for job in without_order {
-            let wish = &job.request.wish;
-            let outcome = orders.decide(wish).unwrap_or_else(|| Err(receipt.reason(&wish.buyer)));
-            job.finish(outcome.map_err(OrderFailure::Books));
+            let purchase = &job.request.purchase;
+            let outcome = orders.decide(purchase).unwrap_or_else(|| Err(receipt.reason(&purchase.buyer)));
+            job.finish(outcome.map_err(OrderFailure::Database));
         }
         self.answer_from(&orders);
         Ok(())
     }
 
     /// Reads the orders of the buyers of all undecided jobs and of `other_jobs`.
-    async fn existing_orders(&mut self, other_jobs: &[OrderJob]) -> Result<BuyerOrders, BooksError> {
+    async fn existing_orders(&mut self, other_jobs: &[OrderJob]) -> Result<BuyerOrders, DatabaseError> {
         self.writer.release_connection();
         let jobs = self.undecided.iter().chain(other_jobs);
-        let buyers: BTreeSet<&Name> = jobs.map(|job| &job.request.wish.buyer).collect();
-        self.books.orders_of_buyers(self.sale, &Vec::from_iter(buyers)).await
+        let buyers: BTreeSet<&Name> = jobs.map(|job| &job.request.purchase.buyer).collect();
+        self.database.orders_of_buyers(self.sale, &Vec::from_iter(buyers)).await
     }
 
     fn answer_from(&mut self, orders: &BuyerOrders) {
-        self.answer(|request| Some(orders.decide(&request.wish)?.map_err(OrderFailure::Books)));
+        self.answer(|request| Some(orders.decide(&request.purchase)?.map_err(OrderFailure::Database)));
     }
 
     /// Answers each undecided request for which `decide` returns an outcome.
@@ -524,7 +530,7 @@ impl Batch<'_> {
             return;
         }
         let cause = match &failure {
-            OrderFailure::Books(error) => error.to_string(),
+            OrderFailure::Database(error) => error.to_string(),
             _ => "another transaction keeps one of its rows locked".to_owned(),
         };
         tracing::warn!(error = %cause, sale = %self.sale, "the database did not accept an order");
@@ -535,26 +541,26 @@ impl Batch<'_> {
 
 impl Receipt {
     /// Explains why a buyer who has no order got none from this group.
-    fn reason(&self, buyer: &Name) -> BooksError {
+    fn reason(&self, buyer: &Name) -> DatabaseError {
         if self.stale.contains(buyer.as_str()) {
-            BooksError::Stale
+            DatabaseError::Stale
         } else if self.pay_until.is_none() {
-            BooksError::Closed
+            DatabaseError::Closed
         } else {
             // The order that conflicted with this one has ended since.
-            BooksError::Contended
+            DatabaseError::Contended
         }
     }
 }
 
 /// The outcome of a request that certainly created no order, and may succeed later.
 fn contended() -> OrderOutcome {
-    Err(OrderFailure::Books(BooksError::Contended))
+    Err(OrderFailure::Database(DatabaseError::Contended))
 }
 
 fn items_of<'a>(jobs: impl IntoIterator<Item = &'a OrderJob>) -> Items {
     jobs.into_iter()
-        .flat_map(|job| job.request.wish.basket.lines())
+        .flat_map(|job| job.request.purchase.basket.lines())
         .map(|line| line.item.to_string())
         .collect()
 }

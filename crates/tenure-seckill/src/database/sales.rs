@@ -9,14 +9,14 @@ use super::error::is_conflict;
 use super::ledger::Entry;
 use super::pool::{SCAN_TIMEOUT, within};
 use super::schema::Dialect;
-use super::{Books, BooksError, keys, read_name};
+use super::{Database, DatabaseError, keys, read_name};
 use crate::sale::{Basket, Name, Sale};
 
 const SELECT_SALES: &str = "select id, opens_at, closes_at, most_per_order, pay_within from seckill_sales";
 
-impl Books {
+impl Database {
     /// Creates a sale with its initial stock. Returns whether the sale is new; otherwise nothing is changed.
-    pub async fn create(&self, sale: &Sale, stock: &Basket, actor: &str) -> Result<bool, BooksError> {
+    pub async fn create(&self, sale: &Sale, stock: &Basket, actor: &str) -> Result<bool, DatabaseError> {
         within(SCAN_TIMEOUT, async {
             let mut tx = self.begin().await?;
             let id = sale.id.as_str();
@@ -55,7 +55,7 @@ impl Books {
     }
 
     /// Changes the terms of a sale if they still equal `seen`. Returns whether they did.
-    pub async fn change(&self, seen: &Sale, new: &Sale) -> Result<bool, BooksError> {
+    pub async fn change(&self, seen: &Sale, new: &Sale) -> Result<bool, DatabaseError> {
         let text = "update seckill_sales set opens_at = ?, closes_at = ?, most_per_order = ?, pay_within = ?
                     where opens_at = ? and closes_at = ? and most_per_order = ? and pay_within = ? and id = ?";
         let mut query = query!(self, text);
@@ -68,7 +68,7 @@ impl Books {
 
     /// Closes a sale now by the database's clock, unless it is over. If the sale has not opened yet, its opening time
     /// moves to one second ago, so that it still precedes the closing time.
-    pub async fn close(&self, sale: &Name) -> Result<(), BooksError> {
+    pub async fn close(&self, sale: &Name) -> Result<(), DatabaseError> {
         let text = "update seckill_sales
                     set opens_at = case when opens_at < {now} - 1 then opens_at else {now} - 1000 end, closes_at = {now}
                     where id = ? and closes_at > {now}";
@@ -80,14 +80,14 @@ impl Books {
     ///
     /// # Errors
     /// `Unknown`, `InUse` or `Contended`.
-    pub async fn remove(&self, sale: &Name) -> Result<(), BooksError> {
+    pub async fn remove(&self, sale: &Name) -> Result<(), DatabaseError> {
         match within(SCAN_TIMEOUT, self.try_to_remove(sale)).await {
-            Err(BooksError::Failed(error)) if is_conflict(&error) => Err(BooksError::Contended),
+            Err(DatabaseError::Failed(error)) if is_conflict(&error) => Err(DatabaseError::Contended),
             result => result,
         }
     }
 
-    async fn try_to_remove(&self, sale: &Name) -> Result<(), BooksError> {
+    async fn try_to_remove(&self, sale: &Name) -> Result<(), DatabaseError> {
         // The payment for an expired order may still be on its way, and must find the order for a day.
         const ENDED: &str = "sale = ? and (state in ('cancelled', 'refunded')
                                           or state = 'expired' and pay_until + 86400000 < {now})";
@@ -105,14 +105,14 @@ impl Books {
         query!(self, &format!("delete from seckill_orders where {ENDED}"), id).execute(&mut *tx).await?;
         let remaining = query!(self, "select number from seckill_orders where sale = ? limit 1", id);
         if remaining.fetch_optional(&mut *tx).await?.is_some() {
-            return Err(BooksError::InUse);
+            return Err(DatabaseError::InUse);
         }
         for table in ["seckill_ledger", "seckill_turns", "seckill_epochs"] {
             query!(self, &format!("delete from {table} where sale = ?"), id).execute(&mut *tx).await?;
         }
         let removed = query!(self, "delete from seckill_sales where id = ?", id).execute(&mut *tx).await?;
         if removed.rows_affected() == 0 {
-            return Err(BooksError::Unknown);
+            return Err(DatabaseError::Unknown);
         }
         Ok(tx.commit().await?)
     }
@@ -132,14 +132,14 @@ impl Books {
     ///
     /// # Errors
     /// `Unknown`.
-    pub async fn sale(&self, id: &Name) -> Result<Sale, BooksError> {
+    pub async fn sale(&self, id: &Name) -> Result<Sale, DatabaseError> {
         let query = query!(self, &format!("{SELECT_SALES} where id = ?"), id.as_str());
-        self.with_timeout(self.fetch(query, read_sale)).await?.pop().ok_or(BooksError::Unknown)
+        self.with_timeout(self.fetch(query, read_sale)).await?.pop().ok_or(DatabaseError::Unknown)
     }
 
     /// Returns the time until a sale opens by the database's clock, which is zero if it is open. Returns `None` if the
     /// sale has closed, or does not exist.
-    pub(crate) async fn time_until_opening(&self, id: &Name) -> Result<Option<Duration>, BooksError> {
+    pub(crate) async fn time_until_opening(&self, id: &Name) -> Result<Option<Duration>, DatabaseError> {
         let text = "select opens_at - {now} from seckill_sales where id = ? and closes_at > {now}";
         let read = |row: &AnyRow| row.try_get::<i64, _>(0);
         let millis = self.with_timeout(self.fetch(query!(self, text, id.as_str()), read)).await?.pop();
@@ -147,13 +147,13 @@ impl Books {
     }
 
     /// Returns all sales, except those that closed more than a day ago.
-    pub async fn sales(&self) -> Result<Vec<Sale>, BooksError> {
+    pub async fn sales(&self) -> Result<Vec<Sale>, DatabaseError> {
         let query = query!(self, &format!("{SELECT_SALES} where closes_at + 86400000 > {{now}} order by id"));
         self.with_timeout(self.fetch(query, read_sale)).await
     }
 
     /// Returns up to `limit` sales whose ids sort after `after`.
-    pub(crate) async fn sales_after(&self, after: &str, limit: i64) -> Result<Vec<Sale>, BooksError> {
+    pub(crate) async fn sales_after(&self, after: &str, limit: i64) -> Result<Vec<Sale>, DatabaseError> {
         let query = query!(self, &format!("{SELECT_SALES} where id > ? order by id limit ?"), after, limit);
         self.with_timeout(self.fetch(query, read_sale)).await
     }

@@ -5,19 +5,19 @@ use std::collections::BTreeMap;
 use sqlx::{AnyConnection, Row};
 
 use super::ledger::Entry;
-use super::{Books, BooksError, keys, read_pair};
+use super::{Database, DatabaseError, keys, read_pair};
 use crate::sale::{MAX_ITEMS, Name};
 
 /// The state of a sale in the database, from which the cache is loaded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Truth {
+pub struct Inventory {
     /// The available units of each item.
     pub available: BTreeMap<String, i64>,
     /// The buyers with a live order, each with the order's idempotency key.
     pub buyers: BTreeMap<String, String>,
 }
 
-impl Truth {
+impl Inventory {
     /// Reduces the buyers to their number.
     #[must_use]
     pub fn tally(&self) -> Tally {
@@ -25,7 +25,7 @@ impl Truth {
     }
 }
 
-/// A [`Truth`] with the number of buyers instead of their names.
+/// An [`Inventory`] with the number of buyers instead of their names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     /// The available units of each item.
@@ -48,27 +48,27 @@ pub(crate) struct Restock<'a> {
 #[derive(Debug)]
 pub(crate) enum RestockError {
     TooManyItems,
-    Books(BooksError),
+    Database(DatabaseError),
 }
 
-impl<E: Into<BooksError>> From<E> for RestockError {
+impl<E: Into<DatabaseError>> From<E> for RestockError {
     fn from(error: E) -> RestockError {
-        RestockError::Books(error.into())
+        RestockError::Database(error.into())
     }
 }
 
-impl Books {
+impl Database {
     /// Returns the available stock and the buyers.
-    pub async fn truth(&self, sale: &Name) -> Result<Truth, BooksError> {
+    pub async fn inventory(&self, sale: &Name) -> Result<Inventory, DatabaseError> {
         // The buyers are read first. A purchase in between is then missing from the buyers, but is counted in the
         // stock.
         let text = "select live, request from seckill_orders where sale = ? and live is not null";
         let buyers = self.fetch_map(text, sale).await?;
-        Ok(Truth { buyers, available: self.available(sale).await? })
+        Ok(Inventory { buyers, available: self.available(sale).await? })
     }
 
     /// Returns the available stock and the number of buyers.
-    pub async fn tally(&self, sale: &Name) -> Result<Tally, BooksError> {
+    pub async fn tally(&self, sale: &Name) -> Result<Tally, DatabaseError> {
         let text =
             "select 'all', cast(count(*) as {int}) from seckill_orders where sale = ? and live is not null";
         let buyers = self.fetch_map::<i64>(text, sale).await?.into_values().next().unwrap_or(0);
@@ -76,17 +76,17 @@ impl Books {
     }
 
     /// Returns the available units of each item.
-    pub async fn available(&self, sale: &Name) -> Result<BTreeMap<String, i64>, BooksError> {
+    pub async fn available(&self, sale: &Name) -> Result<BTreeMap<String, i64>, DatabaseError> {
         self.fetch_map("select item, available from seckill_stock where sale = ?", sale).await
     }
 
     /// Returns the stock with which a sale was created.
-    pub async fn first_stock(&self, sale: &Name) -> Result<BTreeMap<String, i64>, BooksError> {
+    pub async fn first_stock(&self, sale: &Name) -> Result<BTreeMap<String, i64>, DatabaseError> {
         self.fetch_map("select item, delta from seckill_ledger where sale = ? and kind = 'OPEN'", sale).await
     }
 
     /// Adds an item without units to a sale.
-    pub async fn offer(&self, sale: &Name, item: &Name) -> Result<(), BooksError> {
+    pub async fn offer(&self, sale: &Name, item: &Name) -> Result<(), DatabaseError> {
         self.with_timeout(async {
             let mut tx = self.begin().await?;
             self.lock_sale(&mut tx, sale).await?;
@@ -96,7 +96,7 @@ impl Books {
         .await
     }
 
-    /// Like [`adjust`](Books::adjust), but only adds units.
+    /// Like [`adjust`](Database::adjust), but only adds units.
     pub async fn restock(
         &self,
         sale: &Name,
@@ -104,7 +104,7 @@ impl Books {
         quantity: u32,
         request: &Name,
         actor: &str,
-    ) -> Result<bool, BooksError> {
+    ) -> Result<bool, DatabaseError> {
         self.adjust(sale, item, quantity.into(), request, actor).await
     }
 
@@ -121,13 +121,13 @@ impl Books {
         delta: i64,
         request: &Name,
         actor: &str,
-    ) -> Result<bool, BooksError> {
+    ) -> Result<bool, DatabaseError> {
         let restock = Restock { sale, item, delta, request, may_add_item: false };
         self.with_timeout(async {
             let mut tx = self.begin().await?;
             let earlier = self.earlier_restocks(&mut tx, &restock).await?;
             if let Some(earlier_delta) = earlier.get(item.as_str()) {
-                return if *earlier_delta == delta { Ok(false) } else { Err(BooksError::Reused) };
+                return if *earlier_delta == delta { Ok(false) } else { Err(DatabaseError::Reused) };
             }
             self.write_restock(&mut tx, &restock, actor).await?;
             tx.commit().await?;
@@ -145,7 +145,7 @@ impl Books {
                 return Ok(false);
             }
             if !earlier.is_empty() {
-                return Err(BooksError::Reused.into());
+                return Err(DatabaseError::Reused.into());
             }
             if restock.may_add_item && self.insert_item(&mut tx, restock.sale, restock.item).await? {
                 let text = "select item from seckill_stock where sale = ?";
@@ -187,7 +187,7 @@ impl Books {
         connection: &mut AnyConnection,
         restock: &Restock<'_>,
         actor: &str,
-    ) -> Result<(), BooksError> {
+    ) -> Result<(), DatabaseError> {
         let entry = Entry {
             sale: restock.sale.as_str(),
             item: restock.item.as_str(),
@@ -201,14 +201,14 @@ impl Books {
         self.record(connection, std::slice::from_ref(&entry)).await?;
         let text = "select most_per_order from seckill_sales where id = ?";
         let terms = query!(self, text, entry.sale).fetch_optional(&mut *connection).await?;
-        let largest_order = terms.ok_or(BooksError::Unknown)?.try_get(0)?;
+        let largest_order = terms.ok_or(DatabaseError::Unknown)?.try_get(0)?;
         if self.add_units(connection, &entry, largest_order).await? {
             return Ok(());
         }
         let text = "select item from seckill_stock where sale = ? and item = ?";
         match query!(self, text, entry.sale, entry.item).fetch_optional(connection).await? {
-            Some(_) => Err(BooksError::SoldOut(restock.item.clone())),
-            None => Err(BooksError::Unknown),
+            Some(_) => Err(DatabaseError::SoldOut(restock.item.clone())),
+            None => Err(DatabaseError::Unknown),
         }
     }
 

@@ -6,7 +6,7 @@ use sha2::{Digest, Sha256};
 use uuid::Uuid;
 
 use super::schema::Dialect;
-use super::{Books, BooksError, keys, read_pair};
+use super::{Database, DatabaseError, keys, read_pair};
 
 /// Identifies a shop by its database. All nodes of one shop get the same value, even after a failover.
 ///
@@ -38,8 +38,8 @@ impl ShopId {
     }
 }
 
-impl Books {
-    /// Returns the identity of this database. [`prepare`](Books::prepare) and [`identify`](Books::identify) fill it in.
+impl Database {
+    /// Returns the identity of this database, which [`prepare`](Self::prepare) and [`identify`](Self::identify) read.
     #[must_use]
     pub fn shop(&self) -> &ShopId {
         &self.shop
@@ -49,7 +49,7 @@ impl Books {
     ///
     /// # Errors
     /// `Unknown` or `Failed` if no node has stored one.
-    pub async fn identify(&self) -> Result<(), BooksError> {
+    pub async fn identify(&self) -> Result<(), DatabaseError> {
         // A staging database is often a restored dump of production, with the same random id. Its location differs.
         let text = match self.endpoints.dialect {
             Dialect::Postgres => "select id, current_database() || '/' || tableoid from seckill_identity",
@@ -59,13 +59,13 @@ impl Books {
             }
         };
         let mut rows = self.with_timeout(self.fetch(query!(self, text), read_pair::<String>)).await?;
-        let (id, location) = rows.pop().ok_or(BooksError::Unknown)?;
+        let (id, location) = rows.pop().ok_or(DatabaseError::Unknown)?;
         let digest = Sha256::digest(format!("{id} {location}"));
         self.shop.set(&digest[..8].iter().map(|byte| format!("{byte:02x}")).collect::<String>());
         Ok(())
     }
 
-    pub(super) async fn create_identity(&self) -> Result<(), BooksError> {
+    pub(super) async fn create_identity(&self) -> Result<(), DatabaseError> {
         if self.identify().await.is_ok() {
             return Ok(());
         }

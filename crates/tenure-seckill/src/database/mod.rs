@@ -5,9 +5,9 @@
 
 /// Builds a statement in the database's dialect, with its parameters.
 macro_rules! query {
-    ($books:expr, $text:expr $(, $value:expr)*) => {
-        sqlx::query(sqlx::AssertSqlSafe($books.endpoints.dialect.sql($text)))
-            .persistent(!$books.is_pooled())
+    ($database:expr, $text:expr $(, $value:expr)*) => {
+        sqlx::query(sqlx::AssertSqlSafe($database.endpoints.dialect.sql($text)))
+            .persistent(!$database.is_pooled())
             $(.bind($value))*
     };
 }
@@ -44,7 +44,7 @@ use sqlx::{Any, AnyPool, Decode, Row, Type};
 pub use self::audit::{Finding, Totals};
 use self::endpoints::Endpoints;
 pub(crate) use self::epochs::{Epoch, NewEpoch};
-pub use self::error::BooksError;
+pub use self::error::DatabaseError;
 pub(crate) use self::events::Event;
 pub use self::figures::{Figures, Item};
 
@@ -55,8 +55,8 @@ pub(crate) use self::orders::Payment;
 pub use self::purchase::Bought;
 pub(crate) use self::purchase::{Barriers, OrderFailure, OrderOutcome, OrderRequest, SaleWriter};
 pub(crate) use self::row_locks::Items;
+pub use self::stock::{Inventory, Tally};
 pub(crate) use self::stock::{Restock, RestockError};
-pub use self::stock::{Tally, Truth};
 use crate::sale::Name;
 
 type Query<'q> = sqlx::query::Query<'q, Any, AnyArguments>;
@@ -73,10 +73,9 @@ pub enum Guard {
 
 /// A connection pool for the database that holds the sales, orders and ledger. Cheap to clone.
 ///
-/// Every method that queries the database can return [`BooksError::Failed`]. Each method lists its other errors.
+/// Every method that queries the database can return [`DatabaseError::Failed`]. Each method lists its other errors.
 #[derive(Clone, Debug)]
-#[doc(alias = "Database")]
-pub struct Books {
+pub struct Database {
     pool: AnyPool,
     endpoints: Arc<Endpoints>,
     guard: Guard,

@@ -10,10 +10,10 @@ use sqlx::any::AnyRow;
 
 use super::statement::{self, KeptConnection};
 use super::{OrderJob, available};
-use crate::books::schema::placeholders;
-use crate::books::{Books, BooksError, Guard, Items, read_text};
+use crate::database::schema::placeholders;
+use crate::database::{Database, DatabaseError, Guard, Items, read_text};
 use crate::millis;
-use crate::sale::{Name, Wish};
+use crate::sale::{Name, Purchase};
 
 /// The stock of an item as it was last seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,19 +60,20 @@ impl SaleWriter {
     /// Reads the stock, and makes the database plan the write. `rehearsal` must be for a sale that cannot exist.
     pub(crate) async fn prepare(
         &mut self,
-        books: &Books,
+        database: &Database,
         sale: &Name,
         items: &Items,
-        rehearsal: &Wish,
-    ) -> Result<(), BooksError> {
-        self.read_stock(books, sale, items).await?;
-        books.with_timeout(statement::rehearse(books, rehearsal, &mut self.connection)).await
+        rehearsal: &Purchase,
+    ) -> Result<(), DatabaseError> {
+        self.read_stock(database, sale, items).await?;
+        database.with_timeout(statement::rehearse(database, rehearsal, &mut self.connection)).await
     }
 
     /// Whether a write of these jobs would probably succeed without a read.
     pub(super) fn can_predict(&self, jobs: &[OrderJob], guard: Guard) -> bool {
-        let fits =
-            |job: &OrderJob| job.request.wish.basket.shortage(|item| available(&self.stock, item)).is_none();
+        let fits = |job: &OrderJob| {
+            job.request.purchase.basket.shortage(|item| available(&self.stock, item)).is_none()
+        };
         jobs.iter().all(|job| job.request.is_reserved && job.request.barriers.is_none() && fits(job))
             && !(guard == Guard::Version && self.is_stock_shared)
     }
@@ -80,10 +81,10 @@ impl SaleWriter {
     /// Reads stock rows outside a transaction, because within one MySQL would return those of its snapshot.
     pub(super) async fn read_stock(
         &mut self,
-        books: &Books,
+        database: &Database,
         sale: &Name,
         items: &Items,
-    ) -> Result<StockRows, BooksError> {
+    ) -> Result<StockRows, DatabaseError> {
         if items.is_empty() {
             return Ok(StockRows::new());
         }
@@ -92,13 +93,13 @@ impl SaleWriter {
              where sale = ? and item in ({})",
             placeholders(items.len())
         );
-        let mut query = books.query_for_rows(&text, items.len()).bind(sale.as_str());
+        let mut query = database.query_for_rows(&text, items.len()).bind(sale.as_str());
         for item in items {
             query = query.bind(item.as_str());
         }
         let mut stock = StockRows::new();
         for (item, row, now) in
-            books.with_timeout(self.connection.fetch(books, query, read_stock_row)).await?
+            database.with_timeout(self.connection.fetch(database, query, read_stock_row)).await?
         {
             self.clock = Some(ClockReading::received(now));
             stock.insert(item, row);
@@ -110,10 +111,10 @@ impl SaleWriter {
         Ok(stock)
     }
 
-    pub(super) fn remember_commit(&mut self, created: &[&Wish], clock: Option<ClockReading>) {
+    pub(super) fn remember_commit(&mut self, created: &[&Purchase], clock: Option<ClockReading>) {
         self.clock = clock.or(self.clock);
         let mut units = BTreeMap::<&str, i64>::new();
-        for line in created.iter().flat_map(|wish| wish.basket.lines()) {
+        for line in created.iter().flat_map(|purchase| purchase.basket.lines()) {
             *units.entry(line.item.as_str()).or_default() += i64::from(line.quantity);
         }
         for (item, units) in units {

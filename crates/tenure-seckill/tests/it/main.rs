@@ -1,43 +1,27 @@
-//! Tests the service on real databases and caches, with injected faults.
+//! Tests the service on real databases and caches, with one test for each kind of failure. The module of the same name
+//! in `tests/nightly` has the other cases.
+//!
+//! A test whose name contains `postgres` or `mysql` also runs on the other versions of that server.
 
 #[path = "../support/mod.rs"]
 mod support;
 
-mod answers;
-mod arrival;
-mod batches;
 mod cache_losses;
 mod crashes;
 mod database;
-mod edges;
-mod epochs;
-mod events;
 mod fairness;
 mod faults;
-mod flags;
-mod hours;
-mod isolation;
 mod late_writes;
 mod ledger;
 mod locked_rows;
 mod migration;
-mod new_epochs;
 mod openapi;
 mod permanent_errors;
-mod pipelining;
 mod preparation;
 mod readiness;
-mod removal;
-mod repeats;
 mod replies;
-mod sales;
-mod search;
 mod secrets;
 mod security;
 mod served;
 mod sharing;
-mod shop_day;
-mod start;
-mod strict;
-mod turns;
 mod unique_keys;

@@ -2,24 +2,12 @@
 
 use std::time::Duration;
 
-use tenure_seckill::now_ms;
-use tenure_seckill::sale::Sale;
-use tenure_seckill::service::{Layers, Service};
-use tenure_seckill::turns::{Locks, Turns};
 use tokio::time::sleep;
 
-use crate::support::retries::{eventual_order, start_reconciler};
-use crate::support::shop::{Shop, with_redis};
-use crate::support::{TestDatabase, assert_sound, basket, sale, tea, until};
-
-async fn node_with_locks(shop: &Shop) -> Service {
-    let turns = Turns::new(Locks::connect("memory:").await.unwrap());
-    Service::new(Layers { turns: Some(turns), ..shop.layers().await })
-}
-
-async fn announce(node: &Service, id: &str) {
-    node.create(&Sale { opens_at: now_ms() + 1500, ..sale(id) }, &basket(&[("tea", 1)])).await.unwrap();
-}
+use crate::support::preparation::{announce, node_with_locks};
+use crate::support::retries::start_reconciler;
+use crate::support::shop::Shop;
+use crate::support::{TestDatabase, until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn postgres_plans_the_write_before_any_order_and_stores_nothing() {
@@ -41,16 +29,4 @@ async fn postgres_plans_the_write_before_any_order_and_stores_nothing() {
         assert_eq!(shop.database.count(&format!("select count(*) from seckill_{table}")), 0, "{table}");
     }
     assert!(shop.redis().raw(0).unwrap().demand(&["KEYS", "*rehearsal*"]).unwrap().texts().is_empty());
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_prepared_sale_sells_its_unit_once_it_opens() {
-    with_redis(async |shop| {
-        let node = node_with_locks(shop).await;
-        announce(&node, "s").await;
-        let _reconciler = start_reconciler(&node).await;
-        eventual_order(&node, &tea("ann")).await;
-        assert_sound(node.database(), "s", 1, 1).await;
-    })
-    .await;
 }

@@ -2,11 +2,17 @@
 
 #![allow(dead_code)]
 
+pub(crate) mod cache_losses;
+pub(crate) mod late_writes;
+pub(crate) mod preparation;
+pub(crate) mod readiness;
+pub(crate) mod replies;
 pub(crate) mod retries;
 pub(crate) mod search;
 pub(crate) mod served;
 mod session;
 pub(crate) mod shop;
+pub(crate) mod unique_keys;
 
 use std::fmt::Display;
 use std::net::IpAddr;

@@ -26,6 +26,7 @@ const STUCK: Duration = Duration::from_secs(120);
 
 cases! { slow_replies:
 
+/// Leases and waiters survive replies that take a large part of the request timeout.
 async fn r22_slow_replies_cost_no_lock(h) needs [Faults] is [Nightly] {
     if !is_built_in(h) {
         return;

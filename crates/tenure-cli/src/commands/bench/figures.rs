@@ -15,7 +15,6 @@ pub(super) type Figures = Vec<(&'static str, f64)>;
 #[serde(rename_all = "snake_case")]
 pub(super) enum Kind {
     Plain,
-    Replay,
     Raw,
     Pairs,
     OneKey,
@@ -32,7 +31,7 @@ impl Kind {
     /// What the size of a row counts. It is also the name of the size's JSON field.
     pub(super) fn unit(self) -> &'static str {
         match self {
-            Kind::Plain | Kind::Replay => "depth",
+            Kind::Plain => "depth",
             Kind::Raw | Kind::Pairs | Kind::OneKey | Kind::Fence => "tasks",
             Kind::Clients | Kind::Poller | Kind::Service => "clients",
             Kind::HandOver => "hand_overs",
@@ -62,7 +61,6 @@ impl fmt::Display for Row {
         let s = if self.size == 1 { "" } else { "s" };
         match self.kind {
             Kind::Plain => write!(f, "plain, depth {size}"),
-            Kind::Replay => write!(f, "replay, depth {size}"),
             Kind::Raw => {
                 let connections = connections(self.size);
                 let many = if connections == 1 { "" } else { "s" };
@@ -80,13 +78,12 @@ impl fmt::Display for Row {
 
 /// Looks up a figure by the row's kind and size. A baseline that is measured at only one depth applies to all sizes.
 pub(super) fn value(rows: &[Row], kind: Kind, size: usize, figure: &str) -> Option<f64> {
-    let is_for_all = matches!(kind, Kind::Plain | Kind::Replay);
+    let is_for_all = kind == Kind::Plain;
     rows.iter().find(|row| row.kind == kind && (row.size == size || is_for_all))?.get(figure)
 }
 
 /// The name of each ratio, the figure that is compared, and the kinds of the two rows.
-const RATIOS: [(&str, &str, Kind, Kind); 5] = [
-    ("over_replay", "pairs_per_s", Kind::Pairs, Kind::Replay),
+const RATIOS: [(&str, &str, Kind, Kind); 4] = [
     ("over_plain", "pairs_per_s", Kind::Pairs, Kind::Plain),
     ("over_raw", "pairs_per_s", Kind::Pairs, Kind::Raw),
     ("over_poller", "hand_overs_per_s", Kind::Clients, Kind::Poller),
@@ -151,7 +148,6 @@ mod tests {
         let mut run = vec![
             row(Kind::Plain, 64, &[("pairs_per_s", 100.0)]),
             row(Kind::Pairs, 64, &[("pairs_per_s", 50.0)]),
-            row(Kind::Replay, 64, &[("pairs_per_s", 25.0)]),
             row(Kind::Clients, 8, &[("hand_overs_per_s", 60.0)]),
             row(Kind::Poller, 8, &[("hand_overs_per_s", 10.0)]),
             row(Kind::Poller, 64, &[("hand_overs_per_s", 1.0)]),
@@ -159,9 +155,9 @@ mod tests {
             row(Kind::Raw, 8, &[("pairs_per_s", 1.0)]),
         ];
         add_ratios(&mut run);
-        assert_eq!((run[1].get("over_plain"), run[1].get("over_replay")), (Some(0.5), Some(2.0)));
+        assert_eq!(run[1].get("over_plain"), Some(0.5));
         assert_eq!(run[1].get("over_raw"), Some(2.5));
-        assert_eq!(run[3].get("over_poller"), Some(6.0));
+        assert_eq!(run[2].get("over_poller"), Some(6.0));
     }
 
     #[test]

@@ -141,12 +141,9 @@ fn pairs(target: &Target, tasks: &[usize], mut add: impl FnMut(Kind, usize)) {
     if target.redis().is_some() {
         add(Kind::Plain, DEPTH);
     }
-    for (at, size) in tasks.iter().enumerate() {
-        match target.store {
-            None => {}
-            Some(Store::Redis(_) | Store::Voters(_)) if at + 1 < tasks.len() => {}
-            Some(Store::Redis(_) | Store::Voters(_)) => add(Kind::Replay, DEPTH),
-            Some(_) => add(Kind::Raw, *size),
+    for size in tasks {
+        if !matches!(target.store, None | Some(Store::Redis(_) | Store::Voters(_))) {
+            add(Kind::Raw, *size);
         }
         add(Kind::Pairs, *size);
     }
@@ -177,8 +174,6 @@ impl Step {
         let figures = match (self.kind, &bench.target.store) {
             (Kind::Plain, Some(Store::Redis(server))) => rate(server.plain(size, span).await?),
             (Kind::Plain, Some(Store::Voters(servers))) => rate(servers.plain(size, span).await?),
-            (Kind::Replay, Some(Store::Redis(server))) => rate(server.replay(size, span).await?),
-            (Kind::Replay, Some(Store::Voters(servers))) => rate(servers.replay(size, span).await?),
             (Kind::Raw, Some(store)) => store.raw(size, span).await?.pairs(),
             (Kind::Poller, Some(Store::Redis(server))) => server.pollers(size, span).await?.turns(),
             (Kind::Service, Some(Store::Etcd(server))) => server.service(size, span).await?.turns(),

@@ -30,7 +30,6 @@ const CHARTS: [Chart; 3] = [
         series: &[
             ("tenure", Kind::Pairs, "pairs_per_s"),
             ("plain, depth 64", Kind::Plain, "pairs_per_s"),
-            ("replay, depth 64", Kind::Replay, "pairs_per_s"),
             ("raw", Kind::Raw, "pairs_per_s"),
         ],
     },

@@ -1,19 +1,16 @@
-//! The baselines of Redis: the conventional `SET NX PX` lock, a replay of the engine's own requests, and the latency
-//! of a published message.
+//! The baselines of Redis: the conventional `SET NX PX` lock, and the latency of a published message.
 
-use std::sync::{Arc, MutexGuard};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use tenure::engine::{Url, dial};
-use tenure::unpoisoned::Mutex;
-use tenure_lab::proxy::{Direction, Protocol, Proxy, Resp, Verdict};
+use tenure_lab::proxy::{Direction, Protocol, Resp};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use super::Result;
 use super::load::{Load, closed_loop, delivery_time};
-use crate::args::engine_url::{parse_without_tls, with_hosts, with_parameter};
+use crate::args::engine_url::{parse_without_tls, with_parameter};
 
 const COMPARE_AND_DELETE: &str =
     "if redis.call('GET',KEYS[1])==ARGV[1] then return redis.call('DEL',KEYS[1]) else return 0 end";
@@ -21,12 +18,6 @@ const PORT: u16 = 6379;
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval of a polling client.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// After this long without a request, nothing is in flight.
-const SETTLE_TIME: Duration = Duration::from_millis(20);
-/// A ballot is a Unix time in microseconds, which has this many digits until the year 2286.
-const BALLOT_DIGITS: usize = 16;
-/// A reply that grants a vote.
-const VOTE_GRANTED: &[u8] = b"\n:1\r";
 
 /// A Redis server, accessed without Tenure.
 #[derive(Clone)]
@@ -113,7 +104,7 @@ impl Server {
             acquires.extend(request(&["SET", &key, &value, "NX", "PX", "30000"]));
             releases.extend(request(&["EVALSHA", &hash, "1", &key, &value]));
         }
-        Ok((connection, Pairs { acquires: Batch::of(acquires), releases: Batch::of(releases), count }))
+        Ok((connection, Pairs { acquires, releases, count }))
     }
 
     /// Cycles per second of the conventional lock, which has no fencing token.
@@ -130,23 +121,15 @@ impl Server {
         }
         closed_loop(pollers, span, |(mut connection, pairs), mut turns| async move {
             while turns.next_cycle() {
-                while !connection.exchange(&pairs.acquires.bytes).await?.starts_with(b"+") {
+                while !connection.exchange(&pairs.acquires).await?.starts_with(b"+") {
                     sleep(POLL_INTERVAL).await;
                 }
                 turns.granted();
-                connection.exchange(&pairs.releases.bytes).await?;
+                connection.exchange(&pairs.releases).await?;
             }
             Ok(turns)
         })
         .await
-    }
-
-    /// Cycles per second when the engine's recorded requests are replayed.
-    pub(super) async fn replay(&self, depth: usize, span: Duration) -> Result<f64> {
-        let mut connections = vec![self.open().await?];
-        connections[0].ask(&["HELLO", "3"]).await?;
-        let pairs = record(&self.url, &connections, "", depth).await?;
-        repeat(connections, pairs, Replay::Verbatim, span).await
     }
 
     /// The time from `PUBLISH` to its delivery on another connection, after an idle period.
@@ -172,7 +155,7 @@ async fn plain(servers: &[Server], depth: usize, span: Duration) -> Result<f64> 
         connections.push(connection);
         requests = Some(pairs);
     }
-    repeat(connections, requests.ok_or("the URL names no server")?, Replay::Verbatim, span).await
+    repeat(connections, requests.ok_or("the URL names no server")?, span).await
 }
 
 fn escape_glob(text: &str) -> String {
@@ -258,126 +241,35 @@ fn bulk_strings(mut bytes: &[u8]) -> Vec<String> {
     strings
 }
 
-/// Requests that are sent in one write.
-struct Batch {
-    bytes: Vec<u8>,
-    requests: usize,
-}
-
-impl Batch {
-    fn of(bytes: Vec<u8>) -> Batch {
-        let mut requests = 0;
-        let mut at = 0;
-        while let Some(length) = value_length(&bytes[at..]) {
-            requests += 1;
-            at += length;
-        }
-        Batch { bytes, requests }
-    }
-}
-
 /// The requests of `count` lock/unlock cycles.
 struct Pairs {
-    acquires: Batch,
-    releases: Batch,
+    acquires: Vec<u8>,
+    releases: Vec<u8>,
     count: usize,
 }
 
-/// How recorded requests are sent again.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Replay {
-    Verbatim,
-    /// For Redlock, where each acquisition needs a new ballot.
-    WithNewBallots,
-}
-
 /// Sends the same requests repeatedly, and returns the cycles per second.
-async fn repeat(connections: Vec<Connection>, pairs: Pairs, replay: Replay, span: Duration) -> Result<f64> {
-    let needs_ballots = replay == Replay::WithNewBallots;
+async fn repeat(connections: Vec<Connection>, pairs: Pairs, span: Duration) -> Result<f64> {
     let count = pairs.count;
     let load = closed_loop([(connections, pairs)], span, |(mut connections, pairs), mut turns| async move {
-        let Pairs { mut acquires, mut releases, .. } = pairs;
-        let in_acquires = ballots(&acquires.bytes);
-        let in_releases = ballots(&releases.bytes);
         while turns.next_cycle() {
-            if needs_ballots {
-                let now = u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_micros())?;
-                write_ballots(&mut acquires.bytes, &in_acquires, count, now);
-                write_ballots(&mut releases.bytes, &in_releases, count, now);
-            }
-            let votes = send(&mut connections, &acquires).await?;
-            if needs_ballots && votes < count * connections.len() {
-                return Err(
-                    "a server denied a vote; it was recently started or flushed, or its clock is wrong"
-                        .into(),
-                );
-            }
-            send(&mut connections, &releases).await?;
+            send(&mut connections, &pairs.acquires, count).await?;
+            send(&mut connections, &pairs.releases, count).await?;
         }
         Ok(turns)
     });
     Ok(load.await?.rate(count))
 }
 
-/// Writes the batch to each server, then reads all replies. Returns the number of votes granted.
-async fn send(connections: &mut [Connection], batch: &Batch) -> Result<usize> {
+/// Sends `count` requests to each server in one write, then reads all replies.
+async fn send(connections: &mut [Connection], requests: &[u8], count: usize) -> Result<()> {
     for connection in &mut *connections {
-        connection.stream.write_all(&batch.bytes).await?;
+        connection.stream.write_all(requests).await?;
     }
-    let mut found = 0;
     for connection in connections {
-        let received = connection.receive(batch.requests).await?;
-        found += received.windows(VOTE_GRANTED.len()).filter(|some| *some == VOTE_GRANTED).count();
+        connection.receive(count).await?;
     }
-    Ok(found)
-}
-
-/// Records the engine's requests for `count` cycles, through a proxy in front of the first server. `key_prefix` is the
-/// prefix of the keys.
-async fn record(url: &str, servers: &[Connection], key_prefix: &str, count: usize) -> Result<Pairs> {
-    let mut hosts = servers.iter().map(|server| server.stream.peer_addr()).collect::<Result<Vec<_>, _>>()?;
-    let proxy = Proxy::start(hosts[0], Resp)?;
-    let recording = Arc::new(Mutex::new(Vec::new()));
-    let written = recording.clone();
-    proxy.rule(move |message| {
-        if message.direction == Direction::Request {
-            lock(&written).extend_from_slice(message.bytes);
-        }
-        Verdict::Pass
-    });
-    hosts[0] = proxy.address();
-    let tenure = tenure::connect(with_hosts(url, &hosts)?).await?;
-    // The first cycle uploads the script, so that the recorded ones call it by its hash.
-    let _ = tenure.mutex(format!("{key_prefix}warm")).acquire().await?.release().await?;
-    take_when_settled(&recording).await;
-    let mut leases = Vec::new();
-    for n in 0..count {
-        leases.push(tenure.mutex(format!("{key_prefix}replay:{n}")).acquire().await?);
-    }
-    let acquires = take_when_settled(&recording).await;
-    for lease in leases {
-        let _ = lease.release().await?;
-    }
-    let releases = take_when_settled(&recording).await;
-    tenure.close().await?;
-    Ok(Pairs { acquires, releases, count })
-}
-
-/// Takes the recorded requests once the traffic has stopped: the engine may send some in the background.
-async fn take_when_settled(recording: &Mutex<Vec<u8>>) -> Batch {
-    let mut before = lock(recording).len();
-    loop {
-        sleep(SETTLE_TIME).await;
-        let now = lock(recording).len();
-        if now == before {
-            return Batch::of(std::mem::take(&mut *lock(recording)));
-        }
-        before = now;
-    }
-}
-
-fn lock(recording: &Mutex<Vec<u8>>) -> MutexGuard<'_, Vec<u8>> {
-    recording.lock()
+    Ok(())
 }
 
 /// The Redlock servers of one URL, accessed without Tenure.
@@ -400,45 +292,12 @@ impl Voters {
         plain(&self.servers, depth, span).await
     }
 
-    /// Cycles per second when the engine's recorded requests are replayed with new ballots.
-    pub(super) async fn replay(&self, depth: usize, span: Duration) -> Result<f64> {
-        let mut connections = Vec::new();
-        for server in &self.servers {
-            connections.push(server.open().await?);
-        }
-        let Server { url, prefix, .. } = &self.servers[0];
-        let pairs = record(url, &connections, prefix, depth).await?;
-        repeat(connections, pairs, Replay::WithNewBallots, span).await
-    }
-
     /// Removes all keys of this benchmark.
     pub(super) async fn remove_all(&self) -> Result<()> {
         for server in &self.servers {
             server.remove(&format!("*{}*", server.prefix)).await?;
         }
         Ok(())
-    }
-}
-
-/// The offsets of the ballots: numbers of [`BALLOT_DIGITS`] digits at the end of an argument.
-fn ballots(bytes: &[u8]) -> Vec<usize> {
-    let is_one = |at: &usize| {
-        let before = bytes[*at];
-        let after = bytes[at + 1 + BALLOT_DIGITS];
-        matches!(before, b'\n' | b':')
-            && after == b'\r'
-            && bytes[at + 1..=at + BALLOT_DIGITS].iter().all(u8::is_ascii_digit)
-    };
-    (0..bytes.len().saturating_sub(BALLOT_DIGITS + 1)).filter(is_one).map(|at| at + 1).collect()
-}
-
-/// Gives each cycle its own ballot, at every offset where that cycle's requests contain one.
-fn write_ballots(bytes: &mut [u8], offsets: &[usize], pairs: usize, now: u64) {
-    for (pair, offsets) in offsets.chunks(offsets.len().div_ceil(pairs).max(1)).enumerate() {
-        let ballot = format!("{:0BALLOT_DIGITS$}", now + pair as u64);
-        for at in offsets {
-            bytes[*at..at + BALLOT_DIGITS].copy_from_slice(ballot.as_bytes());
-        }
     }
 }
 
@@ -453,13 +312,6 @@ mod tests {
     }
 
     #[test]
-    fn commands_are_counted() {
-        let bytes = [request(&["SET", "a", "*1\r\n$1"]), request(&["GET", "a"])].concat();
-        assert_eq!(Batch::of(bytes).requests, 2);
-        assert_eq!(Batch::of(Vec::new()).requests, 0);
-    }
-
-    #[test]
     fn names_are_escaped_in_patterns() {
         assert_eq!(escape_glob("a*[b]\\"), r"a\*\[b\]\\");
     }
@@ -469,17 +321,5 @@ mod tests {
         let voters = Voters::of("redlock://u:p@127.0.0.1:1,127.0.0.2,127.0.0.3:3?prefix=x:", "own:").unwrap();
         assert_eq!(voters.servers.len(), 3);
         assert!(Voters::of("redis://a", "own:").is_none());
-    }
-
-    #[test]
-    fn ballots_are_replaced_pair_by_pair() {
-        let one = "$16\r\n1764500000000001\r\n$20\r\nabc:1764500000000001\r\n$5\r\n30000\r\n";
-        let mut bytes = format!("{one}{}", one.replace("00001", "00002")).into_bytes();
-        let offsets = ballots(&bytes);
-        assert_eq!(offsets.len(), 4);
-        write_ballots(&mut bytes, &offsets, 2, 1_800_000_000_000_000);
-        let text = String::from_utf8(bytes).unwrap();
-        assert_eq!(text.matches("1800000000000000\r").count(), 2, "{text}");
-        assert_eq!(text.matches("1800000000000001\r").count(), 2, "{text}");
     }
 }

@@ -10,10 +10,7 @@ use super::goals::{self, Bound};
 
 /// The title of each table, and the kinds of its rows.
 const GROUPS: [(&str, &[Kind]); 6] = [
-    (
-        "Uncontended: each task locks and unlocks its own key",
-        &[Kind::Plain, Kind::Replay, Kind::Raw, Kind::Pairs],
-    ),
+    ("Uncontended: each task locks and unlocks its own key", &[Kind::Plain, Kind::Raw, Kind::Pairs]),
     ("One key, tasks of one client", &[Kind::OneKey]),
     ("One key, separate clients on two workers", &[Kind::Clients, Kind::Poller, Kind::Service]),
     ("Handoff after 20 to 70 ms of idleness", &[Kind::HandOver]),
@@ -22,12 +19,11 @@ const GROUPS: [(&str, &[Kind]); 6] = [
 ];
 
 /// The column title of each figure.
-const TITLES: [(&str, &str); 39] = [
+const TITLES: [(&str, &str); 38] = [
     ("pairs_per_s", "cycles/s"),
     ("pair_p50_ms", "p50 ms"),
     ("pair_p99_ms", "p99 ms"),
     ("pair_p999_ms", "p99.9 ms"),
-    ("over_replay", "/ replay"),
     ("over_plain", "/ plain"),
     ("over_raw", "/ raw"),
     ("grants_per_s", "grants/s"),

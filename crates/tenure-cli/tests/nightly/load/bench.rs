@@ -46,10 +46,9 @@ fn golden_json_on_redis_and_nothing_is_left() {
     let turns = "client_cpu_us fewest_grants grants_per_s hand_overs_per_s kind most_over_fewest v wait_p50_ms wait_p99_ms";
     let table = [
         ("plain", "depth kind pairs_per_s v".to_owned()),
-        ("replay", "depth kind pairs_per_s v".to_owned()),
         (
             "pairs",
-            "client_cpu_us kind over_plain over_replay pair_p50_ms pair_p999_ms pair_p99_ms pairs_per_s tasks v"
+            "client_cpu_us kind over_plain pair_p50_ms pair_p999_ms pair_p99_ms pairs_per_s tasks v"
                 .to_owned(),
         ),
         ("one_key", turns.replace(" v ", " tasks v ")),
@@ -77,7 +76,7 @@ fn golden_json_on_redis_and_nothing_is_left() {
     let number = |kind, name| of_kind(&objects, kind)[name].as_f64().unwrap();
     // On an idle machine, the lower bound detects a rate in the wrong unit.
     let lowest_rate = if figures_count() { 100.0 } else { 0.0 };
-    for kind in ["plain", "replay", "pairs"] {
+    for kind in ["plain", "pairs"] {
         assert!(number(kind, "pairs_per_s") > lowest_rate, "{kind}");
     }
     assert!(number("pairs", "pair_p50_ms") <= number("pairs", "pair_p999_ms"));
@@ -141,7 +140,7 @@ fn tasks_and_raw_limits_can_be_selected() {
         objects(&end)[1..].iter().map(describe).collect()
     };
     assert_eq!(rows(&["--only", "raw"]), ["plain null"]);
-    assert_eq!(rows(&["--only", "pairs,raw", "--tasks", "3"]), ["plain null", "replay null", "pairs 3"]);
+    assert_eq!(rows(&["--only", "pairs,raw", "--tasks", "3"]), ["plain null", "pairs 3"]);
 }
 
 #[test]
@@ -165,7 +164,7 @@ fn results_are_written_as_a_table_a_page_and_charts() {
     let words = ["--quick", "--beside", "--only", "pairs,clients", "--plot", folder.to_str().unwrap()];
     let end = tenure(&["bench", &setup.bare_url()]).args(words).exits(0);
     assert!(end.out.starts_with("redis, connect_beside on one thread: 1 run of 100ms each"), "{}", end.out);
-    for word in ["cycles/s", "/ replay", "16 tasks", "8 pollers, 1 ms", "most/fewest"] {
+    for word in ["cycles/s", "/ plain", "16 tasks", "8 pollers, 1 ms", "most/fewest"] {
         end.shows(word);
     }
     for (chart, title) in [

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 pub mod http;
 pub mod redis;
+pub mod resp;
 #[cfg(feature = "full")]
 pub mod tls;
 pub mod zookeeper;

@@ -1,6 +1,7 @@
 //! Message framing: how the proxy finds the end of a message in each store's protocol.
 
 use super::{Direction, Kind};
+use crate::raw::resp;
 
 /// The parts of a store's protocol that the proxy must know.
 pub trait Protocol: Send + Sync + 'static {
@@ -49,13 +50,13 @@ pub struct Resp;
 
 impl Protocol for Resp {
     fn first(&self, _direction: Direction, bytes: &[u8]) -> Option<usize> {
-        value_length(bytes)
+        resp::length(bytes)
     }
 
     fn is_push(&self, reply: &[u8]) -> bool {
         // RESP3 has a type for push messages, but replies to SUBSCRIBE have that type too. In RESP2, a push
         // message is an array whose first element names its kind.
-        let kind = reply.split(|byte| *byte == b'\n').nth(2).unwrap_or_default().trim_ascii();
+        let kind = resp::words(reply).next().unwrap_or_default();
         match reply.first() {
             Some(b'>') => !kind.ends_with(b"subscribe"),
             Some(b'*') => [&b"message"[..], b"pmessage", b"smessage"].contains(&kind),
@@ -64,42 +65,11 @@ impl Protocol for Resp {
     }
 
     fn answers(&self, request: &[u8]) -> usize {
-        let mut words = request.split(|byte| *byte == b'\n').step_by(2);
-        let count =
-            words.next().and_then(|head| std::str::from_utf8(head.get(1..)?).ok()?.trim().parse().ok());
-        let command = words.next().unwrap_or_default().trim_ascii().to_ascii_uppercase();
-        let subscribes = command.ends_with(b"SUBSCRIBE");
+        let mut words = resp::words(request);
+        let subscribes = words.next().unwrap_or_default().to_ascii_uppercase().ends_with(b"SUBSCRIBE");
         // The server sends one reply for each channel.
-        if subscribes { count.map_or(1, |count: usize| count.saturating_sub(1).max(1)) } else { 1 }
+        if subscribes { words.count().max(1) } else { 1 }
     }
-}
-
-/// Returns the length of the first value, including nested values. It counts the outstanding values instead
-/// of recursing.
-fn value_length(bytes: &[u8]) -> Option<usize> {
-    let mut offset = 0;
-    let mut outstanding: usize = 1;
-    while outstanding > 0 {
-        let end = offset + bytes.get(offset..)?.windows(2).position(|pair| pair == b"\r\n")?;
-        let kind = *bytes.get(offset)?;
-        let number =
-            std::str::from_utf8(bytes.get(offset + 1..end)?).ok().and_then(|text| text.parse::<i64>().ok());
-        offset = end + 2;
-        outstanding -= 1;
-        // A negative length denotes null.
-        let length = number.and_then(|number| usize::try_from(number).ok());
-        match kind {
-            b'$' | b'!' | b'=' => offset += length.map_or(0, |length| length + 2),
-            b'*' | b'~' | b'>' => outstanding += length.unwrap_or(0),
-            b'%' | b'|' => outstanding += 2 * length.unwrap_or(0),
-            _ => {}
-        }
-        // Attributes come before the value they belong to.
-        if kind == b'|' {
-            outstanding += 1;
-        }
-    }
-    (offset <= bytes.len()).then_some(offset)
 }
 
 /// PostgreSQL's protocol, version 3, without TLS.

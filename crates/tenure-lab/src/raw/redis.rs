@@ -5,6 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use super::dial;
+use super::resp::{self, Element};
 
 /// A reply from the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,11 +82,7 @@ impl<S: Read + Write> Raw<S> {
     /// # Errors
     /// If the connection fails or times out. An error reply is returned as [`Value::Refused`].
     pub fn ask(&mut self, words: &[&str]) -> io::Result<Value> {
-        let mut request = format!("*{}\r\n", words.len());
-        for word in words {
-            request.push_str(&format!("${}\r\n{word}\r\n", word.len()));
-        }
-        self.stream.get_mut().write_all(request.as_bytes())?;
+        self.stream.get_mut().write_all(&resp::command(words))?;
         self.read_reply()
     }
 
@@ -101,31 +98,26 @@ impl<S: Read + Write> Raw<S> {
     }
 
     fn read_reply(&mut self) -> io::Result<Value> {
-        let mut line = String::new();
-        if self.stream.read_line(&mut line)? == 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-        let line = line.trim_end();
-        let (kind, rest) = line.split_at_checked(1).ok_or_else(|| malformed(line))?;
-        let number = || rest.parse::<i64>().map_err(|_| malformed(line));
-        Ok(match kind {
-            "+" => Value::Text(rest.to_owned()),
-            "-" => Value::Refused(rest.to_owned()),
-            ":" => Value::Int(number()?),
-            "$" => match usize::try_from(number()?) {
-                Err(_) => Value::Nil,
-                Ok(length) => {
-                    let mut bytes = vec![0; length + 2];
-                    self.stream.read_exact(&mut bytes)?;
-                    bytes.truncate(length);
-                    Value::Text(String::from_utf8_lossy(&bytes).into_owned())
-                }
-            },
-            "*" => match number()? {
-                ..0 => Value::Nil,
-                length => Value::List((0..length).map(|_| self.read_reply()).collect::<io::Result<_>>()?),
-            },
-            _ => return Err(malformed(line)),
+        let mut bytes = Vec::new();
+        // Every element ends with a line, so this never reads into the next one.
+        let element = loop {
+            if self.stream.read_until(b'\n', &mut bytes)? == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            if let Some((element, _)) = Element::parse(&bytes) {
+                break element;
+            }
+        };
+        let text = String::from_utf8_lossy(element.text().unwrap_or_default()).into_owned();
+        Ok(match element {
+            Element::Null => Value::Nil,
+            Element::Integer(_) => Value::Int(text.parse().map_err(|_| malformed(&text))?),
+            Element::Text(_) => Value::Text(text),
+            Element::Error(_) => Value::Refused(text),
+            Element::Aggregate(count) => {
+                Value::List((0..count).map(|_| self.read_reply()).collect::<io::Result<_>>()?)
+            }
+            Element::Other(_) => return Err(malformed(&text)),
         })
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tenure::engine::{Url, dial};
-use tenure_lab::proxy::{Direction, Protocol, Resp};
+use tenure_lab::raw::resp;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
@@ -75,7 +75,7 @@ impl Server {
         let mut cursor = "0".to_owned();
         loop {
             let reply = connection.ask(&["SCAN", &cursor, "MATCH", pattern, "COUNT", "1000"]).await?;
-            let mut words = bulk_strings(reply);
+            let mut words = strings(reply);
             cursor = if words.is_empty() { "0".to_owned() } else { words.remove(0) };
             if !words.is_empty() {
                 let names = words.iter().map(String::as_str);
@@ -93,7 +93,7 @@ impl Server {
         locks: impl ExactSizeIterator<Item = (String, usize)>,
     ) -> Result<(Connection, Pairs)> {
         let mut connection = self.open().await?;
-        let hash = bulk_strings(connection.ask(&["SCRIPT", "LOAD", COMPARE_AND_DELETE]).await?).pop();
+        let hash = strings(connection.ask(&["SCRIPT", "LOAD", COMPARE_AND_DELETE]).await?).pop();
         let hash = hash.ok_or("SCRIPT LOAD returned no hash")?;
         let mut acquires = Vec::new();
         let mut releases = Vec::new();
@@ -101,8 +101,8 @@ impl Server {
         for (name, owner) in locks {
             let key = format!("{}{name}", self.prefix);
             let value = format!("{owner:032x}");
-            acquires.extend(request(&["SET", &key, &value, "NX", "PX", "30000"]));
-            releases.extend(request(&["EVALSHA", &hash, "1", &key, &value]));
+            acquires.extend(resp::command(&["SET", &key, &value, "NX", "PX", "30000"]));
+            releases.extend(resp::command(&["EVALSHA", &hash, "1", &key, &value]));
         }
         Ok((connection, Pairs { acquires, releases, count }))
     }
@@ -178,7 +178,7 @@ struct Connection {
 impl Connection {
     /// Sends one request and reads its reply.
     async fn ask(&mut self, words: &[&str]) -> Result<&[u8]> {
-        self.exchange(&request(words)).await
+        self.exchange(&resp::command(words)).await
     }
 
     /// Sends a request that is already encoded, and reads its reply.
@@ -197,7 +197,7 @@ impl Connection {
                 return Err("the server closed the connection".into());
             }
             while seen < replies {
-                let Some(length) = value_length(&self.received[parsed..]) else { break };
+                let Some(length) = resp::length(&self.received[parsed..]) else { break };
                 if self.received[parsed] == b'-' {
                     let words = String::from_utf8_lossy(&self.received[parsed + 1..parsed + length]);
                     return Err(format!("the server rejected a raw request: {}", words.trim()).into());
@@ -210,35 +210,9 @@ impl Connection {
     }
 }
 
-fn request(words: &[&str]) -> Vec<u8> {
-    let mut bytes = format!("*{}\r\n", words.len()).into_bytes();
-    for word in words {
-        bytes.extend(format!("${}\r\n{word}\r\n", word.len()).bytes());
-    }
-    bytes
-}
-
-/// The length of the first request or reply in `bytes`, if it is complete.
-fn value_length(bytes: &[u8]) -> Option<usize> {
-    Resp.first(Direction::Reply, bytes)
-}
-
 /// All strings of a reply, however nested.
-fn bulk_strings(mut bytes: &[u8]) -> Vec<String> {
-    let mut strings = Vec::new();
-    while let Some(end) = bytes.iter().position(|byte| *byte == b'\n') {
-        let line = &bytes[..end];
-        bytes = &bytes[end + 1..];
-        if line.first() != Some(&b'$') {
-            continue;
-        }
-        let length = std::str::from_utf8(&line[1..]).ok().and_then(|text| text.trim().parse::<usize>().ok());
-        if let Some(body) = length.and_then(|length| bytes.get(..length)) {
-            strings.push(String::from_utf8_lossy(body).into_owned());
-            bytes = &bytes[(body.len() + 2).min(bytes.len())..];
-        }
-    }
-    strings
+fn strings(reply: &[u8]) -> Vec<String> {
+    resp::words(reply).map(|word| String::from_utf8_lossy(word).into_owned()).collect()
 }
 
 /// The requests of `count` lock/unlock cycles.
@@ -308,7 +282,7 @@ mod tests {
     #[test]
     fn the_strings_of_a_reply_are_read() {
         let reply = b"*2\r\n$1\r\n0\r\n*2\r\n$3\r\na\r\n\r\n$2\r\nbb\r\n";
-        assert_eq!(bulk_strings(reply), ["0", "a\r\n", "bb"]);
+        assert_eq!(strings(reply), ["0", "a\r\n", "bb"]);
     }
 
     #[test]

@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use rand::Rng;
 use tenure::{Key, Owner};
+use tenure_lab::raw::resp;
 
-use super::{Servers, resp};
+use super::{Servers, first_word};
 use crate::wire::Deployment;
 use crate::wire::plan::{Plan, pick};
 use crate::wire::store::{Change, Direction, Entry, Message, Route, Store, host};
@@ -72,9 +73,9 @@ impl Cluster {
         let server = self.servers.server(node)?;
         let names = server.call(&[b"KEYS", b"*"])?;
         let mut dumps = Vec::new();
-        for name in resp::words(&names).into_iter().filter(|name| shards.contains(&shard_of(name))) {
-            let value = resp::words(&server.call(&[b"DUMP", name])?).concat();
-            let expiry = resp::words(&server.call(&[b"PEXPIRETIME", name])?).concat();
+        for name in resp::words(&names).filter(|name| shards.contains(&shard_of(name))) {
+            let value = first_word(&server.call(&[b"DUMP", name])?).to_vec();
+            let expiry = first_word(&server.call(&[b"PEXPIRETIME", name])?).to_vec();
             let expiry = if expiry == b"-1" { b"0".to_vec() } else { expiry };
             dumps.push(Dump { name: name.to_vec(), value, expiry });
         }
@@ -118,7 +119,11 @@ impl Cluster {
                 self.servers.sessions.get(&connection).is_some_and(|session| session.server == node);
             if is_on_node && shards.contains(&shard_of(&channel)) {
                 let route = Route { connection, client: 0, server: node };
-                self.servers.forward(route, &resp::command(&[b"SUNSUBSCRIBE", &channel]), &mut messages)?;
+                self.servers.forward(
+                    route,
+                    &resp::command(&[b"SUNSUBSCRIBE".as_slice(), &channel]),
+                    &mut messages,
+                )?;
                 self.topology.subscriptions.remove(&(connection, channel));
             }
         }
@@ -207,7 +212,7 @@ impl Topology {
         let Some(target) = target else { return Ok(None) };
         let reply = servers.server(route.server)?.call(&[&[&b"EXISTS"[..]], keys].concat())?;
         let existing: usize =
-            String::from_utf8_lossy(resp::words(&reply)[0]).parse().map_err(io::Error::other)?;
+            String::from_utf8_lossy(first_word(&reply)).parse().map_err(io::Error::other)?;
         Ok(if existing == keys.len() || is_importing && keys.len() == 1 {
             None
         } else if existing == 0 && !is_importing {
@@ -266,7 +271,7 @@ impl Store for Cluster {
 
     fn owners_in(&self, request: &[u8]) -> Vec<Owner> {
         let owner = |word: &[u8]| str::from_utf8(word.strip_prefix(b"t1:")?.get(..32)?).ok()?.parse().ok();
-        resp::words(request).into_iter().filter_map(owner).collect()
+        resp::words(request).filter_map(owner).collect()
     }
 
     fn execute(&mut self, route: Route, requests: &[Vec<u8>]) -> io::Result<Vec<Message>> {

@@ -5,8 +5,8 @@
 //! commands reach the real server.
 
 mod cluster;
-mod resp;
 mod server;
+mod trace;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,6 +15,7 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tenure::Key;
+use tenure_lab::raw::resp;
 use tenure_lab::server::Data;
 
 pub(super) use self::cluster::Cluster;
@@ -104,7 +105,7 @@ impl Servers {
         let mut messages = Vec::new();
         let mut may_have_written = false;
         for request in requests {
-            let words = resp::words(request);
+            let words: Vec<_> = resp::words(request).collect();
             let reply =
                 if words[0] == b"INFO" { Some(self.info(route.server)) } else { answer(self, &words)? };
             if let Some(bytes) = reply {
@@ -137,7 +138,7 @@ impl Servers {
         session.socket.write(request)?;
         loop {
             let bytes = session.socket.next()?;
-            let is_reply = !resp::is_published(&bytes);
+            let is_reply = !is_published(&bytes);
             session.has_subscribed |= bytes.starts_with(b">");
             messages.push(Message { connection, bytes });
             if is_reply {
@@ -177,9 +178,10 @@ impl Servers {
             let expires = Duration::from_millis(str::from_utf8(expires).ok()?.parse().ok()?);
             Some(Entry { id: EntryId { key, role, owner, voter }, expires: expires.saturating_sub(origin) })
         };
-        let entries: Option<_> = resp::words(&reply).as_chunks().0.iter().map(read).collect();
+        let words: Vec<_> = resp::words(&reply).collect();
+        let entries: Option<_> = words.as_chunks().0.iter().map(read).collect();
         node.entries = entries
-            .ok_or_else(|| io::Error::other(format!("invalid entries: {}", resp::describe(&reply))))?;
+            .ok_or_else(|| io::Error::other(format!("invalid entries: {}", trace::describe(&reply))))?;
         Ok(())
     }
 
@@ -187,7 +189,7 @@ impl Servers {
         let node = &mut self.nodes[server];
         node.server.call(&[b"SCRIPT", b"FLUSH"])?;
         let loaded = node.server.call(&[b"SCRIPT", b"LOAD", include_bytes!("entries.lua")])?;
-        node.entries_script = resp::words(&loaded).concat();
+        node.entries_script = first_word(&loaded).to_vec();
         Ok(())
     }
 
@@ -239,7 +241,7 @@ impl Store for Servers {
     }
 
     fn request_length(&self, bytes: &[u8]) -> Option<usize> {
-        resp::parse(bytes).map(|(_, length)| length)
+        resp::length(bytes)
     }
 
     fn execute(&mut self, route: Route, requests: &[Vec<u8>]) -> io::Result<Vec<Message>> {
@@ -273,6 +275,16 @@ impl Store for Servers {
     }
 
     fn describe(&self, _: Direction, bytes: &[u8]) -> String {
-        resp::describe(bytes)
+        trace::describe(bytes)
     }
+}
+
+/// Returns the first text of a reply, which is empty if there is none.
+fn first_word(reply: &[u8]) -> &[u8] {
+    resp::words(reply).next().unwrap_or_default()
+}
+
+/// Whether a value is a published message, as opposed to the reply to a command.
+fn is_published(value: &[u8]) -> bool {
+    value.starts_with(b">") && matches!(first_word(value), b"message" | b"smessage")
 }

@@ -13,9 +13,10 @@ use rustix::io::Errno;
 use rustix::net::{RecvFlags, recv};
 use tempfile::TempDir;
 use tenure_lab::patience::{HANG, pause};
+use tenure_lab::raw::resp;
 use tenure_lab::server::{Process, RedisServer, tail};
 
-use super::resp;
+use super::first_word;
 use crate::wire::store::EPOCH;
 
 const READ_BYTES: usize = 4096;
@@ -67,7 +68,7 @@ impl Socket {
     }
 
     fn pop(&mut self) -> Option<Vec<u8>> {
-        let (_, length) = resp::parse(&self.unread)?;
+        let length = resp::length(&self.unread)?;
         let rest = self.unread.split_off(length);
         Some(std::mem::replace(&mut self.unread, rest))
     }
@@ -110,7 +111,7 @@ impl Server {
         let info = String::from_utf8_lossy(&server.call(&[b"INFO", b"server"])?).into_owned();
         server.version =
             info.lines().find_map(|line| line.strip_prefix("redis_version:")).unwrap_or_default().to_owned();
-        if resp::words(&server.call(&[b"TIME"])?)[0] != EPOCH.as_secs().to_string().as_bytes() {
+        if first_word(&server.call(&[b"TIME"])?) != EPOCH.as_secs().to_string().as_bytes() {
             return Err(io::Error::other("the Redis server does not use the preloaded clock"));
         }
         Ok(server)

@@ -17,6 +17,9 @@ fn message_boundaries_are_found() {
         "*2\r\n$3\r\nGET\r\n*1\r\n:1\r\n",
         "%1\r\n+a\r\n:1\r\n",
         "_\r\n",
+        "!4\r\nE\r\nR\r\n",
+        "|1\r\n+ttl\r\n:1\r\n>1\r\n,1.5\r\n",
+        "PING\r\n",
     ] {
         let first = |bytes: &str| Resp.first(Direction::Reply, bytes.as_bytes());
         for cut in 0..whole.len() {

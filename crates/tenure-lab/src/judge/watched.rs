@@ -12,6 +12,9 @@ use tenure::{Key, Moment, Owner, Result};
 
 use super::history::{Recorder, Renewal, What};
 
+/// A part of the error of a discarded acquire request. The library tells such errors apart only internally.
+const DISCARDED: &str = "no caller waits for it";
+
 /// Records the requests of one client and their replies, as this client sees them.
 ///
 /// Put it outermost, around everything that delays or breaks requests.
@@ -81,6 +84,9 @@ impl Engine for Watched {
             Ok(Answer::Busy(_)) | Err(_) => What::Gone { owner },
         };
         self.record(&request.key, what);
+        if answer.as_ref().is_err_and(|error| error.to_string().contains(DISCARDED)) {
+            self.recorder.count_discard();
+        }
         match answer? {
             Answer::Busy(busy) if busy.ahead.is_some() => {
                 let recorder = self.recorder.clone();

@@ -15,11 +15,11 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tenure::engine::redis::redlock::protocol::{REMEMBERED, Voter};
+use tenure::engine::redis::redlock::protocol::REMEMBERED;
 
 pub use self::channels::Channels;
 pub use self::mistakes::Wrong;
-use self::node::Node;
+pub use self::node::{Crash, Node};
 use self::setup::VoteSetup;
 use super::on_a_paused_clock;
 use crate::judge::{Expectations, History, Verdict, judge};
@@ -36,6 +36,8 @@ pub struct Voting {
 pub struct Report {
     voting: Voting,
     setup: VoteSetup,
+    /// Whether the faults ended while a majority restarted without its data, in a run that also replaces servers.
+    pub ends_during_majority_restart: bool,
     /// The recorded events.
     pub history: History,
     /// The history checker's verdict.
@@ -44,7 +46,7 @@ pub struct Report {
 
 /// Returns a single simulated server, so that a test can compare it with a real one.
 #[must_use]
-pub fn voter(longest_term: Duration) -> Arc<dyn Voter> {
+pub fn voter(longest_term: Duration) -> Arc<Node> {
     Arc::new(Node::new(Duration::ZERO, 1000, longest_term, REMEMBERED, None))
 }
 
@@ -68,11 +70,11 @@ impl Voting {
     #[must_use]
     pub fn run(self) -> Report {
         let setup = VoteSetup::of(self.seed);
-        let history = on_a_paused_clock(setup.clone().run(self));
+        let (history, ends_during_majority_restart) = on_a_paused_clock(setup.clone().run(self));
         // A client that died during an acquire request blocks the key for one TTL.
         let patience = setup.common.term + Duration::from_secs(6);
         let verdict = judge(&history, &Expectations { patience, ..setup.common.expectations(false) });
-        Report { voting: self, setup, history, verdict }
+        Report { voting: self, setup, ends_during_majority_restart, history, verdict }
     }
 }
 

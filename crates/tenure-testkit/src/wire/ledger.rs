@@ -8,7 +8,7 @@ use super::store::{EntryId, Role};
 
 /// What has changed the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Cause {
+pub enum Cause {
     /// A request of the workload's tasks, an expiry, or a fault that keeps the data.
     Ordinary,
     /// A request of the operator.

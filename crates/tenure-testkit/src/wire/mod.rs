@@ -1,9 +1,9 @@
 //! The wire simulator, which runs the real core and the real engines against real servers, on a paused clock.
 //!
-//! Clients run the [simulator's](tenure_lab::sim) workload. Their connections are in-memory streams. A seeded network takes
-//! each message from a stream, delays it or breaks its connection, and then lets a real server execute it. The server's
-//! clock follows virtual time, and the whole simulation waits for each reply, so the seed determines every event of a
-//! run.
+//! Clients run the [simulator's](tenure_lab::sim) workload. Their connections are in-memory streams. A seeded network
+//! takes each message from a stream, delays it or breaks its connection, and then lets a real server execute it. The
+//! server's clock follows virtual time, and the whole simulation waits for each reply, so the seed determines every
+//! event of a run.
 //!
 //! | Module | Job |
 //! | --- | --- |
@@ -37,9 +37,12 @@ use tenure::Moment;
 use tenure::unpoisoned::Mutex;
 use tenure_lab::broken::Broken;
 
+pub use self::checks::Script;
+pub use self::ledger::Cause;
 use self::plan::{Fault, Plan};
 use self::run::Tracing;
 pub use self::search::{Search, Summary};
+pub use self::store::Role;
 use self::store::Store;
 
 /// The servers against which the clients run.
@@ -106,6 +109,10 @@ pub struct Report {
     pub faults: usize,
     /// The number of leases that tasks received.
     pub leases: usize,
+    /// The number of acquire requests that a failover ended after they had queued their owner.
+    pub interrupted_waiters: usize,
+    /// The number of acquire requests that were not sent, because their callers had left.
+    pub discards: usize,
     /// The run's plan, and every event and message. It is empty unless the run was [traced](Simulator::trace).
     pub trace: Vec<String>,
 }

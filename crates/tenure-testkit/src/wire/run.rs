@@ -221,6 +221,8 @@ fn report(plan: &Plan, world: &World, network: &mut Network, tracing: Tracing) -
         requests: network.requests,
         faults: network.faults,
         leases: evidence.lease_count(),
+        interrupted_waiters: evidence.interrupted_waiter_count(),
+        discards: world.recorder.discard_count(),
         trace: if tracing == Tracing::On { merge(plan, &history, lines) } else { Vec::new() },
     }
 }

@@ -49,8 +49,10 @@ pub(super) enum Direction {
 
 /// The part that an owner has in a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Role {
+pub enum Role {
+    /// The owner has a lock.
     Holder,
+    /// The owner has a queue entry.
     Waiter,
 }
 

@@ -108,7 +108,7 @@ async fn the_simulated_rule_is_that_of_the_server() {
     let harness = RedlockHarness::of(3);
     let background = Background::threads().unwrap();
     let real = first_voter(&harness.url(), &background).await;
-    let simulated = votes::voter(TTL);
+    let simulated: Arc<dyn Voter> = votes::voter(TTL);
     let here = clock(&simulated).await;
     let there = clock(&real).await;
     let mut random = StdRng::seed_from_u64(7);

@@ -9,3 +9,4 @@ mod simulator;
 #[path = "../support/mod.rs"]
 mod support;
 mod votes;
+mod wire_checks;

@@ -3,6 +3,7 @@
 mod contention;
 mod disagreement;
 mod distance;
+mod late_bids;
 
 use tenure_lab::sim::votes::{Voting, Wrong};
 
@@ -45,36 +46,15 @@ simulator_tests! {
     }
 }
 
-fn assert_sound(seeds: &[u64]) {
-    for seed in seeds {
-        let report = Voting::new(*seed).run();
-        assert!(report.verdict.is_sound(), "{report}");
-    }
-}
-
-#[test]
-fn a_released_bid_arrives_after_a_slow_clock_has_caught_up() {
-    assert_sound(&[996_917_509, 881_000_334]);
-}
-
-#[test]
-fn a_released_bid_arrives_after_a_quarantine_was_shortened() {
-    assert_sound(&[881_000_453, 881_001_452, 881_001_664, 881_001_735]);
-}
-
-#[test]
-fn a_released_bid_arrives_after_a_server_with_a_slow_clock_was_flushed() {
-    assert_sound(&[803_344_458]);
-}
-
-#[test]
-fn all_servers_lose_a_ballot_that_is_ahead_of_their_clocks() {
-    assert_sound(&[881_001_033, 881_001_358]);
-}
-
 #[test]
 fn the_faults_end_while_a_majority_restarts_without_its_data() {
-    assert_sound(&[3_997_751_288, 3_997_752_765, 3_997_753_657, 3_997_753_669]);
+    let has_scenario = |seed| {
+        let report = Voting::new(seed).run();
+        assert!(report.verdict.is_sound(), "{report}");
+        report.ends_during_majority_restart
+    };
+    // If a change alters the run of the first seed, another one takes its place.
+    assert!(std::iter::once(3_997_751_288).chain(SIMULATOR.search).any(has_scenario));
 }
 
 #[test]

@@ -5,7 +5,7 @@
 //! list, so the list is in chronological order.
 
 use std::fmt;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, MutexGuard};
 
 use tenure::unpoisoned::Mutex;
@@ -43,6 +43,7 @@ struct Inner {
     /// When each client noticed a restarted or different server.
     noticed_server_changes: Mutex<Vec<(u32, Moment)>>,
     reports_permanent_errors: AtomicBool,
+    discards: AtomicUsize,
     last_id: AtomicU64,
 }
 
@@ -78,6 +79,7 @@ impl Recorder {
             renewals: Mutex::default(),
             noticed_server_changes: Mutex::default(),
             reports_permanent_errors: AtomicBool::new(false),
+            discards: AtomicUsize::new(0),
             last_id: AtomicU64::new(0),
         }))
     }
@@ -96,6 +98,7 @@ impl Recorder {
             renewals: Mutex::default(),
             noticed_server_changes: Mutex::default(),
             reports_permanent_errors: AtomicBool::new(false),
+            discards: AtomicUsize::new(0),
             last_id,
         }))
     }
@@ -185,6 +188,16 @@ impl Recorder {
     /// Returns which client noticed a change of its server, and when.
     pub fn noticed_server_changes(&self) -> MutexGuard<'_, Vec<(u32, Moment)>> {
         self.0.noticed_server_changes.lock()
+    }
+
+    pub(in crate::judge) fn count_discard(&self) {
+        self.0.discards.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns the number of acquire requests that the engines did not send, because their callers had left.
+    #[must_use]
+    pub fn discard_count(&self) -> usize {
+        self.0.discards.load(Ordering::Relaxed)
     }
 
     /// Returns everything that has been recorded so far.

@@ -24,7 +24,7 @@ const EPOCH: u64 = 1_700_000_000_000_000;
 
 /// The effect of a crash on a server's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Crash {
+pub enum Crash {
     /// The server restarts with all its data.
     Kept,
     /// The server restarts from an old snapshot.
@@ -37,7 +37,8 @@ pub(super) enum Crash {
     Replaced,
 }
 
-pub(super) struct Node(Mutex<State>);
+/// A simulated Redlock server.
+pub struct Node(Mutex<State>);
 
 pub(super) struct State {
     clock_origin: Instant,
@@ -67,7 +68,7 @@ pub(super) struct State {
     quarantine_end: u64,
     /// The owners whose final release this server has executed, each with its key and last ballot. None of them may
     /// be granted a lock again.
-    pub(super) released: BTreeMap<Owner, (Key, u64)>,
+    released: BTreeMap<Owner, (Key, u64)>,
 }
 
 #[derive(Clone, Default)]
@@ -110,6 +111,16 @@ impl Node {
             quarantine_end: 0,
             released: BTreeMap::new(),
         }))
+    }
+
+    /// Crashes the server, and brings it back immediately.
+    pub fn crash(&self, crash: Crash) {
+        self.state().start(crash);
+    }
+
+    /// Returns whether the server has released an owner, and must therefore never grant it a lock again.
+    pub fn has_released(&self, owner: Owner) -> bool {
+        self.state().released.contains_key(&owner)
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, State> {

@@ -1,6 +1,7 @@
 //! The servers of a run as a group: their ground truth, and the task that crashes them.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -20,6 +21,8 @@ pub(super) struct Servers {
     /// How the servers that are down come back.
     pub(super) last_crash: Arc<Mutex<Crash>>,
     pub(super) fault_task: tokio::task::AbortHandle,
+    /// Whether a majority was down when the faults ended.
+    pub(super) was_majority_down: AtomicBool,
 }
 
 #[async_trait]
@@ -32,9 +35,7 @@ impl Store for Servers {
         for (node, owner) in self.nodes.iter().zip(&all) {
             let Some(owner) = *owner else { continue };
             let votes = all.iter().flatten().filter(|other| **other == owner).count();
-            if (votes > self.nodes.len() / 2 || node.state().released.contains_key(&owner))
-                && !holders.contains(&owner)
-            {
+            if (votes > self.nodes.len() / 2 || node.has_released(owner)) && !holders.contains(&owner) {
                 holders.push(owner);
             }
         }
@@ -47,8 +48,13 @@ impl Store for Servers {
 
     fn calm(&self) {
         self.fault_task.abort();
-        for mut state in self.nodes.iter().map(|node| node.state()).filter(|state| state.down) {
-            state.start(*self.last_crash.lock());
+        let crash = *self.last_crash.lock();
+        let down: Vec<_> = self.nodes.iter().filter(|node| node.state().down).collect();
+        let is_majority = down.len() > self.nodes.len() / 2;
+        assert!(!(is_majority && crash == Crash::Replaced), "Redlock tolerates replacing only a minority");
+        self.was_majority_down.store(is_majority, Ordering::Relaxed);
+        for node in down {
+            node.crash(crash);
         }
     }
 }

@@ -3,6 +3,7 @@
 //! Reordering the random draws changes the run of every seed.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use rand::rngs::StdRng;
@@ -79,7 +80,8 @@ impl VoteSetup {
         }
     }
 
-    pub(super) async fn run(self, Voting { seed, wrong }: Voting) -> History {
+    /// Returns the history, and whether the faults ended while a majority restarted among replacements.
+    pub(super) async fn run(self, Voting { seed, wrong }: Voting) -> (History, bool) {
         let VoteSetup { mut common, clocks, ballot_retention, crash, uptime, hinting_clients } = self;
         // These mistakes show only if a lease is used until it expires.
         common.renewal &= !matches!(wrong, Some(Wrong::ValidityAfterReply | Wrong::NoAllowance));
@@ -119,6 +121,9 @@ impl VoteSetup {
         let fault_task =
             tokio::spawn(inject_faults(nodes.clone(), crash, last_crash.clone(), wrong, ttl, seed))
                 .abort_handle();
-        run(world, Arc::new(Servers { nodes, last_crash, fault_task })).await
+        let servers =
+            Arc::new(Servers { nodes, last_crash, fault_task, was_majority_down: AtomicBool::new(false) });
+        let history = run(world, servers.clone()).await;
+        (history, crash == Some(Crash::Replaced) && servers.was_majority_down.load(Ordering::Relaxed))
     }
 }

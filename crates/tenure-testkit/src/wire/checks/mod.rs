@@ -11,6 +11,7 @@ mod busy;
 mod losses;
 mod owners;
 mod releases;
+mod script;
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -22,6 +23,7 @@ use tenure_lab::judge::{Event, History, INVARIANTS, LeaseId, What};
 use tenure_lab::sim::World;
 use tenure_lab::sim::workload::LeaseEnd;
 
+pub use self::script::Script;
 use super::ledger::{Cause, Ledger};
 use super::plan::{Fault, Plan};
 use super::{Deployment, Finding};
@@ -90,6 +92,10 @@ impl<'a> Evidence<'a> {
 
     pub(super) fn lease_count(&self) -> usize {
         self.leases.len()
+    }
+
+    pub(super) fn interrupted_waiter_count(&self) -> usize {
+        self.history.events().iter().filter(|event| owners::is_interrupted_waiter(self, event)).count()
     }
 
     /// Returns the first violation of each kind, in order of time.

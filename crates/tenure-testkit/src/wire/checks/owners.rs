@@ -2,9 +2,9 @@
 
 use std::collections::HashMap;
 
-use tenure_lab::judge::What;
+use tenure_lab::judge::{Event, What};
 
-use super::{Evidence, Violation, name};
+use super::{Evidence, Violation, any_between, name};
 use crate::wire::store::Role;
 
 /// Looks for a lease of an owner whose handoff its client had released as unwanted. That release could as well have
@@ -54,4 +54,23 @@ pub(super) fn queued_owner_retried(evidence: &Evidence<'_>) -> Option<Violation>
             .find(|entry| entry.id.owner == owner && entry.id.role == Role::Waiter && entry.from < at)?;
         Some((at, format!("the engine repeated the acquire request of {owner}, which was already queued")))
     })
+}
+
+/// Whether this is the end of an acquire request that had queued its owner when a failover interrupted it. The engine
+/// must [not repeat](queued_owner_retried) such a request.
+pub(super) fn is_interrupted_waiter(evidence: &Evidence<'_>, event: &Event) -> bool {
+    let (What::ClaimUnknown { owner, sent }, Some(key)) = (&event.what, &event.key) else { return false };
+    let ledger = evidence.ledger;
+    let has_timed_out = event.at.since(*sent) >= evidence.plan.timeout();
+    let was_disconnected = ledger
+        .disconnections
+        .iter()
+        .any(|(client, at)| *client == event.client && (*sent..event.at).contains(at));
+    let has_failed_over_since_queued = ledger.entries_between(key, *sent, event.at).any(|entry| {
+        entry.id.owner == *owner
+            && entry.id.role == Role::Waiter
+            && entry.from >= *sent
+            && any_between(&ledger.server_changes, entry.from, event.at)
+    });
+    has_failed_over_since_queued && !has_timed_out && !was_disconnected
 }

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use tenure::engine::Cursor;
+use tenure::engine::{Cursor, Released};
 
 use super::*;
 use crate::support::connect;
@@ -234,4 +234,18 @@ async fn r28_neither_an_observer_nor_a_rejection_reads_a_full_queue() {
     // Dead waiters behind a live head must not keep the queue full.
     fill_queue(&server, 4096, "1");
     redis.busy(&acquire_request("a", 3, ALONE)).await;
+}
+
+/// A failover that loses a handoff brings back the holder's queue entry.
+#[tokio::test]
+async fn a_release_that_finds_only_an_expired_queue_entry_reports_a_loss() {
+    let (server, redis) = start().await;
+    redis.granted(&acquire_request("a", 1, ALONE)).await;
+    let waiter = acquire_request("a", 2, ALONE);
+    let _waiting = redis.busy(&waiter).await;
+    keep_queue_entries(&server, "a");
+    let entry = text(&server, &format!("HGET tenure:{{a}}:entries {}", waiter.owner));
+    let (_deadline, rest) = entry.split_once('|').unwrap();
+    command(&server, &["HSET", "tenure:{a}:entries", &waiter.owner.to_string(), &format!("1|{rest}")]);
+    assert_eq!(redis.release(&waiter.lock_entry()).await.unwrap(), Released::WasLost);
 }

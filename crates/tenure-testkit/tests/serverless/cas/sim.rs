@@ -42,23 +42,3 @@ fn one_seed_is_one_run_event_by_event() {
 fn replay() {
     SIMULATOR.replay();
 }
-
-#[test]
-fn a_run_is_withdrawn_after_a_skip_and_its_tick_runs_elsewhere() {
-    for seed in [3_592_558_857, 3_592_567_701] {
-        let report = Simulation::new(seed).run();
-        assert!(report.verdict.is_sound(), "{report}");
-    }
-}
-
-#[test]
-fn a_create_arrives_after_a_deletion() {
-    let report = Simulation::new(519_834_598).run();
-    assert!(report.verdict.is_sound(), "{report}");
-}
-
-#[test]
-fn a_run_is_withdrawn_after_the_skip_of_an_earlier_tick() {
-    let report = Simulation::new(795_584_332).run();
-    assert!(report.verdict.is_sound(), "{report}");
-}

@@ -34,7 +34,7 @@ struct Deployment {
 impl Deployment {
     fn new(links: &[Link]) -> Deployment {
         let server = |link: &Link| {
-            let voter = votes::voter(TTL);
+            let voter: Arc<dyn Voter> = votes::voter(TTL);
             (voter.clone(), Channels::new(voter), *link)
         };
         Deployment { servers: links.iter().map(server).collect(), clients: 0 }

@@ -87,6 +87,10 @@ fn key() -> Key {
     Key::new("k").unwrap()
 }
 
+fn acquire_request(owner: Owner) -> AcquireRequest {
+    AcquireRequest { key: key(), owner, mode: Mode::Exclusive, term: TTL, value: Vec::new(), join: false }
+}
+
 fn deployment(count: usize, has_hints: bool) -> (Vec<Arc<Server>>, Tenure) {
     let server = |_| {
         let voter = votes::voter(TTL);
@@ -174,14 +178,7 @@ async fn a_repeated_bid_is_undone_only_if_the_lock_is_lost() {
     for (lost_on, keeps_lock) in [(1, true), (2, false)] {
         let (servers, tenure) = deployment(3, false);
         let owner = Owner::from_id(7);
-        let request = AcquireRequest {
-            key: key(),
-            owner,
-            mode: Mode::Exclusive,
-            term: TTL,
-            value: Vec::new(),
-            join: false,
-        };
+        let request = acquire_request(owner);
         assert!(matches!(tenure.engine().claim(&request).await.unwrap(), Answer::Granted(_)));
         sleep(Duration::from_secs(1)).await;
         for server in &servers[..lost_on] {
@@ -193,4 +190,19 @@ async fn a_repeated_bid_is_undone_only_if_the_lock_is_lost() {
         sleep(Duration::from_secs(1)).await;
         assert_eq!(servers[2].inner.look(&key()).await.unwrap().is_some(), keeps_lock);
     }
+}
+
+/// The process was paused while the reply to its renewal arrived, so the client's record of its bid has expired.
+#[tokio::test(start_paused = true)]
+async fn a_holder_can_update_a_lock_whose_renewal_it_has_not_seen() {
+    let (servers, tenure) = deployment(3, false);
+    let request = acquire_request(Owner::from_id(7));
+    assert!(matches!(tenure.engine().claim(&request).await.unwrap(), Answer::Granted(_)));
+    sleep(TTL * 2 / 3).await;
+    for server in &servers {
+        let held = Held { key: key(), owner: request.owner, ballot: None, term: TTL };
+        assert_eq!(server.inner.renew(&[held]).await.unwrap(), [Some(TTL)]);
+    }
+    sleep(TTL * 2 / 3).await;
+    tenure.engine().update_lock(&request.lock_entry(), b"elected").await.unwrap();
 }

@@ -7,7 +7,7 @@ mod pace;
 use std::io;
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use tenure::engine::Mode;
 use tenure::{Error, ErrorKind, Key, Lease, Lock};
 

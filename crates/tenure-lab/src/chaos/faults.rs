@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rand::Rng;
+use rand::{Rng, RngExt};
 
 /// The faults to inject. Probabilities are in thousandths.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use std::sync::{LazyLock, MutexGuard};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rustix::net::sockopt::{set_socket_recv_buffer_size, set_socket_send_buffer_size};
 use tenure::unpoisoned::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

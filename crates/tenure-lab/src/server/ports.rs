@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::ops::Range;
 use std::os::fd::OwnedFd;
 
-use rand::Rng;
+use rand::RngExt;
 use tenure::unpoisoned::Mutex;
 
 /// These ports are below the range that the kernel uses for outgoing connections.

@@ -3,7 +3,7 @@
 use std::task::Poll;
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use tenure::engine::Released;
 use tenure::{Election, Leadership, Lease, Lock, Result, Run};

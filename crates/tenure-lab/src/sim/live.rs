@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use rand::Rng;
+use rand::RngExt;
 use tenure::engine::Engine;
 use tenure::engine::memory::Census;
 use tenure::engine::redis::Redis;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tenure::engine::{Mode, Released};
 use tenure::fence::FenceError;
 use tenure::{Error, ErrorKind, Key, Lease, Lock, LossCause};

@@ -6,7 +6,7 @@ use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use tenure::{Lock, Tenure};
 use tenure_lab::register::{Counter, Journal};
 

@@ -12,7 +12,7 @@ use async_trait::async_trait;
 use futures_util::future::BoxFuture;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tenure::engine::Cursor;
 use tenure::engine::cas::{Cell, CellStore, Profile, Reading, Version, Write, Written};
 use tenure::unpoisoned::Mutex;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use rand::Rng;
+use rand::RngExt;
 use tenure::engine::memory::Memory;
 use tenure::engine::{AcquireRequest, Engine, Holder, LockEntry, Mode};
 use tenure::{Background, Guarantees, Key, Owner, Tenure};

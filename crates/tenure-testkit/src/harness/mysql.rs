@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use rand::Rng;
+use rand::RngExt;
 use tenure::engine::{Engine, mysql};
 use tenure::{Guarantees, Key};
 use tenure_lab::proxy::{Opaque, Proxy};

@@ -1,6 +1,6 @@
 //! The permissions that renewals need on each store, and how an operator withdraws them.
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use serde_json::json;
 use tenure_lab::server::etcd::{bytes, end_of};
 use tenure_lab::server::{EtcdServer, MariadbServer, PostgresServer, RedisServer};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use rand::Rng;
+use rand::RngExt;
 use sqlx::Connection as _;
 use tenure::engine::{Engine, postgres};
 use tenure::{Guarantees, Key};

@@ -5,7 +5,7 @@ use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use rand::Rng;
+use rand::RngExt;
 use rusqlite::Connection;
 use tempfile::TempDir;
 use tenure::engine::{Engine, sqlite};

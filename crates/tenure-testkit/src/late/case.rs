@@ -200,7 +200,7 @@ impl Target {
     pub(super) fn sample(self, promises: &Guarantees, seed: u64, count: usize) -> Vec<Case> {
         let mix = |seed: u64, byte: u8| seed.wrapping_mul(257).wrapping_add(u64::from(byte));
         let mut random = StdRng::seed_from_u64(self.to_string().bytes().fold(seed, mix));
-        self.cases(promises).choose_multiple(&mut random, count).copied().collect()
+        self.cases(promises).sample(&mut random, count).copied().collect()
     }
 }
 

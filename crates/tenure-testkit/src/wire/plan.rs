@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tenure::engine::redis::redlock::protocol::{AHEAD, silence};
 use tenure::refresh_interval;
 use tenure_lab::broken::Broken;

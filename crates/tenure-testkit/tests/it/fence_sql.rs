@@ -1,7 +1,7 @@
 //! The SQL fence on each database: which tokens it admits, and how it stores high-water marks.
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use sqlx::Connection as _;
 use tenure::engine::Mode;
 use tenure::fence::sql::{Dialect, TokenColumn, script};

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tenure::engine::{RateRequest, RateTake};
 use tenure::{ErrorKind, Key, Tenure};
 use tenure_lab::patience::{HANG, until};

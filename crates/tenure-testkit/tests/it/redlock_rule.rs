@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tenure::engine::redis::redlock::Redlock;
 use tenure::engine::redis::redlock::protocol::{Bid, Held, Return, Says, Voter};
 use tenure::{Background, Key, Owner};

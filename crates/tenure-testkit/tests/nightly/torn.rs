@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use rand::Rng;
+use rand::RngExt;
 use tenure::Token;
 use tenure_lab::proxy::{Direction, Proxy, Resp};
 use tenure_lab::server::{RedisOptions, RedisServer};

@@ -6,7 +6,7 @@ use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use rand::Rng;
+use rand::RngExt;
 use tenure::unpoisoned::Mutex;
 
 use super::{Dialect, Operator, Rows, Sql, SqlOptions, USER};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tenure::engine::memory::Census;
 use tenure::unpoisoned::Mutex;
 use tenure::{Key, Owner};

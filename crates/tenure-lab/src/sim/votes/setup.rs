@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tenure::engine::redis::redlock::Redlock;
 use tenure::engine::redis::redlock::protocol::Voter;
 use tenure::unpoisoned::Mutex;

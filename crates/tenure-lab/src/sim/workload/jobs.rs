@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use tenure::engine::Mode;
 use tenure::{Begun, ErrorKind, Moment, Once, Token};

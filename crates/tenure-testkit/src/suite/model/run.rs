@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tenure::engine::{AcquireRequest, Answer, Engine, Grant, LockEntry, Mode, Released, Renewed, Woken};
 use tenure::{Ends, ErrorKind, Owner, Wakes};
 use tenure_lab::judge::fits;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use tenure::engine::cas::cell_name;
 use tenure::{Guarantees, Key};
 

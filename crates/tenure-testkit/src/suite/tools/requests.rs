@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
-use rand::Rng;
+use rand::RngExt;
 use tenure::engine::{AcquireRequest, Busy, Engine, Grant, LockEntry, Mode, Released, Renewed, Woken};
 use tenure::{Guarantees, Key, Owner, Wakes};
 use tenure_lab::patience::HANG;

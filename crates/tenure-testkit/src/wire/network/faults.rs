@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use tenure_lab::judge::What;
 use tenure_lab::server::Data;
 use tokio::time::{Instant, sleep};

@@ -22,7 +22,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tenure::Moment;
 use tenure::unpoisoned::Mutex;
 use tenure_lab::judge::{Recorder, What};

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use tenure::{Key, Owner};
 use tenure_lab::raw::resp;
 

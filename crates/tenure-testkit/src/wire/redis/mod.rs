@@ -13,7 +13,7 @@ use std::io;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tenure::Key;
 use tenure_lab::raw::resp;
 use tenure_lab::server::Data;

@@ -3,7 +3,7 @@
 use std::error::Error as _;
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rusqlite::OptionalExtension as _;
 use sqlx::{AssertSqlSafe, Connection as _, Row as _};
 use tenure::ErrorKind;

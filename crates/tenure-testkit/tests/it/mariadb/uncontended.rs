@@ -2,7 +2,7 @@
 
 use futures_util::future::join_all;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use sqlx::Executor as _;
 use sqlx::mysql::MySqlConnection;
 use tenure::Tenure;

@@ -44,7 +44,7 @@ async fn overlapping_batches_neither_deadlock_nor_grant_twice() {
                 // Each round adds a few new keys.
                 let names =
                     (0..12).map(|n| format!("{n}")).chain((0..4).map(|n| format!("new/{}/{n}", round / 2)));
-                let mut keys = names.choose_multiple(&mut rand::rng(), 8);
+                let mut keys = names.sample(&mut rand::rng(), 8);
                 keys.sort_unstable();
                 let requests: Vec<Request> = keys.iter().map(|key| claim(key, owner)).collect();
                 let Some(replies) = send_among_others(&mut to, &requests).await else { continue };

@@ -118,19 +118,6 @@ impl Worker {
     /// If the key is invalid, or the resource cannot be read or written.
     pub async fn work(
         &self,
-        lock: impl Fn() -> Lock,
-        protected: &Protected,
-        is_over: impl Fn() -> bool,
-    ) -> io::Result<()> {
-        self.work_at(Pace::Steady, lock, protected, is_over).await
-    }
-
-    /// Like [`work`](Worker::work), at the given pace.
-    ///
-    /// # Errors
-    /// As for [`work`](Worker::work).
-    pub async fn work_at(
-        &self,
         pace: Pace,
         lock: impl Fn() -> Lock,
         protected: &Protected,

@@ -3,8 +3,8 @@
 //! A *subject* and a *rival* acquire, renew, wait and give up, extend, hand off, take permits, run a job once, and
 //! release. Steps that an engine does not support are left out. A case holds one request of the subject, or its reply,
 //! and delivers it after the same or a later step. A *witness* then tries the locks. The [history
-//! checker](tenure_lab::judge) verifies safety, and one TTL after the last release no holder or waiter may remain. Timeouts
-//! and lost leases are legal outcomes.
+//! checker](tenure_lab::judge) verifies safety, and one TTL after the last release no holder or waiter may remain.
+//! Timeouts and lost leases are legal outcomes.
 //!
 //! The tests of this repository also hold pairs of messages, with a TTL below the timeout. `docs/internals/tests.md`
 //! describes those cases.

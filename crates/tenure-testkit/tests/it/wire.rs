@@ -16,7 +16,7 @@ fn is_sound(deployment: Deployment, seeds: impl Iterator<Item = u64>) {
     assert!(reports.iter().any(|report| report.faults > 10 && report.leases > 10), "no run did much");
 }
 
-/// Runs seeds until one has the scenario, and checks each. The first should have it, unless a change has altered its run.
+/// Runs and checks seeds until one has the scenario. The first has it, unless a change has altered its run.
 fn is_sound_in_scenario(deployment: Deployment, first: u64, has_scenario: fn(&Report) -> bool) {
     let mut simulator = Simulator::start(deployment).unwrap();
     let seed = std::iter::once(first).chain(1..=300).find(|seed| {

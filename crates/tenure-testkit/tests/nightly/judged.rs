@@ -17,7 +17,7 @@ use tenure_lab::server::{
     Data, EtcdServer, RedisServer, Server, Store, WatchedRedis, ZookeeperOptions, ZookeeperServer,
 };
 use tenure_lab::stalls;
-use tenure_lab::work::{Protected, Worker, longest_term};
+use tenure_lab::work::{Pace, Protected, Worker, longest_term};
 use tenure_testkit::harness::{Harness as _, RedlockHarness};
 use tokio::task::JoinSet;
 
@@ -70,7 +70,10 @@ impl Clients {
             let lock = tenure.mutex(key).ttl(self.ttl);
             let over = self.over.clone();
             self.tasks.spawn(async move {
-                worker.work(|| lock.clone(), &protected, || over.load(Ordering::Relaxed)).await.unwrap();
+                worker
+                    .work(Pace::Steady, || lock.clone(), &protected, || over.load(Ordering::Relaxed))
+                    .await
+                    .unwrap();
             });
         }
         self.clients.push(tenure);

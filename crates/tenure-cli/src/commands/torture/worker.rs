@@ -220,7 +220,7 @@ impl Task {
                     Kind::Slow => Pace::Slow,
                     _ => Pace::Restless,
                 };
-                return self.worker.work_at(pace, || self.lock().ttl(self.ttl), &protected, is_over).await;
+                return self.worker.work(pace, || self.lock().ttl(self.ttl), &protected, is_over).await;
             }
         };
         let job = self.tenure.once(self.key.as_str()).ttl(self.ttl);

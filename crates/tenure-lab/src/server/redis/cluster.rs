@@ -164,12 +164,6 @@ impl RedisCluster {
         self.nodes.iter().filter(|node| node.process_id().is_some())
     }
 
-    /// Transfers ownership of the servers to the caller.
-    #[must_use]
-    pub fn into_nodes(self) -> Vec<RedisServer> {
-        self.nodes
-    }
-
     /// The servers.
     #[must_use]
     pub fn nodes(&self) -> &[RedisServer] {

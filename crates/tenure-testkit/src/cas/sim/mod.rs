@@ -4,7 +4,7 @@
 //! run up to 1% fast or slow, and their wall clocks may be wrong. A janitor deletes idle cells. With an odd seed, the
 //! store shows its holder, and programs that behave like client-go compete for two of the keys.
 //!
-//! The [history checker](tenure_lab::judge) tests exclusion, tokens and run-once jobs. Two more checks follow at the end:
+//! The [history checker](tenure_lab::judge) tests exclusion, tokens and run-once jobs. Two more checks follow:
 //!
 //! - `nothing_left`: a key whose TTL outlasts the run has no entry, although its acquires were cancelled and failed.
 //! - `dead_holder_freed`: after the TTL and the takeover delay, a new process gets every other key with one attempt.

@@ -10,7 +10,7 @@ use tenure::{Moment, Tenure, refresh_interval};
 use tenure_lab::judge::{Expectations, MachineClock, Recorder, What, exclusion, no_stale_write, tokens_grow};
 use tenure_lab::patience::{HANG, check_bound, until};
 use tenure_lab::register::Register;
-use tenure_lab::work::{Protected, Worker, longest_term};
+use tenure_lab::work::{Pace, Protected, Worker, longest_term};
 use tokio::task::JoinSet;
 
 use super::hosts::{CLIENTS, Hosts};
@@ -42,7 +42,10 @@ impl Workload {
             let lock = tenure.mutex("contended").ttl(TTL);
             let is_over = is_over.clone();
             workers.spawn(async move {
-                worker.work(|| lock.clone(), &protected, || is_over.load(Ordering::Relaxed)).await.unwrap();
+                worker
+                    .work(Pace::Steady, || lock.clone(), &protected, || is_over.load(Ordering::Relaxed))
+                    .await
+                    .unwrap();
             });
         }
         let workload = Workload { clients, recorder, is_over, workers, _resource: resource };

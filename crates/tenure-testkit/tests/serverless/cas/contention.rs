@@ -48,10 +48,7 @@ async fn a_worker_records_no_failure_for_contention() {
     for _ in 0..200 {
         let client = overtaken_client().await;
         let has_begun = Cell::new(false);
-        worker
-            .work_at(Pace::Restless, || client.lock(), &protected, || has_begun.replace(true))
-            .await
-            .unwrap();
+        worker.work(Pace::Restless, || client.lock(), &protected, || has_begun.replace(true)).await.unwrap();
     }
     for event in worker.recorder.history().events() {
         let has_failed =

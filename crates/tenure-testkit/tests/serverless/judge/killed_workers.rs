@@ -53,7 +53,7 @@ async fn a_holder_may_be_killed_after_a_renewal() {
     let (tenure, worker) = client_and_worker();
     let folder = tempfile::tempdir().unwrap();
     let protected = Protected::Plain(Counter::within(folder.path()));
-    let work = worker.work_at(Pace::Slow, || tenure.mutex("stock").ttl(TTL), &protected, || false);
+    let work = worker.work(Pace::Slow, || tenure.mutex("stock").ttl(TTL), &protected, || false);
     assert_may_be_killed(&worker, work).await;
 }
 

@@ -23,11 +23,11 @@ simulator_tests! {
         renewal_shortens_ttl = RenewalShortensTtl, 0, super::TWO_HOLDERS;
         no_skew = NoSkew, 0, super::TWO_HOLDERS;
         earlier_heartbeat_counts = EarlierHeartbeatCounts, 2, super::TWO_HOLDERS;
-        watch_starts_before_read = WatchStartsBeforeRead, 0, super::TWO_HOLDERS;
-        reads_go_back = ReadsGoBack, 10, ["run_once"];
+        watch_starts_before_read = WatchStartsBeforeRead, 18, super::TWO_HOLDERS;
+        reads_go_back = ReadsGoBack, 3, ["run_once"];
         no_dated_expiry = NoDatedExpiry, 0, ["dead_holder_freed"];
         token_is_counter = TokenIsCounter, 0, ["tokens_grow"];
-        no_token_head_start = NoTokenHeadStart, 0, ["tokens_grow"];
+        no_token_head_start = NoTokenHeadStart, 2, ["tokens_grow"];
         store_clocks_far_apart = StoreClocksFarApart, 0, ["exclusion", "tokens_grow"];
         young_cell_deleted = YoungCellDeleted, 1, ["tokens_grow"];
     }

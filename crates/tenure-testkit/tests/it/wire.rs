@@ -52,7 +52,7 @@ fn postgres_is_sound() {
 
 #[test]
 fn a_failover_interrupts_an_acquire_request_that_has_queued_its_owner() {
-    is_sound_in_scenario(Deployment::Cluster, 41, |report| report.interrupted_waiters > 0);
+    is_sound_in_scenario(Deployment::Cluster, 50, |report| report.interrupted_waiters > 0);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::io::Write;
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use tenure_lab::raw;
+use tenure_lab::raw::redis;
 
 use crate::piped::Piped;
 use crate::support::{Setup, shell};
@@ -145,11 +145,11 @@ fn waiters_for_one_key_share_the_lookup_of_its_holder() {
 }
 
 /// Counts the scripts in a slow log that name `key` among their arguments.
-fn scripts_that_declare(log: &raw::Value, key: &str) -> u64 {
-    let raw::Value::List(entries) = log else { panic!("no slow log: {log:?}") };
+fn scripts_that_declare(log: &redis::Value, key: &str) -> u64 {
+    let redis::Value::List(entries) = log else { panic!("no slow log: {log:?}") };
     let mut count = 0;
     for entry in entries {
-        let raw::Value::List(fields) = entry else { panic!("no log entry: {entry:?}") };
+        let redis::Value::List(fields) = entry else { panic!("no log entry: {entry:?}") };
         let command = fields[3].clone().texts();
         if command[0].starts_with("EVAL") && command.iter().any(|word| word == key) {
             count += 1;

@@ -3,13 +3,8 @@
 #![no_main]
 
 // The command is not a library, so the parser is compiled into this target.
-#[path = "../../crates/tenure-cli/src/commands/hold/v1/request.rs"]
-mod request;
 #[path = "../../crates/tenure-cli/src/commands/hold/v2/fields.rs"]
 #[allow(dead_code, reason = "only the reading of lines is fuzzed")]
 mod fields;
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| {
-    request::fuzz(data);
-    fields::fuzz(data);
-});
+libfuzzer_sys::fuzz_target!(|data: &[u8]| fields::fuzz(data));

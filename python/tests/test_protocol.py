@@ -21,6 +21,7 @@ import tenure
 from tenure._command import command
 
 FINAL = ("released", "cancelled", "lost", "skipped", "done", "failed")
+MANY = ("--many", "--protocol", "2")
 Event = dict[str, Any]
 
 
@@ -29,9 +30,9 @@ def boot_ms() -> float:
 
 
 class Helper:
-    def __init__(self, case: unittest.TestCase, options: tuple[str, ...] = ("--protocol", "2"), url: str | None = None) -> None:
+    def __init__(self, case: unittest.TestCase, options: tuple[str, ...] = MANY, url: str | None = None) -> None:
         environment = os.environ if url is None else {**os.environ, "TENURE_URL": url}
-        line = [command(), "hold", "--many", *options]
+        line = [command(), "hold", *options]
         self.process = subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment, bufsize=0)
         case.addCleanup(self.process.__exit__, None, None, None)
         assert self.process.stdin is not None and self.process.stdout is not None
@@ -72,12 +73,11 @@ def fill(helper: Helper) -> None:
 class Protocol(Case):
     def test_ready_has_the_version_the_features_the_limits_and_the_clock(self) -> None:
         before = boot_ms()
-        for options, protocol, line_bytes in ((("--protocol", "2"), 2, 2**20), ((), 1, 2**16)):
-            ready = Helper(self, options).first
-            self.assertEqual((ready["event"], ready["protocol"], ready["protocols"]), ("ready", protocol, [1, 2]))
-            self.assertEqual(ready["limits"]["line_bytes"], line_bytes)
-            self.assertTrue(ready["features"] and ready["version"])
-            self.assertTrue(before - 1 <= ready["boot_ms"] <= boot_ms())
+        ready = Helper(self).first
+        self.assertEqual((ready["event"], ready["protocol"], ready["protocols"]), ("ready", 2, [2]))
+        self.assertEqual(ready["limits"]["line_bytes"], 2**20)
+        self.assertTrue(ready["features"] and ready["version"])
+        self.assertTrue(before - 1 <= ready["boot_ms"] <= boot_ms())
 
     def test_max_hold_ends_a_lock_that_its_client_never_releases(self) -> None:
         helper = Helper(self)
@@ -166,10 +166,10 @@ class Protocol(Case):
             redis_server() as (server_pid, path),
             tenure.Client(url := f"redis+unix://{path}?restart_wait=0&timeout=60s") as observer,
         ):
-            helpers = [Helper(self, ("--protocol", version), url) for version in "12"]
-            helpers[0].write(json.dumps({"id": 1, "hold": [f"--ttl={ttl}ms", "1"]}).encode())
-            helpers[1].send(1, "acquire", key="2", ttl_ms=ttl)
-            grants = [helper.next() for helper in helpers]
+            single = Helper(self, ("--renewals", f"--ttl={ttl}ms", "1"), url)
+            many = Helper(self, url=url)
+            helpers = [single, many]
+            grants = [single.first, many.ask(1, "acquire", key="2", ttl_ms=ttl)]
             for helper in helpers:
                 fill(helper)
 
@@ -211,7 +211,7 @@ class Protocol(Case):
         self.assertEqual((helper.first["event"], helper.first["kind"], helper.process.wait(HANG)), ("fatal", "invalid", 64))
 
     def test_a_socket_or_a_file_can_replace_the_pipes(self) -> None:
-        line = [command(), "hold", "--many", "--protocol", "2"]
+        line = [command(), "hold", *MANY]
         ours, theirs = socket.socketpair()
         with ours, theirs, subprocess.Popen(line, stdin=theirs, stdout=theirs), ours.makefile() as events:
             ours.sendall(b'{"id":1,"op":"ping"}\n')

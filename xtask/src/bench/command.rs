@@ -94,6 +94,7 @@ fn median_time(command: &mut Command, round: Duration) -> Result<Figures, String
 pub(super) fn hold(tenure: &Path, store: &Store, round: Duration) -> Result<Figures, String> {
     let measure = || {
         let mut holder = Holder::start(tenure, &store.url, round * 2 + HOLD_TIMEOUT)?;
+        // The process connects during this warm-up.
         holder.cycle_for(round / 4)?;
         let before = Sample::of_descendants(holder.child.id());
         let meter = store.meter();
@@ -124,17 +125,14 @@ impl Holder {
         let mut child = Command::new("timeout")
             .args(["--signal=KILL", &timeout.as_secs().to_string()])
             .arg(tenure)
-            .args(["hold", "--many"])
+            .args(["hold", "--many", "--protocol", "2"])
             .env("TENURE_URL", url)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()?;
         let requests = BufWriter::new(child.stdin.take().expect("the input is piped"));
         let events = BufReader::new(child.stdout.take().expect("the output is piped"));
-        let mut holder = Holder { child, requests, events, last_id: 0 };
-        // The first event says that the process has connected.
-        holder.next_event()?;
-        Ok(holder)
+        Ok(Holder { child, requests, events, last_id: 0 })
     }
 
     /// Starts cycles for `duration`, waits until all have ended, and returns their number.
@@ -149,7 +147,7 @@ impl Holder {
             let event = self.next_event()?;
             match (field(&event, "\"event\":"), field(&event, "\"id\":")) {
                 (Some("\"granted\""), Some(id)) => {
-                    writeln!(self.requests, r#"{{"id":{id},"release":true}}"#)?
+                    writeln!(self.requests, r#"{{"id":{id},"op":"release"}}"#)?
                 }
                 (Some("\"released\""), _) => {
                     released += 1;
@@ -157,7 +155,9 @@ impl Holder {
                         self.request_lock()?;
                     }
                 }
-                (Some("\"failed\"" | "\"lost\""), _) => return Err(io::Error::other(event)),
+                (Some("\"failed\"" | "\"lost\"" | "\"rejected\"" | "\"fatal\""), _) => {
+                    return Err(io::Error::other(event));
+                }
                 _ => {}
             }
         }
@@ -166,7 +166,12 @@ impl Holder {
 
     fn request_lock(&mut self) -> io::Result<()> {
         self.last_id += 1;
-        writeln!(self.requests, r#"{{"id":{0},"hold":["k{1}-{0}"]}}"#, self.last_id, self.child.id())
+        writeln!(
+            self.requests,
+            r#"{{"id":{0},"op":"acquire","key":"k{1}-{0}"}}"#,
+            self.last_id,
+            self.child.id()
+        )
     }
 
     fn next_event(&mut self) -> io::Result<String> {

@@ -39,12 +39,6 @@ impl Session {
         Session::connect(url.for_one_lock(), url, retries).await
     }
 
-    /// Connects for `hold --many`, which may use several database connections.
-    pub(crate) async fn open_for_many(args: &EngineArgs) -> Result<Session, Failure> {
-        let url = args.resolve_for_library()?;
-        Session::connect(url.secret().to_owned(), url, RetryBudget::NONE).await
-    }
-
     /// Connects for `run` and `elect`, whose errors add that the command was not run.
     pub(crate) async fn open_for_command(
         args: &EngineArgs,

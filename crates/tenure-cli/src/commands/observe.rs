@@ -131,7 +131,7 @@ async fn print_event(
     // A full pipe must not block the handling of signals.
     streams::writable().await;
     let engine = tenure.guarantees().engine;
-    let header = EventHeader { id: None, at: json::now(), key: key.to_owned(), engine };
+    let header = EventHeader { at: json::now(), key: key.to_owned(), engine };
     streams::print(&json::line(&Event::of(observed, header)))
 }
 
@@ -157,8 +157,7 @@ mod tests {
             (Err(Error::new(ErrorKind::Unavailable, "x")), "unknown", r#","error":"x""#.to_owned()),
         ];
         for (observed, event, rest) in table {
-            let header =
-                EventHeader { id: None, at: "2025".to_owned(), key: "k".to_owned(), engine: "redis" };
+            let header = EventHeader { at: "2025".to_owned(), key: "k".to_owned(), engine: "redis" };
             let line = json::line(&Event::of(&observed, header));
             let start = format!(r#"{{"v":1,"event":"{event}","at":"2025","key":"k","engine":"redis""#);
             assert_eq!(line, format!("{start}{rest}}}"));

@@ -23,9 +23,6 @@ struct Line<'a, T> {
 /// The fields that every event of `hold` and `observe` has.
 #[derive(Serialize)]
 pub(crate) struct EventHeader {
-    /// The id of the request, with `hold --many`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) id: Option<serde_json::Value>,
     pub(crate) at: String,
     pub(crate) key: String,
     pub(crate) engine: &'static str,

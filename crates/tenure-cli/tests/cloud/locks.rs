@@ -16,7 +16,7 @@ on_both!(
     with_skew_off_only_a_long_wait_is_accepted,
     a_job_runs_once,
     the_next_candidate_leads_after_the_leader_has_stopped,
-    hold_speaks_both_protocols,
+    hold_serves_one_lock_and_many,
     ctrl_c_ends_a_wait_and_releases_a_lock,
 );
 
@@ -71,11 +71,12 @@ fn with_skew_off_only_a_long_wait_is_accepted(site: &Site) {
     ] {
         site.tenure_with("skew=off", line).exits(64).says("skew=off").says("longer than the TTL");
     }
-    for (line, request) in [
-        ("hold --many", r#"{"id":1,"hold":["--no-wait","k"]}"#),
-        ("hold --many --protocol 2", r#"{"id":1,"op":"campaign","key":"k","wait_ms":1000}"#),
+    for request in [
+        r#"{"id":1,"op":"acquire","key":"k","wait_ms":0}"#,
+        r#"{"id":1,"op":"campaign","key":"k","wait_ms":1000}"#,
     ] {
-        let mut helper = with_input(&mut site.tenure_with("skew=off", line), request, &site.file("events"));
+        let mut command = site.tenure_with("skew=off", "hold --many --protocol 2");
+        let mut helper = with_input(&mut command, request, &site.file("events"));
         until("the request fails", || site.read("events").contains("longer than the TTL"));
         drop(helper.child.stdin.take());
         helper.exits(0);
@@ -116,12 +117,10 @@ fn the_next_candidate_leads_after_the_leader_has_stopped(site: &Site) {
     until("the second leader is observed", || site.read("observed").contains(r#""value":"second""#));
 }
 
-fn hold_speaks_both_protocols(site: &Site) {
-    for (line, request) in [
-        ("hold k", ""),
-        ("hold --many", r#"{"id":1,"hold":["k"]}"#),
-        ("hold --many --protocol 2", r#"{"id":1,"op":"acquire","key":"k"}"#),
-    ] {
+fn hold_serves_one_lock_and_many(site: &Site) {
+    for (line, request) in
+        [("hold k", ""), ("hold --many --protocol 2", r#"{"id":1,"op":"acquire","key":"k"}"#)]
+    {
         let mut helper = with_input(&mut site.tenure(line), request, &site.file("events"));
         until("the lock is granted", || site.read("events").contains(r#""event":"granted""#));
         site.tenure("run --no-wait k -- true").exits(75);

@@ -1,6 +1,8 @@
 //! `tenure hold`, as a program in another language uses it.
 
-use std::io::Write;
+use std::io::{Read as _, Write};
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
@@ -130,6 +132,24 @@ fn a_loss_is_reported_and_gives_76() {
     assert_eq!(hold.event("lost")["cause"], "expired");
     hold.exits(76);
     setup.server.resume().unwrap();
+}
+
+/// A program that ignores TERM is killed after the grace period. Any other program dies of TERM.
+#[test]
+fn a_loss_terminates_the_supervised_program() {
+    let setup = Setup::new();
+    for (script, signal) in [("trap '' TERM; echo; exec sleep 60", 9), ("echo; exec sleep 60", 15)] {
+        let mut program = shell(script).stdout(Stdio::piped()).spawn().unwrap();
+        program.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        let pid = program.id().to_string();
+        let words = ["--ttl", "9s", "--grace", "1s", "--program", &pid, "k"];
+        let (mut hold, _) = Piped::holding(&setup.url(), &words);
+        setup.redis(&["DEL", "k"]);
+        assert_eq!(hold.event("lost")["cause"], "taken");
+        assert_eq!(program.wait().unwrap().signal(), Some(signal));
+        hold.exits(76);
+    }
+    tenure(&["hold", "--engine", &setup.url(), "--program", "1", "k"]).exits(64).says("--program");
 }
 
 #[test]

@@ -35,7 +35,6 @@ fn every_subcommand_names_the_feature() {
         "elect k -- true",
         "observe k",
         "hold k",
-        "hold --many",
         "hold --many --protocol 2",
         "who",
         "release --force k",

@@ -17,7 +17,7 @@ const SUBCOMMANDS: [&str; 17] = [
     "elect -v --engine URL k -- true",
     "observe --engine URL k",
     "hold --engine URL k",
-    "hold --many --engine URL",
+    "hold --many --protocol 2 --engine URL",
     "who --json --engine URL",
     "jobs --check --engine URL",
     "jobs --forget --engine URL k",
@@ -144,12 +144,10 @@ fn a_url_in_the_wrong_place_is_not_printed() {
 
 #[test]
 fn a_url_in_a_request_for_a_lock_is_not_printed() {
-    let mut running = Running::start(
-        tenure(&["hold", "--many", "--engine", "memory:"]).stdin(std::process::Stdio::piped()),
-        None,
-    );
+    let mut helper = tenure(&["hold", "--many", "--protocol", "2", "--engine", "memory:"]);
+    let mut running = Running::start(helper.stdin(std::process::Stdio::piped()), None);
     let url = format!("redis://:{SECRET}@127.0.0.1");
-    let request = serde_json::json!({ "id": 1, "hold": ["--ttl", url, "k"] });
+    let request = serde_json::json!({ "id": 1, "op": "acquire", "key": "k", "ttl_ms": url });
     std::io::Write::write_all(&mut running.child.stdin.take().unwrap(), format!("{request}\n").as_bytes())
         .unwrap();
     let end = running.end();

@@ -47,7 +47,6 @@ fn without_a_url_every_command_says_what_to_set() {
         command.env("TENURE_ENGINE", setup.url()).env("TENURE_STORE", setup.url());
         command.exits(64).prints("").says("no store is named").says("TENURE_URL=local:");
     }
-    at_home(&setup, &["hold", "--many"]).exits(64).shows("TENURE_URL=local:");
     let fatal = at_home(&setup, &["hold", "--many", "--protocol", "2"]).exits(64).json();
     assert_eq!([&fatal["event"], &fatal["kind"]], ["fatal", "invalid"], "{fatal}");
     assert!(fatal["message"].as_str().unwrap().contains("TENURE_URL=local:"), "{fatal}");

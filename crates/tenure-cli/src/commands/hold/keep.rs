@@ -1,6 +1,6 @@
 //! Serves the client of a granted lock, until it ends the grant or the lock is lost.
 //!
-//! Both protocols call [`keep`] after they have reported a grant. A loss takes precedence over a request, so if this
+//! Both wire formats call [`keep`] after they have reported a grant. A loss takes precedence over a request, so if this
 //! process was paused past the expiry, it reports the loss first.
 
 use std::pin::pin;

@@ -1,28 +1,23 @@
 //! `tenure hold`: holds locks on behalf of a program in any language, and reports events as JSON.
 //!
-//! There are two wire formats. [`v1`] serves a single lock, and `--many` by default. [`v2`] serves `--protocol 2`.
-//! They share these modules:
+//! There are two wire formats. [`v1`] serves one lock, and [`v2`] serves `--many`. They share these modules:
 //!
 //! - [`keep`] serves the client of a granted lock.
 //! - [`watchdog`] stops the [`program`] of that lock in time.
 //! - [`lookups`] finds the holder that a request waits for.
-//! - [`ready`] describes this command to a client.
 
 mod keep;
 mod lookups;
 mod program;
-mod ready;
 mod v1;
 mod v2;
 mod watchdog;
 
 use clap::Args;
-use rustix::process::Signal;
 use tenure::Moment;
 
 use crate::args::engine_url::EngineArgs;
 use crate::exit::{Exit, Failure};
-use crate::signals::Signals;
 
 /// The end of `--help`.
 pub(crate) const HELP: &str = "\
@@ -30,7 +25,7 @@ Examples:
   tenure hold nightly              # hold the lock until Ctrl-D or Ctrl-C
   tenure hold --no-wait nightly    # exit with 75 if the lock is busy
   coproc { tenure hold nightly; }  # in Bash; close its input to release
-  tenure hold --many               # read JSON requests from standard input
+  tenure hold --many --protocol 2  # read JSON requests from standard input
 
 The output is one JSON object per line. The event is `waiting`, `granted`, `renewed` (with --renewals), `lost` or \
 `released`. Every object has the fields `v`, `event`, `at`, `key` and `engine`.
@@ -60,25 +55,21 @@ pub(crate) struct HoldArgs {
 
     /// Hold many locks for one program, which sends JSON requests on standard input, one per line.
     ///
-    /// The request `{"id": 1, "hold": ["--wait", "5s", "jobs/nightly"]}` acquires a lock, with the same arguments as
-    /// `tenure hold`. The request `{"id": 1, "release": true}` releases it. Each event carries the id of its request.
+    /// It requires --protocol 2, and also serves elections, run-once jobs and inspection. The manual specifies the
+    /// requests under "Helper protocol".
     #[arg(long, conflicts_with_all = ["ttl", "wait", "no_wait", "shared", "permits", "and", "key",
                                       "value", "renewals", "program"])]
     many: bool,
 
-    /// Speak version N of the protocol with --many [default: 1]
-    ///
-    /// Use version 2 for new clients. It has structured requests and errors, elections, run-once jobs and inspection.
-    /// The manual specifies it under "Helper protocol".
-    #[arg(long, value_name = "N", requires = "many", conflicts_with = "key",
-          value_parser = clap::value_parser!(u32).range(1..=2))]
+    /// Speak version N of the protocol with --many. N must be 2.
+    #[arg(long, value_name = "N", requires = "many", conflicts_with = "key")]
     protocol: Option<u32>,
 
-    /// With --protocol 2, release all locks when the parent process exits, even if its forks keep the input open.
+    /// With --many, release all locks when the parent process exits, even if its forks keep the input open.
     #[arg(long, requires = "protocol")]
     exit_with_parent: bool,
 
-    /// With --protocol 2, use an in-memory store in which requests can take locks away and start outages.
+    /// With --many, use an in-memory store in which requests can take locks away and start outages.
     #[arg(long, requires = "protocol", conflicts_with = "engine")]
     test_store: bool,
 
@@ -88,31 +79,18 @@ pub(crate) struct HoldArgs {
 
 /// Runs `tenure hold`.
 pub(crate) async fn hold(args: HoldArgs) -> Result<Exit, Failure> {
-    if args.protocol == Some(2) {
-        let settings = v2::Settings { test_store: args.test_store, exit_with_parent: args.exit_with_parent };
-        return v2::serve(&args.engine, settings).await;
+    if !args.many {
+        return v1::serve(&args.engine, &args.options).await;
     }
-    if args.test_store || args.exit_with_parent {
-        return Err(Exit::Usage.because("--test-store and --exit-with-parent need --many --protocol 2"));
+    // With a default, a client of protocol 1 would receive events that it does not understand.
+    if args.protocol != Some(v2::PROTOCOL) {
+        return Err(Exit::Usage.because(
+            "--many speaks only protocol 2; pass --protocol 2 and send its requests, which the manual specifies \
+             under \"Helper protocol\"",
+        ));
     }
-    if args.many {
-        v1::serve_many(&args.engine).await
-    } else {
-        v1::serve_one(&args.engine, &args.options).await
-    }
-}
-
-/// Waits for a signal from the keyboard, and ignores all others. A service manager signals all processes of a service
-/// together, and the locks must last until the program has exited.
-async fn keyboard_signal(signals: &mut Signals) -> Signal {
-    // Without a terminal, SIGINT and SIGQUIT also come from a service manager.
-    let has_terminal = std::fs::File::open("/dev/tty").is_ok();
-    loop {
-        let signal = signals.next().await;
-        if has_terminal && [Signal::INT, Signal::QUIT].contains(&signal) {
-            return signal;
-        }
-    }
+    let settings = v2::Settings { test_store: args.test_store, exit_with_parent: args.exit_with_parent };
+    v2::serve(&args.engine, settings).await
 }
 
 /// Milliseconds on the boot clock, which is that of [`Moment`] and which all processes of a machine share.

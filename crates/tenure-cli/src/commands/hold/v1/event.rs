@@ -1,42 +1,33 @@
-//! The events of protocol 1, one per line.
+//! The events of a single lock, one per line.
 
 use std::collections::BTreeMap;
 
 use serde::Serialize;
-use serde_json::Value;
-use tokio::sync::Mutex;
 
 use crate::commands::hold::lookups::Blocker;
-use crate::commands::hold::ready::Capabilities;
 use crate::exit::Failure;
 use crate::output::json::{self, EventHeader};
 use crate::output::streams;
 
-/// Serializes writes to standard output among all locks of this process.
-static OUTPUT: Mutex<()> = Mutex::const_new(());
-
-/// Waits for room in the pipe, then builds and writes the event. Building it last keeps its times current. Other locks
-/// continue meanwhile.
+/// Waits for room in the pipe, then builds and writes the event. Building it last keeps its times current.
 pub(super) async fn emit(event: impl FnOnce() -> Event) -> Result<(), Failure> {
-    let _guard = OUTPUT.lock().await;
     streams::writable().await;
     streams::print(&json::line(&event()))
 }
 
 /// Writes the event, or drops it if the pipe is full.
 pub(super) fn emit_or_drop(event: &Event) -> Result<(), Failure> {
-    OUTPUT.try_lock().map_or(Ok(()), |_guard| streams::print_or_drop(&json::line(event)))
+    streams::print_or_drop(&json::line(event))
+}
+
+/// Writes the last event if the pipe has room and a reader. The end of the output implies it.
+pub(super) fn emit_last(event: &Event) {
+    let _ = emit_or_drop(event);
 }
 
 #[derive(Serialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub(super) enum Event {
-    /// With `--many`, the client is connected and reads requests.
-    Ready {
-        engine: &'static str,
-        #[serde(flatten)]
-        capabilities: Capabilities,
-    },
     Waiting {
         #[serde(flatten)]
         header: EventHeader,
@@ -78,16 +69,7 @@ pub(super) enum Event {
     Released {
         #[serde(flatten)]
         header: EventHeader,
-        /// Absent if the lock was never acquired.
-        #[serde(skip_serializing_if = "Option::is_none")]
-        token: Option<String>,
-    },
-    /// With `--many`, the status and the message with which a single `tenure hold` would have exited.
-    Failed {
-        #[serde(skip_serializing_if = "Option::is_none")]
-        id: Option<Value>,
-        code: u8,
-        message: String,
+        token: String,
     },
 }
 
@@ -96,12 +78,7 @@ mod tests {
     use super::*;
 
     fn header() -> EventHeader {
-        EventHeader {
-            id: None,
-            at: "2025-12-01T02:30:05.007Z".to_owned(),
-            key: "k".to_owned(),
-            engine: "redis",
-        }
+        EventHeader { at: "2025-12-01T02:30:05.007Z".to_owned(), key: "k".to_owned(), engine: "redis" }
     }
 
     #[test]
@@ -154,16 +131,10 @@ mod tests {
                 "lost",
                 r#","token":"9","cause":"taken"}"#,
             ),
-            (Event::Released { header: header(), token: Some(token()) }, "released", r#","token":"9"}"#),
-            (Event::Released { header: header(), token: None }, "released", "}"),
+            (Event::Released { header: header(), token: token() }, "released", r#","token":"9"}"#),
         ];
         for (event, name, rest) in table {
             assert_eq!(json::line(&event), start(name) + rest);
         }
-        let id = Some(Value::from(7));
-        let failed = Event::Failed { id: id.clone(), code: 75, message: "busy".to_owned() };
-        assert_eq!(json::line(&failed), r#"{"v":1,"event":"failed","id":7,"code":75,"message":"busy"}"#);
-        let written = json::line(&Event::Released { header: EventHeader { id, ..header() }, token: None });
-        assert!(written.starts_with(r#"{"v":1,"event":"released","id":7,"at":"#), "{written}");
     }
 }

@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 use std::pin::{Pin, pin};
 use std::time::Duration;
 
-use serde_json::Value;
 use tenure::{LockSet, LossCause, Moment, Released, Tenure};
 
 use super::Options;
-use super::event::{Event, emit, emit_or_drop};
+use super::event::{Event, emit, emit_last, emit_or_drop};
 use crate::client::acquire::acquire_locks;
 use crate::client::held::{Held, RunResult};
 use crate::client::retry::RetryBudget;
@@ -26,9 +25,6 @@ use crate::output::log;
 /// caller reports the error instead.
 pub(super) struct LockRequest<'a> {
     pub(super) tenure: &'a Tenure,
-    pub(super) lookups: &'a Lookups,
-    /// The id of the request, with `--many`.
-    pub(super) id: Option<Value>,
     pub(super) options: &'a Options,
 }
 
@@ -62,7 +58,7 @@ impl LockRequest<'_> {
         };
         let held = tokio::select! {
             // Dropping the other branch leaves the queue.
-            exit = &mut end => return Ok(self.cancelled(exit).await),
+            exit = &mut end => return Ok(exit),
             acquired = acquiring => match acquired {
                 Ok(held) => held?,
                 Err(output_failure) => return Ok(log::report(output_failure)),
@@ -77,7 +73,7 @@ impl LockRequest<'_> {
             Announcement::OutputFailed(output_failure) => {
                 self.release(held, log::report(output_failure)).await
             }
-            Announcement::Lost(cause) => Ok(self.lost(self.token(&held), cause, held.renewal_error()).await),
+            Announcement::Lost(cause) => Ok(self.lost(self.token(&held), cause, held.renewal_error())),
         }
     }
 
@@ -113,15 +109,10 @@ impl LockRequest<'_> {
             }
             Err(loss) => loss,
         };
-        let stopping = async {
-            if let Some(supervision) = supervision {
-                supervision.until_killed_or(end).await;
-            }
-        };
-        let reporting = self.lost(self.token(&held), loss.cause, held.renewal_error());
-        // Both run concurrently: a stalled program may not read its pipe, and a blocked event must not hide its
-        // release.
-        let ((), exit) = tokio::join!(stopping, reporting);
+        let exit = self.lost(self.token(&held), loss.cause, held.renewal_error());
+        if let Some(supervision) = supervision {
+            supervision.until_killed_or(end).await;
+        }
         Ok(exit)
     }
 
@@ -135,7 +126,7 @@ impl LockRequest<'_> {
             last = Some(blocker.clone());
             emit_or_drop(&Event::Waiting { header: self.header(), blocker })
         };
-        self.lookups.watch(self.tenure, || locks.waits_for(), report).await
+        Lookups::default().watch(self.tenure, || locks.waits_for(), report).await
     }
 
     fn key(&self) -> &str {
@@ -144,7 +135,7 @@ impl LockRequest<'_> {
 
     fn header(&self) -> EventHeader {
         let engine = self.tenure.guarantees().engine;
-        EventHeader { id: self.id.clone(), at: json::now(), key: self.key().to_owned(), engine }
+        EventHeader { at: json::now(), key: self.key().to_owned(), engine }
     }
 
     /// The fencing token that a resource checks.
@@ -180,28 +171,8 @@ impl LockRequest<'_> {
         }
     }
 
-    /// Writes the last event. With `--many` it must not be dropped. For a single lock, the end of the output implies
-    /// it.
-    async fn emit_last(&self, event: Event) {
-        let written = match self.id {
-            Some(_) => emit(|| event).await,
-            None => emit_or_drop(&event),
-        };
-        // The reader may be gone.
-        drop(written);
-    }
-
-    /// Reports an acquisition that was cancelled, because with `--many` each request needs a last event.
-    async fn cancelled(&self, exit: Exit) -> Exit {
-        if self.id.is_some() {
-            self.emit_last(Event::Released { header: self.header(), token: None }).await;
-        }
-        exit
-    }
-
-    async fn lost(&self, token: String, cause: LossCause, renewal_error: Option<String>) -> Exit {
-        let cause = cause_name(cause);
-        self.emit_last(Event::Lost { header: self.header(), token, cause, renewal_error }).await;
+    fn lost(&self, token: String, cause: LossCause, renewal_error: Option<String>) -> Exit {
+        emit_last(&Event::Lost { header: self.header(), token, cause: cause_name(cause), renewal_error });
         Exit::Lost
     }
 
@@ -212,10 +183,10 @@ impl LockRequest<'_> {
         let renewal_error = held.renewal_error();
         match held.release(RunResult::Succeeded).await {
             Ok(Released::Released) => {
-                self.emit_last(Event::Released { header: self.header(), token: Some(token) }).await;
+                emit_last(&Event::Released { header: self.header(), token });
                 Ok(exit)
             }
-            Ok(Released::WasLost) => Ok(self.lost(token, cause, renewal_error).await),
+            Ok(Released::WasLost) => Ok(self.lost(token, cause, renewal_error)),
             Err(error) => {
                 let error = errors::describe(&error);
                 Err(exit.because(format!("{error}; the lock may remain held until its TTL expires")))

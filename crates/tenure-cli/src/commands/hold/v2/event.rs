@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use tenure::{Error, ErrorKind};
 
+use super::ready::Capabilities;
 use crate::commands::hold::lookups::Blocker;
-use crate::commands::hold::ready::Capabilities;
 use crate::commands::who::row::{HolderRow, Row};
 use crate::errors;
 use crate::output::holder::{Host, Value};

@@ -24,6 +24,7 @@ mod input;
 mod lease;
 mod output;
 mod query;
+mod ready;
 mod reply;
 mod request;
 mod store;
@@ -31,53 +32,30 @@ mod store;
 use std::pin::pin;
 use std::sync::Arc;
 
+use rustix::process::Signal;
 use tokio::sync::mpsc;
 
 use self::event::{Event, Outcome, Problem};
 use self::fields::{Id, Line, Malformed};
 use self::input::Input;
 use self::output::Output;
+use self::ready::Capabilities;
 use self::reply::{Command, Reply, Table};
 use self::request::{LeaseAction, Message, Operation};
 use self::store::Store;
-use super::keyboard_signal;
 use super::lookups::Lookups;
-use super::ready::Capabilities;
 use crate::args::engine_url::EngineArgs;
 use crate::exit::{Exit, Failure};
 use crate::output::streams::{self, Watched};
 use crate::platform::parent_exited;
 use crate::signals::Signals;
 
+/// The version of the protocol.
+pub(super) const PROTOCOL: u32 = 2;
 /// How many requests may be open at the same time.
 const MAX_REQUESTS: usize = 100_000;
 
-const FEATURES: &[&str] = &[
-    "acquire",
-    "campaign",
-    "once",
-    "next_run",
-    "validate_schedule",
-    "check",
-    "extend",
-    "downgrade",
-    "proclaim",
-    "inspect",
-    "list",
-    "force_release",
-    "observe",
-    "prune",
-    "ping",
-    "program",
-    "max_hold",
-    "catch_up",
-    "cause",
-    "retry",
-    "policy",
-    "test_store",
-];
-
-/// The options of the command line that apply to this protocol.
+/// The options of the command line that apply only to `--many`.
 #[derive(Clone, Copy)]
 pub(super) struct Settings {
     pub(super) test_store: bool,
@@ -106,7 +84,7 @@ pub(super) async fn serve(engine: &EngineArgs, settings: Settings) -> Result<Exi
         }
     };
     output.forward_library_warnings();
-    output.send(None, &Event::Ready(Capabilities::new(2, FEATURES, fields::MAX_LINE_BYTES, MAX_REQUESTS)));
+    output.send(None, &Event::Ready(Capabilities::current()));
     let table = Arc::new(Table::new(output.clone()));
     let server = Arc::new(Server { store, lookups: Lookups::default(), table, output });
 
@@ -127,6 +105,19 @@ pub(super) async fn serve(engine: &EngineArgs, settings: Settings) -> Result<Exi
     server.store.close().await;
     server.output.finish().await;
     Ok(exit)
+}
+
+/// Waits for a signal from the keyboard, and ignores all others. A service manager signals all processes of a service
+/// together, and the locks must last until the program has exited.
+async fn keyboard_signal(signals: &mut Signals) -> Signal {
+    // Without a terminal, SIGINT and SIGQUIT also come from a service manager.
+    let has_terminal = std::fs::File::open("/dev/tty").is_ok();
+    loop {
+        let signal = signals.next().await;
+        if has_terminal && [Signal::INT, Signal::QUIT].contains(&signal) {
+            return signal;
+        }
+    }
 }
 
 impl Server {

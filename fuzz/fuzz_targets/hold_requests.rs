@@ -3,7 +3,7 @@
 #![no_main]
 
 // The command is not a library, so the parser is compiled into this target.
-#[path = "../../crates/tenure-cli/src/commands/hold/v2/fields.rs"]
+#[path = "../../crates/tenure-cli/src/commands/hold/many/fields.rs"]
 #[allow(dead_code, reason = "only the reading of lines is fuzzed")]
 mod fields;
 

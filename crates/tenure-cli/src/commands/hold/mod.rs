@@ -1,6 +1,6 @@
 //! `tenure hold`: holds locks on behalf of a program in any language, and reports events as JSON.
 //!
-//! There are two wire formats. [`v1`] serves one lock, and [`v2`] serves `--many`. They share these modules:
+//! There are two wire formats. [`single`] serves one lock, and [`many`] serves `--many`. They share these modules:
 //!
 //! - [`keep`] serves the client of a granted lock.
 //! - [`watchdog`] stops the [`program`] of that lock in time.
@@ -8,9 +8,9 @@
 
 mod keep;
 mod lookups;
+mod many;
 mod program;
-mod v1;
-mod v2;
+mod single;
 mod watchdog;
 
 use clap::Args;
@@ -74,23 +74,23 @@ pub(crate) struct HoldArgs {
     test_store: bool,
 
     #[command(flatten)]
-    options: v1::Options,
+    options: single::Options,
 }
 
 /// Runs `tenure hold`.
 pub(crate) async fn hold(args: HoldArgs) -> Result<Exit, Failure> {
     if !args.many {
-        return v1::serve(&args.engine, &args.options).await;
+        return single::serve(&args.engine, &args.options).await;
     }
     // With a default, a client of protocol 1 would receive events that it does not understand.
-    if args.protocol != Some(v2::PROTOCOL) {
+    if args.protocol != Some(many::PROTOCOL) {
         return Err(Exit::Usage.because(
             "--many speaks only protocol 2; pass --protocol 2 and send its requests, which the manual specifies \
              under \"Helper protocol\"",
         ));
     }
-    let settings = v2::Settings { test_store: args.test_store, exit_with_parent: args.exit_with_parent };
-    v2::serve(&args.engine, settings).await
+    let settings = many::Settings { test_store: args.test_store, exit_with_parent: args.exit_with_parent };
+    many::serve(&args.engine, settings).await
 }
 
 /// Milliseconds on the boot clock, which is that of [`Moment`] and which all processes of a machine share.

@@ -30,6 +30,8 @@ mod errors;
 mod exit;
 mod output;
 mod platform;
+#[cfg(all(test, lab))]
+mod reference;
 mod signals;
 mod supervisor;
 

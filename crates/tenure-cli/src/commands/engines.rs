@@ -154,12 +154,12 @@ fn table(rows: &[Row]) -> String {
 }
 
 /// `Guarantees` has no field for this, because that struct cannot grow without breaking programs.
-pub(super) fn has_rate_limits(engine: &str) -> bool {
+pub(crate) fn has_rate_limits(engine: &str) -> bool {
     matches!(engine, "memory" | "redis" | "cluster" | "sqlite" | "postgres" | "postgres-session" | "mysql")
 }
 
 /// Returns an engine's conditions under their headings. The library separates them with semicolons.
-pub(super) fn condition_lists<'a>(token: &'a str, exclusion: &'a str) -> [(&'static str, Vec<&'a str>); 2] {
+pub(crate) fn condition_lists<'a>(token: &'a str, exclusion: &'a str) -> [(&'static str, Vec<&'a str>); 2] {
     let list = |text: &'a str| text.split_terminator("; ").collect();
     let failures = if exclusion.is_empty() {
         "No fault of the store breaks mutual exclusion."

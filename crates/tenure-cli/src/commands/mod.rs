@@ -14,8 +14,6 @@ pub(crate) mod jobs;
 pub(crate) mod manual;
 pub(crate) mod observe;
 pub(crate) mod prune;
-#[cfg(all(test, lab))]
-mod reference;
 pub(crate) mod release;
 pub(crate) mod run;
 mod tips;

@@ -11,8 +11,8 @@ use tenure::engine::cas::Profile;
 use tenure::engine::{self, Known};
 use tenure::{Ends, Wakes};
 
-use super::cli::Cli;
 use crate::cloud;
+use crate::commands::cli::Cli;
 use crate::commands::engines::{condition_lists, format_ttl, has_rate_limits};
 use crate::exit::{COMMAND_STATUS_NOTE, STATUSES};
 use crate::output::json::millis;

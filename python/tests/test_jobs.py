@@ -48,13 +48,6 @@ class Causes(JobCase):
         until(lambda: self.status()["consecutive_failures"] == 2)
         self.assertEqual(self.status()["cause"], "max_hold was reached")
 
-    def test_a_helper_that_does_not_announce_the_field_gets_no_cause(self) -> None:
-        self.locks.inspect(self.key)
-        older = mock.patch.object(self.locks._connect()[0], "features", ())
-        with older, self.assertRaises(ValueError), self.locks.once(self.key, every=HOUR).attempt():
-            raise ValueError
-        self.assertEqual((self.status()["consecutive_failures"], self.status()["cause"]), (1, None))
-
 
 class Outcomes(JobCase):
     def test_a_caller_of_a_tick_waits_for_its_run_and_fails_with_it(self) -> None:

@@ -112,8 +112,6 @@ class Connection:
         self._has_own_url = url is not None
         self._requests: dict[int, Request] = {}
         self._was_ready = False
-        #: What the helper has announced. An older one would reject a field that it does not know.
-        self.features: Sequence[str] = ()
         self._fatal: Event | None = None
         #: The final event of all requests, once the helper has exited.
         self._failure: Event | None = None
@@ -450,7 +448,6 @@ class Connection:
     def _handle_general(self, event: Event) -> None:
         if event["event"] == "ready":
             self._was_ready = True
-            self.features = event.get("features", ())
         elif event["event"] == "fatal":
             self._fatal = self._without_origin({**event, "event": "failed"})
         elif event["event"] in ("log", "rejected"):

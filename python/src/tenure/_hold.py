@@ -255,6 +255,6 @@ class Hold(Request):
         if succeeded and self.loss is None:
             return {"result": "succeeded"}
         cause = self.cause or (None if self.exception is None else self.exception.__name__)
-        if cause is None or "cause" not in self.connection.features:
+        if cause is None:
             return {"result": "failed"}
         return {"result": "failed", "cause": cause}

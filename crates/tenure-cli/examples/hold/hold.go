@@ -15,7 +15,6 @@ import (
 	"os/exec"
 	"os/signal"
 	"runtime/debug"
-	"slices"
 	"strconv"
 	"sync"
 	"syscall"
@@ -48,14 +47,13 @@ func lost(cause string) error { return &Error{"lost", "the lock was lost: " + ca
 type event struct {
 	Lease
 	Error
-	ID           int      `json:"id"`
-	Event        string   `json:"event"`
-	Cause        string   `json:"cause"`
-	ReleaseError *Error   `json:"error"`
-	Features     []string `json:"features"`
-	BootMs       int64    `json:"boot_ms"`
-	ValidMs      int64    `json:"valid_ms"`
-	ValidUntilMs int64    `json:"valid_until_boot_ms"`
+	ID           int    `json:"id"`
+	Event        string `json:"event"`
+	Cause        string `json:"cause"`
+	ReleaseError *Error `json:"error"`
+	BootMs       int64  `json:"boot_ms"`
+	ValidMs      int64  `json:"valid_ms"`
+	ValidUntilMs int64  `json:"valid_until_boot_ms"`
 }
 
 type request struct {
@@ -76,8 +74,7 @@ type Client struct {
 	open   map[int]*request
 	lastID int
 	// exited is closed when the helper has exited.
-	exited   chan struct{}
-	features []string
+	exited chan struct{}
 	// writing is separate, because a write can wait until the reader has made progress.
 	writing sync.Mutex
 }
@@ -211,10 +208,6 @@ func (c *Client) send(id int, op string, fields Fields) error {
 	copyFields(message, fields)
 	c.mutex.Lock()
 	input := c.input
-	// An older helper would reject the whole release.
-	if !slices.Contains(c.features, "cause") {
-		delete(message, "cause")
-	}
 	c.mutex.Unlock()
 	line, err := json.Marshal(message)
 	if err != nil {
@@ -258,7 +251,6 @@ func (c *Client) read(helper *exec.Cmd, events *json.Decoder, started time.Time,
 		r := c.open[e.ID]
 		switch e.Event {
 		case "ready":
-			c.features = e.Features
 			boot = started.Add(-time.Duration(e.BootMs+1) * time.Millisecond)
 		case "fatal":
 			end.Error = e.Error

@@ -77,7 +77,6 @@ class Helper {
   #exited;
   #open = new Map();
   #lastId = 0;
-  #features = [];
   #stopwatch = new Stopwatch();
   /** How far the helper's clock is ahead of the stopwatch, at most. */
   #clockOffset = Infinity;
@@ -107,8 +106,7 @@ class Helper {
 
   /** The fields report the end of a job. Other requests ignore them. */
   release(id, { result, cause }) {
-    // An older helper would reject the whole release.
-    this.#send({ id, op: "release", result, cause: this.#features.includes("cause") ? cause : undefined });
+    this.#send({ id, op: "release", result, cause });
   }
 
   announceClose() {
@@ -145,7 +143,6 @@ class Helper {
     const request = this.#open.get(event.id);
     if (event.event === "ready") {
       this.#noteClock(event, 0);
-      this.#features = event.features;
     } else if (event.event === "fatal") {
       this.end = event;
     } else if (event.event === "log" || event.event === "rejected") {

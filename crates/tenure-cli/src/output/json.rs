@@ -5,8 +5,8 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use jiff::Timestamp;
 use serde::Serialize;
-use time::OffsetDateTime;
 
 use crate::output::names::is_control;
 
@@ -49,18 +49,8 @@ pub(crate) fn lines(all: impl IntoIterator<Item: Serialize>) -> String {
 
 /// Formats a time in RFC 3339. Returns `None` if it is out of range.
 pub(crate) fn timestamp(unix_ms: u64) -> Option<String> {
-    let time = OffsetDateTime::from_unix_timestamp_nanos(i128::from(unix_ms) * 1_000_000).ok()?;
-    let date = time.date();
-    Some(format!(
-        "{:04}-{:02}-{:02}T{:02}:{:02}:{:02}.{:03}Z",
-        date.year(),
-        u8::from(date.month()),
-        date.day(),
-        time.hour(),
-        time.minute(),
-        time.second(),
-        time.millisecond()
-    ))
+    let time = Timestamp::from_millisecond(unix_ms.try_into().ok()?).ok()?;
+    Some(format!("{time:.3}"))
 }
 
 /// The current wall-clock time. It is informational, and no lock depends on it.

@@ -19,7 +19,10 @@ pub(crate) fn read(path: &Path) -> Result<Kubeconfig> {
         invalid(format!("the file {path:?} cannot be read: {error}")).advice("name a readable kubeconfig")
     })?;
     let malformed = || invalid(format!("the file {path:?} is not a valid kubeconfig"));
-    let text = decode(&bytes).ok_or_else(|| malformed().advice("save it as UTF-8"))?;
+    let text = tenure::decode_text(&bytes);
+    if text.contains(char::REPLACEMENT_CHARACTER) {
+        return Err(malformed().advice("save it as UTF-8"));
+    }
     let parsed = Kubeconfig::from_yaml(&text).map_err(|error| of_kubeconfig(&error, Some(path)))?;
 
     // In JSON, all fields can be treated alike, including those that `kube` keeps secret.
@@ -32,17 +35,6 @@ pub(crate) fn read(path: &Path) -> Result<Kubeconfig> {
         }
     }
     serde_json::from_value(file).map_err(|_| malformed())
-}
-
-/// Decodes UTF-8, or UTF-16 as PowerShell writes it, without the byte order mark.
-fn decode(bytes: &[u8]) -> Option<String> {
-    let unit = match bytes {
-        [0xff, 0xfe, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] => u16::from_be_bytes,
-        _ => return Some(std::str::from_utf8(bytes).ok()?.trim_start_matches('\u{feff}').to_owned()),
-    };
-    let units: Vec<_> = bytes[2..].as_chunks().0.iter().copied().map(unit).collect();
-    String::from_utf16(&units).ok()
 }
 
 /// Removes a section's empty fields, resolves its paths, and joins the lines of its base64.

@@ -108,8 +108,7 @@ impl Row {
 
 /// `column` is the heading of the buyers' column, if the operator has named it.
 fn parse(bytes: &[u8], column: Option<&str>) -> Result<Option<HashSet<Name>>, String> {
-    let text = decode(bytes)?.replace("\r\n", "\n").replace('\r', "\n");
-    let text = text.trim_start_matches('\u{feff}');
+    let text = &tenure::decode_text(bytes).replace("\r\n", "\n").replace('\r', "\n");
     let declared = declared_delimiter(text);
     let mut reader = csv::ReaderBuilder::new()
         .has_headers(false)
@@ -172,6 +171,9 @@ fn add_buyer(row: &Row, column: usize, buyers: &mut HashSet<Name>) -> Result<(),
         let shown = cell.chars().take(80).collect::<String>().escape_debug().to_string();
         format!("line {}, column {}: \"{shown}\" is not a buyer: {cause}", row.line(), column + 1)
     };
+    if cell.contains(char::REPLACEMENT_CHARACTER) {
+        return Err(describe("the file is neither UTF-8 nor UTF-16; save it as UTF-8"));
+    }
     let name = cell.parse::<Name>().map_err(|error| {
         let cause = if cell.is_empty() { "the cell is empty" } else { &error };
         describe(&format!(
@@ -214,20 +216,6 @@ fn damage(cell: &str) -> Option<&'static str> {
         return Some("the apostrophe is a spreadsheet's mark for text; remove it");
     }
     None
-}
-
-/// Decodes UTF-16 if the file starts with its byte order mark, and otherwise UTF-8. Invalid UTF-8 can only be in
-/// columns that are not used, because names are ASCII.
-fn decode(bytes: &[u8]) -> Result<String, String> {
-    let unit: fn([u8; 2]) -> u16 = match bytes {
-        [0xff, 0xfe, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] => u16::from_be_bytes,
-        _ => return Ok(String::from_utf8_lossy(bytes).into_owned()),
-    };
-    let (pairs, rest) = bytes.as_chunks::<2>();
-    let text = String::from_utf16(&pairs.iter().copied().map(unit).collect::<Vec<_>>()).ok();
-    text.filter(|_| rest.is_empty())
-        .ok_or_else(|| "the file is not valid UTF-16; save it as UTF-8".to_owned())
 }
 
 fn unquote(cell: &str) -> &str {

@@ -18,13 +18,34 @@ pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 /// Decodes UTF-8, or UTF-16 as PowerShell writes it, and strips the byte order mark.
+///
+/// Invalid bytes become U+FFFD, because a comment may be in any encoding. The caller must reject that character in
+/// every value that it uses.
 #[must_use]
-pub fn text(bytes: &[u8]) -> Option<String> {
-    let decode_unit = match bytes {
-        [0xff, 0xfe, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] => u16::from_be_bytes,
-        _ => return Some(std::str::from_utf8(bytes).ok()?.trim_start_matches('\u{feff}').to_owned()),
-    };
-    let units = bytes[2..].as_chunks().0.iter().map(|pair| decode_unit(*pair));
-    char::decode_utf16(units).collect::<Result<_, _>>().ok()
+pub fn text(bytes: &[u8]) -> String {
+    match bytes {
+        [0xff, 0xfe, rest @ ..] => String::from_utf16le_lossy(rest),
+        [0xfe, 0xff, rest @ ..] => String::from_utf16be_lossy(rest),
+        [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8_lossy(rest).into_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_byte_order_mark_selects_the_encoding_and_invalid_bytes_stay_visible() {
+        for (bytes, expected) in [
+            (&b"\xc3\xa9"[..], "é"),
+            (b"\xef\xbb\xbf\xc3\xa9", "é"),
+            (b"\xff\xfe\xe9\0", "é"),
+            (b"\xfe\xff\0\xe9", "é"),
+            (b"a\xe9", "a\u{fffd}"),
+            (b"\xff\xfea\0b", "a\u{fffd}"),
+            (b"\xff\xfe\0\xd8a\0", "\u{fffd}a"),
+        ] {
+            assert_eq!(text(bytes), expected, "{bytes:?}");
+        }
+    }
 }

@@ -152,7 +152,7 @@ fn is_descriptor(path: &Path) -> bool {
 
 /// Whether PEM text ends within a block. A parser would accept the earlier blocks as the whole bundle or chain.
 fn is_cut_off(contents: &[u8]) -> bool {
-    let text = text_file::text(contents).unwrap_or_else(|| String::from_utf8_lossy(contents).into_owned());
+    let text = text_file::text(contents);
     let boundary =
         text.lines().map(str::trim).rfind(|line| line.starts_with("-----B") || line.starts_with("-----E"));
     boundary.is_some_and(|line| !(line.starts_with("-----END ") && line.ends_with("-----")))

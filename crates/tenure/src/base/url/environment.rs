@@ -62,9 +62,7 @@ pub(crate) fn read_url_file(path: &str) -> Result<String> {
         let error = file_error(&format!("cannot be read: {error}"));
         if is_path { error } else { error.advice(format!("it must be a path; put a URL itself in {URL}")) }
     })?;
-    // A comment may be in any encoding.
-    let text = text_file::text(&bytes).unwrap_or_else(|| String::from_utf8_lossy(&bytes).into_owned());
-    url_in(&text).map_err(|problem| file_error(&problem.what).advice(problem.advice))
+    url_in(&text_file::text(&bytes)).map_err(|problem| file_error(&problem.what).advice(problem.advice))
 }
 
 fn invalid(what: impl Into<String>) -> Error {

@@ -85,7 +85,9 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
         return Err(io::Error::other("its group or other users have access to it (run chmod 600)"));
     }
     let bytes = text_file::read(path)?;
-    Ok(text_file::text(&bytes).map_or(bytes, String::into_bytes))
+    let text = text_file::text(&bytes);
+    // For libpq, a password is any sequence of bytes.
+    Ok(if text.contains(char::REPLACEMENT_CHARACTER) { bytes } else { text.into_bytes() })
 }
 
 /// Returns the password of the first line `host:port:database:user:password` that matches.
@@ -155,6 +157,14 @@ mod tests {
             assert_eq!(find(file, &Host::Tcp("db".to_owned())).as_deref(), password, "{file}");
         }
         assert_eq!(find(r"\:\:1:*:*:*:six", &Host::Tcp("::1".to_owned())).as_deref(), Some("six"));
+    }
+
+    #[test]
+    fn a_password_that_is_not_utf_8_is_preserved() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, b"*:*:*:*:caf\xe9").unwrap();
+        let target = Target { host: &Host::Tcp("db".to_owned()), port: 5432, database: "shop", user: "app" };
+        assert_eq!(find_in_file(file.path(), &target).password.unwrap(), b"caf\xe9");
     }
 
     #[test]

@@ -174,11 +174,8 @@ impl Files {
         let Some(cert) = &self.cert else { return Ok(None) };
         let file = self.key.as_ref().unwrap_or(cert);
         let bytes = file.contents()?;
-        let key = match text_file::text(&bytes) {
-            Some(text) => PrivateKeyDer::from_pem_slice(text.as_bytes()).ok(),
-            None => PrivateKeyDer::try_from(bytes).ok(),
-        };
-        let key = key.ok_or_else(|| {
+        let from_pem = PrivateKeyDer::from_pem_slice(text_file::text(&bytes).as_bytes());
+        let key = from_pem.or_else(|_| PrivateKeyDer::try_from(bytes)).map_err(|_| {
             invalid(format!("no key can be read from {file}"))
                 .advice("set key=PATH to a private key without a passphrase")
         })?;
@@ -225,20 +222,18 @@ pub(crate) fn check_system_certificates() -> Result<()> {
 /// Reads the certificates in a file.
 pub(crate) fn read(file: &File) -> Result<Vec<CertificateDer<'static>>> {
     let bytes = file.contents()?;
-    let found: Vec<_> = match text_file::text(&bytes) {
-        Some(text) => CertificateDer::pem_slice_iter(text.as_bytes()).flatten().collect(),
-        None => {
-            let whole = CertificateDer::from(bytes);
-            let is_der = rustls::RootCertStore::empty().add(whole.clone()).is_ok();
-            // A PEM file may have comments in any encoding around its blocks.
-            if is_der { vec![whole] } else { CertificateDer::pem_slice_iter(&whole).flatten().collect() }
-        }
-    };
-    if found.is_empty() {
+    let found: Vec<_> =
+        CertificateDer::pem_slice_iter(text_file::text(&bytes).as_bytes()).flatten().collect();
+    if !found.is_empty() {
+        return Ok(found);
+    }
+    let der = CertificateDer::from(bytes);
+    if rustls::RootCertStore::empty().add(der.clone()).is_err() {
         return Err(invalid(format!("{file} has no certificate in PEM or DER format")));
     }
-    Ok(found)
+    Ok(vec![der])
 }
+
 /// Whether the handshake failed because the server's certificate is for a different host name.
 #[cfg(feature = "redis")]
 pub(crate) fn is_of_another_name(failure: &std::io::Error) -> bool {

@@ -94,9 +94,7 @@ impl Crontab {
         if read.map_err(|error| invalid(&format!("the crontab cannot be read: {error}")))? > MAX_FILE_BYTES {
             return Err(invalid("a crontab must have at most 1 MiB"));
         }
-        // A comment may be in any encoding.
-        let text =
-            tenure::decode_text(&bytes).unwrap_or_else(|| String::from_utf8_lossy(&bytes).into_owned());
+        let text = tenure::decode_text(&bytes);
         let zone = zone::of_machine();
         let mut crontab = Crontab::parse(&text, zone.clone());
         if let Some(line) = crontab.first_local_job

@@ -59,12 +59,11 @@ pub use crate::engine_common::simulated_network;
 pub use crate::engine_common::sql::unique_keys::{KeyScope, MissingKeys};
 #[cfg(feature = "_tls")]
 #[doc(hidden)]
-pub use crate::engine_common::tls::{refused as tls_refused, tls_settings};
+pub use crate::engine_common::tls::tls_settings;
 #[cfg(feature = "_servers")]
 #[doc(hidden)]
 pub use crate::{
     base::lookup::{after_lookups, resolve},
     base::url::parse::Url,
     engine_common::dial::dial,
-    engine_common::host_errors::HostErrors,
 };

@@ -8,9 +8,9 @@ use tenure::Key;
 use tenure::engine::Mode;
 use tenure::fence::sql::{Database, Fence};
 use tenure::fence::{FenceError, Stamp};
-use tenure_lab::server::{MariadbServer, PostgresServer};
+use tenure_lab::server::{MariadbServer, PostgresOptions, PostgresServer};
 
-use crate::support::{End, Launch, tenure};
+use crate::support::{End, Launch, tenure, with_long_timeout};
 
 fn stamp(key: &str, mode: Mode, token: u64) -> Stamp {
     Stamp::new("redis", Key::new(key).unwrap(), mode, token.to_string().parse().unwrap()).unwrap()
@@ -108,6 +108,32 @@ fn the_printed_sql_suffices_and_printing_needs_no_connection() {
 }
 
 #[test]
+fn a_postgres_standby_shows_its_marks_and_explains_why_it_cannot_change_them() {
+    let primary = PostgresServer::start(Default::default()).unwrap();
+    succeeds(&["init", &with_long_timeout(&primary.url()), "--only", "fence"]);
+    enter_by_scheme(&primary.url(), "account", stamp("k", Mode::Exclusive, 1024)).unwrap();
+    let standby = primary.standby().unwrap();
+    let url = with_long_timeout(&standby.url());
+    succeeds(&["fence", "show", &url]).shows("account");
+    tenure(&["fence", "reset", &url, "account", "--force"]).exits(69).says("connect to the primary");
+    tenure(&["init", &format!("{url}&schema=other"), "--only", "fence"])
+        .exits(69)
+        .says("connect to the primary");
+}
+
+/// Without a verified certificate, only channel binding authenticates the server.
+#[test]
+fn channel_binding_is_honored() {
+    for (tls, query, status) in [(true, "verify=no&", 0), (false, "", 69)] {
+        let options = PostgresOptions { tls, password: Some("x".to_owned()), ..Default::default() };
+        let server = PostgresServer::start(options).unwrap();
+        let url = format!("{}?{query}channel_binding=require&timeout=60s", server.url());
+        tenure(&["init", &url, "--only", "fence"]).exits(status);
+        tenure(&["fence", "show", &url]).exits(status);
+    }
+}
+
+#[test]
 fn a_custom_schema_is_separate() {
     let postgres = PostgresServer::start(Default::default()).unwrap();
     let url = format!("{}?schema=Own", postgres.url());
@@ -123,10 +149,8 @@ fn a_custom_schema_is_separate() {
 #[test]
 fn errors_are_reported_without_secrets() {
     let folder = TempDir::new().unwrap();
-    let closed = PostgresServer::start(tenure_lab::server::PostgresOptions {
-        password: Some("right".to_owned()),
-        ..Default::default()
-    });
+    let closed =
+        PostgresServer::start(PostgresOptions { password: Some("right".to_owned()), ..Default::default() });
     let wrong = closed.as_ref().unwrap().url().replace(":right@", ":secret@");
     let missing = format!("sqlite:{}", folder.path().join("none.sqlite").display());
     for (words, code, reason) in [

@@ -1,4 +1,4 @@
-//! The error of a URL with several hosts, and of a name with several addresses.
+//! URLs with several hosts, and names with several addresses.
 
 use std::net::{SocketAddr, TcpListener};
 use std::process::Command;
@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use tenure_lab::proxy::{Direction, Opaque, Proxy};
 use tenure_lab::server::{PostgresOptions, PostgresServer};
-use tokio::net::TcpSocket;
+use tokio::net::{TcpSocket, TcpStream};
 
-use crate::support::{End, Launch, Setup, init, silent_listener, tenure};
+use crate::examined::{assert_levels, levels};
+use crate::support::{End, Launch, Running, Setup, init, silent_listener, tenure};
 
 /// Returns an address that refuses connections for as long as the socket lives.
 fn closed_port() -> (SocketAddr, TcpSocket) {
@@ -24,6 +25,27 @@ fn postgres_with_password() -> PostgresServer {
 
 fn run(url: &str) -> End {
     tenure(&["run", "--engine", url, "key", "--", "true"]).finish()
+}
+
+/// Starts a subcommand in a mount namespace, in which the setup's file `hosts` resolves names.
+fn with_hosts(setup: &Setup, arguments: &str, url: &str) -> Running {
+    let script = format!("mount --bind hosts /etc/hosts && exec $0 {arguments}");
+    let mut command = Command::new("unshare");
+    command.args(["-rm", "sh", "-c", &script, env!("CARGO_BIN_EXE_tenure")]).current_dir(setup.file(""));
+    command.env("TENURE_URL", url).launch()
+}
+
+/// Forwards the connections of `address` to `server`, for as long as the runtime lives.
+fn forward(address: (&str, u16), server: SocketAddr) -> tokio::runtime::Runtime {
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_io().build().unwrap();
+    let listener = runtime.block_on(tokio::net::TcpListener::bind(address)).unwrap();
+    runtime.spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            let mut server = TcpStream::connect(server).await.unwrap();
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut server).await });
+        }
+    });
+    runtime
 }
 
 #[track_caller]
@@ -77,24 +99,40 @@ fn a_servers_answer_takes_precedence_over_the_other_addresses_of_its_name() {
     let server = postgres_with_password();
     let url = server.url().replace("right", "wrong").replace("127.0.0.1", "localhost");
     setup.write("hosts", "127.0.0.1 localhost\n127.0.0.2 localhost\n");
-    let with_hosts = |script: &str, url: &str| {
-        let script = format!("mount --bind hosts /etc/hosts && exec $0 {script}");
-        let mut command = Command::new("unshare");
-        command.args(["-rm", "sh", "-c", &script, env!("CARGO_BIN_EXE_tenure")]).current_dir(setup.file(""));
-        command.env("TENURE_URL", url).launch()
-    };
     for is_silent in [false, true] {
         let _silent = is_silent.then(|| silent_listener(("127.0.0.2", server.address().port())));
         let url = format!("{url}?timeout=5s");
         let seeking = format!("{url}&target_session_attrs=read-write");
-        let mut seeker = with_hosts("elect key -- true", &seeking);
-        with_hosts("elect key -- true", &url)
+        let mut seeker = with_hosts(&setup, "elect key -- true", &seeking);
+        with_hosts(&setup, "elect key -- true", &url)
             .exits(69)
             .says("password authentication failed")
             .omits("listening");
         seeker.until_stderr_has("password authentication failed");
         assert!(seeker.is_running(), "the other address may be the primary");
     }
+}
+
+#[test]
+fn administration_finds_the_primary_at_the_second_address_of_a_name() {
+    let setup = Setup::new();
+    let primary = PostgresServer::start(PostgresOptions::default()).unwrap();
+    let standby = primary.standby().unwrap();
+    let _second_address = forward(("127.0.0.2", standby.address().port()), primary.address());
+    setup.write("hosts", "127.0.0.1 localhost\n127.0.0.2 localhost\n");
+    let first_address = standby.url().replace("127.0.0.1", "localhost") + "?timeout=60s";
+    with_hosts(&setup, "who", &first_address).exits(69).says("read-only replica");
+
+    let url = first_address + "&target_session_attrs=read-write";
+    with_hosts(&setup, "init", &url).exits(0).shows("ready for locks and fences");
+    with_hosts(&setup, "init --only fence", &format!("{url}&schema=other")).exits(0);
+    primary.sql("insert into other.marks values ('account', 'redis', '', 'k', 1024, 0)");
+    with_hosts(&setup, "fence reset - account --force", &format!("{url}&schema=other"))
+        .exits(0)
+        .shows("reset \"account\"");
+    let report = with_hosts(&setup, "doctor --json", &url).end().json();
+    assert_eq!(levels(&report, "role"), [""; 0]);
+    assert_levels(&report, &[("replicas", "warning")]);
 }
 
 #[test]

@@ -9,12 +9,12 @@ use crate::base::error::Error;
 
 /// The error of each host, by its position in the URL.
 #[derive(Debug, Default)]
-pub struct HostErrors(BTreeMap<usize, Error>);
+pub(crate) struct HostErrors(BTreeMap<usize, Error>);
 
 impl HostErrors {
     /// Records the error of a host. Its name is put before the cause, unless the cause has it already. The caller
     /// redacts the name, or the whole error.
-    pub fn insert(&mut self, position: usize, host: &str, error: &Error) {
+    pub(crate) fn insert(&mut self, position: usize, host: &str, error: &Error) {
         let error = error.clone();
         let named = if error.what().contains(host) { error } else { error.prefixed(&format!("{host}: ")) };
         self.0.insert(position, named);
@@ -23,7 +23,7 @@ impl HostErrors {
     /// Gives `decisive` the cause and the advice of each host, and keeps its kind. The order is that of the URL, so
     /// that one fault always has the same message.
     #[must_use]
-    pub fn describe(&self, decisive: Error) -> Error {
+    pub(crate) fn describe(&self, decisive: Error) -> Error {
         if self.0.is_empty() {
             return decisive;
         }

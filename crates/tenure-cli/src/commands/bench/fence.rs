@@ -70,7 +70,7 @@ impl Fixture {
             DatabaseConnection::Sqlite(..) => "blob",
         };
         let table = &self.table;
-        open.execute(format!("create table {table} (name {name} primary key, value bigint not null)"))
+        open.execute(&format!("create table {table} (name {name} primary key, value bigint not null)"))
             .await?;
         open.close().await;
         Ok(())
@@ -90,7 +90,7 @@ impl Fixture {
             return Ok(());
         }
         let mut open = Database::from_url(&self.url)?.open().await?;
-        open.execute(format!("drop table if exists {}", self.table)).await?;
+        open.execute(&format!("drop table if exists {}", self.table)).await?;
         for mark in open.list(&self.mark_prefix, None, MAX_LISTED).await? {
             open.reset(&mark.name).await?;
         }
@@ -140,41 +140,79 @@ async fn alternate(
     lease: &Lease,
     window: Window,
 ) -> Result<Comparison> {
+    let delete = |placeholder| format!("delete from {table} where name = {placeholder}");
+    let insert = |placeholder| format!("insert into {table} (name, value) values ({placeholder}, 0)");
+    let update = |placeholder| format!("update {table} set value = value + 1 where name = {placeholder}");
     // A macro, because the types differ for each database.
-    macro_rules! measured {
+    macro_rules! with_sqlx {
         ($connection:ident, $fence:ident, $begin:literal, $placeholder:literal) => {{
-            let delete = format!("delete from {table} where name = {}", $placeholder);
-            let insert = format!("insert into {table} (name, value) values ({}, 0)", $placeholder);
-            let update = format!("update {table} set value = value + 1 where name = {}", $placeholder);
-            for statement in [delete, insert] {
+            for statement in [delete($placeholder), insert($placeholder)] {
                 let statement = sqlx::query(AssertSqlSafe(statement));
                 statement.bind(name.as_bytes()).execute(&mut $connection).await?;
             }
-            let mut comparison = Comparison::default();
-            while !window.is_over(Instant::now()) {
-                for (is_fenced, times) in [(false, &mut comparison.unfenced), (true, &mut comparison.fenced)]
-                {
-                    let begun = Instant::now();
-                    let mut transaction = $connection.begin_with($begin).await?;
-                    if is_fenced {
-                        $fence.enter(&mut transaction, name, lease).await?;
-                    }
-                    let update = sqlx::query(AssertSqlSafe(update.clone()));
-                    update.bind(name.as_bytes()).execute(&mut *transaction).await?;
-                    transaction.commit().await?;
-                    if window.contains(begun) {
-                        times.record(begun.elapsed());
-                    }
+            let update = update($placeholder);
+            let mut turns = Turns::new(window);
+            while let Some(is_fenced) = turns.next_is_fenced() {
+                let mut transaction = $connection.begin_with($begin).await?;
+                if is_fenced {
+                    $fence.enter(&mut transaction, name, lease).await?;
                 }
+                let update = sqlx::query(AssertSqlSafe(update.clone()));
+                update.bind(name.as_bytes()).execute(&mut *transaction).await?;
+                transaction.commit().await?;
             }
-            Ok(comparison)
+            Ok(turns.comparison)
         }};
     }
     match open {
-        DatabaseConnection::Postgres(mut connection, _, fence) => measured!(connection, fence, "begin", "$1"),
-        DatabaseConnection::Mysql(mut connection, fence) => measured!(connection, fence, "begin", "?"),
-        DatabaseConnection::Sqlite(mut connection, fence) => {
-            measured!(connection, fence, "begin immediate", "?1")
+        DatabaseConnection::Postgres(connection, marks) => {
+            let client = connection.client();
+            for statement in [delete("$1"), insert("$1")] {
+                client.execute(&statement, &[&name.as_bytes()]).await?;
+            }
+            let update = client.prepare(&update("$1")).await?;
+            let mut turns = Turns::new(window);
+            while let Some(is_fenced) = turns.next_is_fenced() {
+                connection.execute("begin").await?;
+                if is_fenced {
+                    marks.enter(&connection, name, &lease.into()).await?;
+                }
+                client.execute(&update, &[&name.as_bytes()]).await?;
+                connection.execute("commit").await?;
+            }
+            Ok(turns.comparison)
         }
+        DatabaseConnection::Mysql(mut connection, fence) => with_sqlx!(connection, fence, "begin", "?"),
+        DatabaseConnection::Sqlite(mut connection, fence) => {
+            with_sqlx!(connection, fence, "begin immediate", "?1")
+        }
+    }
+}
+
+/// Times the two variants of the transaction in turns.
+struct Turns {
+    window: Window,
+    comparison: Comparison,
+    /// Whether the running transaction is fenced, and when it began.
+    running: Option<(bool, Instant)>,
+}
+
+impl Turns {
+    fn new(window: Window) -> Turns {
+        Turns { window, comparison: Comparison::default(), running: None }
+    }
+
+    /// Records the transaction that has just ended, and returns the variant of the next. The last one is fenced.
+    fn next_is_fenced(&mut self) -> Option<bool> {
+        if let Some((was_fenced, begun)) = self.running
+            && self.window.contains(begun)
+        {
+            let times = if was_fenced { &mut self.comparison.fenced } else { &mut self.comparison.unfenced };
+            times.record(begun.elapsed());
+        }
+        let is_fenced = matches!(self.running, Some((false, _)));
+        let now = Instant::now();
+        self.running = Some((is_fenced, now));
+        (is_fenced || !self.window.is_over(now)).then_some(is_fenced)
     }
 }

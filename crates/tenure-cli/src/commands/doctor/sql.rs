@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use sqlx::{AssertSqlSafe, MySqlConnection, PgConnection, Row};
+use sqlx::{MySqlConnection, Row};
 use tenure::engine::KeyScope;
 use tenure::engine::mysql::Installation;
-use tenure::engine::postgres::{is_current_query, outdated_revision_query};
+use tenure::engine::postgres::AdminConnection;
 use tenure::{Guarantees, Wakes};
 
 use super::check::Check;
@@ -54,7 +54,7 @@ const MIN_STATEMENT_TIMEOUT_MS: f64 = 2000.0;
 pub(super) async fn examine(url: &str, guarantees: &Guarantees) -> Result<Vec<Finding>> {
     let checking = async {
         let mut open = Database::from_url(url)?.open().await?;
-        let found = check_database(&mut open, url, guarantees).await;
+        let found = check_database(&mut open, guarantees).await;
         open.close().await;
         found
     };
@@ -83,14 +83,10 @@ pub(super) async fn unique_keys(url: &str) -> Option<Finding> {
     Some(Finding { repair: Some(missing.repair()), ..finding })
 }
 
-async fn check_database(
-    open: &mut DatabaseConnection,
-    url: &str,
-    guarantees: &Guarantees,
-) -> Result<Vec<Finding>> {
+async fn check_database(open: &mut DatabaseConnection, guarantees: &Guarantees) -> Result<Vec<Finding>> {
     let before = clock(open).await?;
     let mut findings = match open {
-        DatabaseConnection::Postgres(connection, ..) => postgres(connection, url, guarantees).await?,
+        DatabaseConnection::Postgres(connection, ..) => postgres(connection, guarantees).await?,
         DatabaseConnection::Mysql(connection, _) => mysql(connection).await?,
         DatabaseConnection::Sqlite(..) => Vec::new(),
     };
@@ -102,9 +98,7 @@ async fn check_database(
 async fn clock(open: &mut DatabaseConnection) -> Result<Reading> {
     let sent = Instant::now();
     let micros: i64 = match open {
-        DatabaseConnection::Postgres(connection, ..) => {
-            sqlx::raw_sql(POSTGRES_CLOCK).fetch_one(connection).await?.get(0)
-        }
+        DatabaseConnection::Postgres(connection, ..) => connection.query_one(POSTGRES_CLOCK).await?.get(0),
         DatabaseConnection::Mysql(connection, _) => {
             sqlx::query_scalar(MYSQL_CLOCK).fetch_one(connection).await?
         }
@@ -113,18 +107,16 @@ async fn clock(open: &mut DatabaseConnection) -> Result<Reading> {
     Ok(Reading::new(sent, Duration::from_micros(u64::try_from(micros).unwrap_or(0))))
 }
 
-async fn postgres(connection: &mut PgConnection, url: &str, guarantees: &Guarantees) -> Result<Vec<Finding>> {
-    // Only simple queries are used, because a pooler may send the second step of a prepared statement to another
-    // session.
-    let rows = sqlx::raw_sql(POSTGRES).fetch_all(&mut *connection).await?;
-    let is_current: bool =
-        sqlx::raw_sql(AssertSqlSafe(is_current_query(url)?)).fetch_one(&mut *connection).await?.get(0);
-    let outdated: Option<i64> =
-        sqlx::raw_sql(AssertSqlSafe(outdated_revision_query(url)?)).fetch_one(connection).await?.get(0);
+async fn postgres(connection: &AdminConnection, guarantees: &Guarantees) -> Result<Vec<Finding>> {
+    let rows = connection.query(POSTGRES, &[]).await?;
     let settings = Settings(rows.iter().map(|row| (row.get(0), row.get(1))).collect());
     let mut findings = vec![
         Finding::version(settings.text("server_version"), &["15", "18"]),
-        if outdated.is_some() { outdated_procedures() } else { complete_schema(is_current) },
+        if connection.has_earlier_revision().await? {
+            outdated_procedures()
+        } else {
+            complete_schema(connection.is_current().await?)
+        },
         postgres_commits(&settings),
         postgres_limits(&settings),
         isolation(settings.text("default_transaction_isolation")),

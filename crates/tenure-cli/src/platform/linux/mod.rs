@@ -3,7 +3,6 @@
 mod descendants;
 mod procfs;
 
-use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -138,19 +137,6 @@ pub(crate) fn block_until_output_is_closed() -> bool {
 fn output_closes_within(timeout: Option<&Timespec>) -> bool {
     // Errors and hangups are reported without being requested.
     retry_on_intr(|| poll(&mut [PollFd::new(&io::stdout(), PollFlags::empty())], timeout)) == Ok(1)
-}
-
-/// A name under which this process can create Unix sockets. It is abstract, so it needs no writable directory.
-pub(crate) struct SocketDirectory(PathBuf);
-
-impl SocketDirectory {
-    pub(crate) fn create() -> io::Result<SocketDirectory> {
-        Ok(SocketDirectory(format!("\0tenure-{:x}", RandomState::new().build_hasher().finish()).into()))
-    }
-
-    pub(crate) fn path(&self) -> &Path {
-        &self.0
-    }
 }
 
 /// A file that only this user can read, until it is dropped. It is in memory, so not even SIGKILL leaves it behind.

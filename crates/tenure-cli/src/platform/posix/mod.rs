@@ -5,7 +5,6 @@ mod listing;
 
 use std::io::{self, IsTerminal as _};
 use std::os::fd::BorrowedFd;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -140,21 +139,6 @@ pub(crate) fn block_until_output_is_closed() -> bool {
         std::thread::sleep(POLL_INTERVAL);
     }
     true
-}
-
-/// A private directory, which is deleted on drop.
-pub(crate) struct SocketDirectory(tempfile::TempDir);
-
-impl SocketDirectory {
-    pub(crate) fn create() -> io::Result<SocketDirectory> {
-        // A socket's path has at most 104 bytes, which `TMPDIR` might use up.
-        let private = std::fs::Permissions::from_mode(0o700);
-        tempfile::Builder::new().permissions(private).tempdir_in("/tmp").map(SocketDirectory)
-    }
-
-    pub(crate) fn path(&self) -> &Path {
-        self.0.path()
-    }
 }
 
 /// A file that only this user can read, until it is dropped.

@@ -32,6 +32,8 @@ use crate::engine_common::sql::errors::{connect_timed_out, connection_failed, un
 
 /// How long a test notification may take to arrive after it has been committed.
 pub(super) const ECHO_TIMEOUT: Duration = Duration::from_millis(1000);
+/// How long an operator waits for a silent host before the next one is tried too, however long the timeout is.
+const MAX_ADMIN_HEAD_START: Duration = Duration::from_secs(5);
 
 /// The server's asynchronous messages. The connection makes progress only while this stream is polled, and closes when
 /// the stream is dropped.
@@ -78,8 +80,21 @@ impl Connection {
     }
 }
 
+/// What a connection is for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Locks,
+    /// An operator's command. It may only read, so a server is not checked if there is no other.
+    Administration,
+}
+
 /// Connects to the first host that accepts writes. The new session has only default settings.
-pub(super) async fn dial(options: &Options) -> Result<Connection> {
+pub(super) fn dial(options: &Options) -> impl Future<Output = Result<Connection>> {
+    dial_for(Purpose::Locks, options)
+}
+
+/// Like [`dial`], for any purpose.
+pub(super) async fn dial_for(purpose: Purpose, options: &Options) -> Result<Connection> {
     let config = options.next_config().await?;
     let mut servers: Vec<_> = options.servers().into_iter().enumerate().collect();
     let ports = config.get_ports().len();
@@ -95,11 +110,14 @@ pub(super) async fn dial(options: &Options) -> Result<Connection> {
     shuffle_if_balanced(&config, &mut servers);
     // A request must have time for another host after a silent one. A slow host gets the same head start, and its login
     // continues in case no other host is faster.
-    let head_start = options.timeout / 2;
+    let head_start = match purpose {
+        Purpose::Locks => options.timeout / 2,
+        Purpose::Administration => (options.timeout / 2).min(MAX_ADMIN_HEAD_START),
+    };
     let mut attempts = Vec::new();
     for (index, server) in &servers {
         attempts.push(async {
-            let connected = try_host(options, &config, *index, &server.0, server.1).await;
+            let connected = try_host(purpose, options, &config, *index, &server.0, server.1).await;
             options.first_host.store(*index + usize::from(connected.is_err()), Ordering::Relaxed);
             connected.map_err(|error| (*index, options.address_of(server), error))
         });
@@ -125,6 +143,7 @@ pub(super) async fn dial(options: &Options) -> Result<Connection> {
 
 /// Logs in to the URL's host at `index`, for as long as each step is answered within the request timeout.
 async fn try_host(
+    purpose: Purpose,
     options: &Options,
     config: &Config,
     index: usize,
@@ -141,7 +160,7 @@ async fn try_host(
         let failed = |error: io::Error| error.downcast().unwrap_or_else(|io| connection_failed(&io)).surely();
         let mut connection = connected.map_err(failed)?;
         rejection.clear();
-        if !seeks_primary(&config) {
+        if purpose == Purpose::Locks && !seeks_primary(&config) {
             drive_while(&mut connection.messages, check_server(&connection.client, options.hold)).await?;
         }
         Ok(connection)

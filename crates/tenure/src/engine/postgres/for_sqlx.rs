@@ -1,4 +1,4 @@
-//! Converts the engine's options into sqlx's, for fences and for the subcommands that query a database directly.
+//! Converts the engine's options into sqlx's, for programs that run a fence on the same database.
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use sqlx::postgres::{PgConnectOptions, PgSslMode};
@@ -18,14 +18,6 @@ impl Options {
     /// method again after a renewal.
     #[must_use]
     pub fn for_sqlx(&self) -> Vec<PgConnectOptions> {
-        self.for_sqlx_with_password_sources().into_iter().map(|(login, _)| login).collect()
-    }
-
-    /// Like [`for_sqlx`](Options::for_sqlx). If the URL has no password, a text with each server says where its
-    /// password came from, or why it has none.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn for_sqlx_with_password_sources(&self) -> Vec<(PgConnectOptions, Option<String>)> {
         let config = self.shared_config();
         let shared = self.with_certificates(login_of(&config));
         let user = shared.get_username();
@@ -40,10 +32,10 @@ impl Options {
             }
             let passwords = self.stored_passwords(&config);
             let lookup = passwords.map(|stored| stored.find(&Target { host: &host, port, database, user }));
-            if let Some(password) = lookup.as_ref().and_then(|lookup| lookup.password.as_ref()) {
-                login = login.password(&String::from_utf8_lossy(password));
+            if let Some(password) = lookup.and_then(|lookup| lookup.password) {
+                login = login.password(&String::from_utf8_lossy(&password));
             }
-            (login, lookup.map(|lookup| lookup.explanation))
+            login
         };
         self.servers().into_iter().enumerate().map(for_server).collect()
     }

@@ -9,6 +9,7 @@
 //! URL to [`connect`](crate::connect), and need [`Options`] only for settings that a URL cannot express. The manual
 //! describes the engine in `docs/engines/postgres.md`.
 
+mod admin;
 mod connection;
 mod driver;
 mod failure;
@@ -29,6 +30,8 @@ mod tables;
 
 use std::sync::Arc;
 
+#[doc(hidden)]
+pub use self::admin::AdminConnection;
 use self::connection::{Connection, ECHO_TIMEOUT};
 use self::driver::PostgresDriver;
 pub use self::options::{DEFAULT_REQUEST_LIMIT, Hold, Options};
@@ -49,7 +52,6 @@ use crate::engine_common::sql::errors::connect_timed_out;
 use crate::engine_common::sql::options as common;
 use crate::engine_common::sql::pool::{self, Pools, Role, Sharing};
 use crate::engine_common::sql::rate_limits::RateLimits;
-use crate::engine_common::sql::unique_keys::KeyScope;
 
 const ENGINE: &str = "postgres";
 
@@ -97,31 +99,6 @@ pub(crate) async fn init_with(url: &str, settings: &Settings, background: &Backg
 #[doc(hidden)]
 pub fn script(url: &str) -> Result<String> {
     Ok(schema::script(&Options::from_url(url).map_err(with_context("init"))?.schema))
-}
-
-/// Returns a query whose single value tells whether the schema of `url` is complete and current.
-///
-/// # Errors
-/// `Invalid` if the URL is malformed.
-#[doc(hidden)]
-pub fn is_current_query(url: &str) -> Result<String> {
-    Ok(schema::is_current_query(&Postgres::options(url)?.schema))
-}
-
-/// Returns a query whose single value is null, unless the schema of `url` has functions that acquires reject.
-///
-/// # Errors
-/// `Invalid` if the URL is malformed.
-#[doc(hidden)]
-pub fn outdated_revision_query(url: &str) -> Result<String> {
-    Ok(schema::outdated_revision_query(&Postgres::options(url)?.schema))
-}
-
-/// Returns a query for the name and the repair of each unique key that the tables in `schema` lack.
-#[doc(hidden)]
-#[must_use]
-pub fn missing_keys_query(schema: &str, scope: KeyScope) -> String {
-    schema::missing_keys_query(schema, scope)
 }
 
 /// The entry point for connecting with settings that a URL cannot express. See [`Options`] for an example.

@@ -12,9 +12,8 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 use rustls::{ConfigBuilder, WantsVerifier};
 
-pub use self::refusal::refused;
 #[cfg_attr(not(feature = "full"), allow(unused_imports))]
-pub(crate) use self::refusal::{Refusal, refusal, rustls_cause};
+pub(crate) use self::refusal::{Refusal, refusal, refused, rustls_cause};
 use self::verifier::Verifier;
 #[cfg(any(test, fuzzing))]
 use super::certificate_files::IS_FUZZING;

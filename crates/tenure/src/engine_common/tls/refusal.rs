@@ -146,9 +146,9 @@ pub(crate) fn refusal(failure: &(dyn StdError + 'static)) -> Option<Error> {
     Refusal::of(failure).map(Refusal::error)
 }
 
-/// Returns an error for a TLS failure that a retry cannot fix, given the text that a database driver reported for it.
+/// Returns an error for a TLS failure that a retry cannot fix, given the text that a library reported for it.
 #[must_use]
-pub fn refused(failure: &str) -> Option<Error> {
+pub(crate) fn refused(failure: &str) -> Option<Error> {
     Refusal::in_text(failure).map(Refusal::error)
 }
 

@@ -119,8 +119,7 @@ macro_rules! database {
                 let shown = |row: <Self as sqlx::Database>::Row| {
                     let text = |name: $name| String::from_utf8_lossy(name.as_ref()).into_owned();
                     let name = |at: usize| row.try_get(at).map(text);
-                    // Tenure never writes a negative mark. Such a value rejects no holder, so it reads as 0.
-                    let number = |at: usize| row.try_get(at).map(|n: i64| u64::try_from(n).unwrap_or(0));
+                    let number = |at: usize| row.try_get(at).map(super::stored_token);
                     let mark = Mark { writers: number(4)?, readers: number(5)? };
                     Ok(Shown { name: name(0)?, engine: name(1)?, realm: name(2)?, key: name(3)?, mark })
                 };

@@ -22,14 +22,25 @@ pub(super) fn failure(operation: &'static str, table: &str, error: sqlx::Error) 
         return missing_key(table).source_error(error).into();
     }
     let code = error.as_database_error().and_then(code_of).unwrap_or_default();
-    let message = error.as_database_error().map_or("", |error| error.message());
-    let contended = CONTENTION.contains(&code.as_str());
-    let is_missing = match code.as_str() {
+    let message = error.as_database_error().map_or("", |error| error.message()).to_owned();
+    classify(operation, table, &code, &message, error)
+}
+
+/// Like [`failure`], for any driver. `code` and `message` are the server's, and are empty if it has not replied.
+pub(super) fn classify(
+    operation: &'static str,
+    table: &str,
+    code: &str,
+    message: &str,
+    error: impl std::error::Error + Send + Sync + 'static,
+) -> FenceError {
+    let contended = CONTENTION.contains(&code);
+    let is_missing = match code {
         "42P01" | "3F000" | "1146" | "1049" => true,
         code => code == "1" && (message.contains("no such table") || message.contains("unknown database")),
     };
     // These codes mean a missing column, or a type or index with the table's name.
-    let is_foreign = match code.as_str() {
+    let is_foreign = match code {
         "42703" | "42710" | "42809" | "1054" => true,
         code => {
             code == "1" && (message.contains("no such column") || message.contains("has no column named"))
@@ -37,7 +48,7 @@ pub(super) fn failure(operation: &'static str, table: &str, error: sqlx::Error) 
     };
     let default_advice =
         if operation == ENTER { "the high-water mark was not raised, so roll back" } else { "try again" };
-    let (kind, what, advice) = match code.as_str() {
+    let (kind, what, advice) = match code {
         "25P02" => (
             ErrorKind::Invalid,
             "the transaction was aborted by an earlier error".to_owned(),

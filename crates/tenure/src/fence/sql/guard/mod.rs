@@ -3,6 +3,8 @@
 mod database;
 mod failure;
 mod gate;
+#[cfg(all(feature = "postgres", feature = "sqlx-postgres"))]
+mod postgres_marks;
 mod statements;
 
 use std::fmt;
@@ -14,6 +16,8 @@ use self::database::{Outcome, Value};
 pub(crate) use self::failure::is_contention;
 use self::failure::{failure, is_key_missing};
 pub use self::gate::Gate;
+#[cfg(all(feature = "postgres", feature = "sqlx-postgres"))]
+pub use self::postgres_marks::PostgresMarks;
 use self::statements::Statements;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
@@ -287,7 +291,7 @@ impl<DB: Database> Fence<DB> {
         name: &str,
     ) -> Result<Option<Shown>, FenceError> {
         let found = DB::marks(connection, &self.statements.show, &[Value::Text(name)]).await;
-        let found = found.map_err(|error| failure("fence show", &self.statements.table, error))?;
+        let found = found.map_err(|error| failure(SHOW, &self.statements.table, error))?;
         Ok(found.into_iter().next())
     }
 
@@ -312,11 +316,8 @@ impl<DB: Database> Fence<DB> {
         let values =
             [Value::Text(starts_with), Value::Text(after.unwrap_or_default()), Value::Number(most.into())];
         let found = DB::marks(connection, &self.statements.list, &values).await;
-        let mut found = found.map_err(|error| failure("fence show", &self.statements.table, error))?;
-        // Names that share the prefix are adjacent in byte order, so the first other name ends the page.
-        let end = found.iter().position(|shown| !shown.name.starts_with(starts_with));
-        found.truncate(end.unwrap_or(found.len()));
-        Ok(found)
+        let found = found.map_err(|error| failure(SHOW, &self.statements.table, error))?;
+        Ok(with_prefix(found, starts_with))
     }
 
     /// Deletes the high-water mark of the resource `name` and returns it.
@@ -346,7 +347,18 @@ impl<DB: Database> Fence<DB> {
 }
 
 const CREATE: &str = "fence create";
+const SHOW: &str = "fence show";
 const RESET: &str = "fence reset";
+
+/// Cuts a sorted page at the first name that lacks the prefix. The names that have it are adjacent in byte order.
+fn with_prefix(page: Vec<Shown>, prefix: &str) -> Vec<Shown> {
+    page.into_iter().take_while(|shown| shown.name.starts_with(prefix)).collect()
+}
+
+/// Tenure never writes a negative mark. Such a value rejects no holder, so it reads as 0.
+fn stored_token(column: i64) -> u64 {
+    u64::try_from(column).unwrap_or(0)
+}
 
 impl<DB: Database> Default for Fence<DB> {
     fn default() -> Self {

@@ -18,6 +18,7 @@ pub(super) const ADMITTED: u64 = 1;
 pub(super) const INSERTED: u64 = 3;
 
 /// The statements of one fence, prepared for its table.
+#[derive(Debug)]
 pub(super) struct Statements {
     pub(super) table: String,
     pub(super) create: Arc<str>,

@@ -35,6 +35,13 @@ fn a_client_of_another_protocol_is_told_the_step_and_gets_no_event() {
     }
 }
 
+#[test]
+fn a_single_lock_rejects_the_options_of_many() {
+    for option in ["--protocol=2", "--test-store", "--exit-with-parent"] {
+        tenure(&["hold", option, "k"]).env("TENURE_URL", "memory:").exits(64).prints("");
+    }
+}
+
 /// A service manager sends SIGTERM to all processes of a service while the program is still working.
 #[test]
 fn locks_outlast_sigterm_and_closing_the_input_releases_them() {

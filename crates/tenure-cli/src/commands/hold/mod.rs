@@ -66,11 +66,11 @@ pub(crate) struct HoldArgs {
     protocol: Option<u32>,
 
     /// With --many, release all locks when the parent process exits, even if its forks keep the input open.
-    #[arg(long, requires = "protocol")]
+    #[arg(long, requires = "many", conflicts_with = "key")]
     exit_with_parent: bool,
 
     /// With --many, use an in-memory store in which requests can take locks away and start outages.
-    #[arg(long, requires = "protocol", conflicts_with = "engine")]
+    #[arg(long, requires = "many", conflicts_with_all = ["engine", "key"])]
     test_store: bool,
 
     #[command(flatten)]

@@ -9,7 +9,6 @@ use crate::process::output;
 
 mod layers;
 mod links;
-mod old_names;
 
 /// rustfmt does not wrap comments.
 const MAX_COMMENT_WIDTH: usize = 120;
@@ -25,7 +24,6 @@ pub(crate) fn violations(root: &Path) -> Result<Vec<String>, String> {
         if file.ends_with(".rs") {
             violations.extend(layers::violations(&file, &text));
             violations.extend(ignored_tests(&file, &text));
-            violations.extend(old_names::violations(&file, &text));
         }
         if file.ends_with(".md") {
             violations.extend(links::violations(root, &file, &text));
@@ -35,7 +33,6 @@ pub(crate) fn violations(root: &Path) -> Result<Vec<String>, String> {
             violations.extend(missing_workspace_lints(&file, &text));
         }
     }
-    violations.extend(old_names::missing_bans(root)?);
     Ok(violations)
 }
 

@@ -8,8 +8,7 @@ use std::time::Duration;
 use clap::builder::StyledStr;
 use clap::{Arg, Command, CommandFactory as _};
 use tenure::engine::cas::Profile;
-use tenure::engine::{self, Known};
-use tenure::{Ends, Wakes};
+use tenure::engine::{self, Ends, Known, Wakes};
 
 use crate::cloud;
 use crate::commands::cli::Cli;

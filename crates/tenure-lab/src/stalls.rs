@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::ops::Range;
 use std::time::Duration;
 
-use tenure::Moment;
+use tenure::engine::Moment;
 
 use crate::judge::{Annotation, Recorder};
 

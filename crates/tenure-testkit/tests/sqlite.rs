@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 use tenure::engine::sqlite::{Sqlite, url_of};
-use tenure::engine::{AcquireRequest, Answer, Engine, Mode};
-use tenure::{Background, ErrorKind, Key, Lease, Lock, Owner, Tenure};
+use tenure::engine::{AcquireRequest, Answer, Engine, Mode, Owner};
+use tenure::{Background, ErrorKind, Key, Lease, Lock, Tenure};
 use tenure_lab::patience::{HANG, until};
 use tenure_lab::server::{Process, can_run};
 use tenure_testkit::harness::{Harness as _, SqliteHarness};

@@ -34,10 +34,6 @@ pub use crate::base::background::{Background, Clock};
 pub use crate::base::guarantees::{Ends, Wakes};
 pub use crate::base::key::Owner;
 pub use crate::base::time::{Moment, drift, pushed_term, refresh_interval};
-#[doc(hidden)]
-pub use crate::compat::MAX_OFFICE_VALUE_BYTES;
-#[doc(no_inline)]
-pub use crate::compat::{Claim, Doubt, Stake};
 pub use crate::contract::{
     AcquireRequest, Answer, Busy, Cursor, Engine, Grant, Holder, LockEntry, LossHints,
     MAX_LEADER_VALUE_BYTES, MOST_RENEWED, Mode, Page, PrunePage, RateReply, RateRequest, RateTake, Record,

@@ -105,7 +105,6 @@ pub mod version;
 
 mod base;
 mod client;
-mod compat;
 mod contract;
 mod core;
 mod engine_common;
@@ -114,8 +113,7 @@ mod primitives;
 mod registry;
 
 pub use self::core::hold::LossCause;
-#[doc(hidden)]
-pub use base::background::log_off_renewal_thread;
+pub use base::background::Background;
 pub use base::error::{Context, Error, ErrorKind, Result};
 pub use base::guarantees::Guarantees;
 pub use base::key::{Key, MAX_KEY_BYTES, Token};
@@ -158,21 +156,13 @@ pub mod reexports {
     pub use tokio_postgres;
 }
 
-// The earlier names, which released programs use.
-#[doc(no_inline)]
-pub use compat::Promises;
-#[doc(hidden)]
-pub use compat::{
-    Background, Clock, DEFAULT_TERM, Ends, MAX_OFFICE_VALUE_BYTES, Moment, Office, Owner, Wakes,
-    connect_beside, connect_from_env, connect_lazy, connect_retrying, drift, pushed_term, refresh_interval,
-};
-
 // Shared with the project's other crates. These are not part of the public API.
 #[cfg(feature = "daily")]
 #[doc(hidden)]
 pub use primitives::once::cron_schedule::CronSchedule;
 #[doc(hidden)]
 pub use {
+    base::background::log_off_renewal_thread,
     base::key::{escape_controls, quoted},
     base::text_file::text as decode_text,
     base::url::{environment::url_in_file, password::check_login, redact, schemes::spelled},

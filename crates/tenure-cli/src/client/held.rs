@@ -3,7 +3,8 @@
 use std::slice;
 use std::time::Duration;
 
-use tenure::{Ends, Key, Leadership, Lease, LeaseSet, LossCause, Moment, Released, Run};
+use tenure::engine::{Ends, Moment};
+use tenure::{Key, Leadership, Lease, LeaseSet, LossCause, Released, Run};
 use tokio::time;
 
 /// How often to check whether a lease has been renewed.

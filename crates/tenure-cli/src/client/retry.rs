@@ -3,7 +3,7 @@
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 use std::time::Duration;
 
-use tenure::Moment;
+use tenure::engine::Moment;
 use tokio::time;
 
 use crate::args::lock::LockArgs;

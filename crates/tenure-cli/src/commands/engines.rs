@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use clap::Args;
 use serde::Serialize;
-use tenure::engine::{self, Known};
-use tenure::{Guarantees, Wakes};
+use tenure::Guarantees;
+use tenure::engine::{self, Known, Wakes};
 
 use crate::args::heading;
 use crate::cloud;

@@ -137,7 +137,8 @@ async fn print_event(
 
 #[cfg(test)]
 mod tests {
-    use tenure::{Error, Owner};
+    use tenure::Error;
+    use tenure::engine::Owner;
 
     use super::*;
 

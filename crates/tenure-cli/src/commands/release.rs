@@ -1,8 +1,8 @@
 //! `tenure release --force`: takes a lock from its holder.
 
 use clap::Args;
-use tenure::engine::{Holder, View};
-use tenure::{ErrorKind, Guarantees, Owner};
+use tenure::engine::{Holder, Owner, View};
+use tenure::{ErrorKind, Guarantees};
 
 use crate::args::engine_url::EngineArgs;
 use crate::client::retry::RetryBudget;

@@ -5,8 +5,8 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
-use tenure::engine::{Holder, Mode};
-use tenure::{Ends, Guarantees};
+use tenure::Guarantees;
+use tenure::engine::{Ends, Holder, Mode};
 
 use crate::output::names::{escape_controls, quoted};
 

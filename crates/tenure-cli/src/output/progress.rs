@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal};
 use std::time::Duration;
 
-use tenure::Moment;
+use tenure::engine::Moment;
 
 use crate::output::stderr;
 

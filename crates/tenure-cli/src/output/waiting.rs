@@ -109,7 +109,7 @@ mod tests {
     fn the_line_shows_the_holder_and_the_queue_position() {
         let key = Key::new("jobs/nightly").unwrap();
         let holder = Holder {
-            owner: Some(tenure::Owner::from_id(1)),
+            owner: Some(tenure::engine::Owner::from_id(1)),
             mode: tenure::engine::Mode::Exclusive,
             remaining: Duration::ZERO,
             raw: None,

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rustix::net::{SendFlags, send};
 use rustix::process::{self, Pid, Signal, WaitId, WaitIdOptions};
-use tenure::Moment;
+use tenure::engine::Moment;
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};

@@ -12,7 +12,7 @@ use std::process::ExitStatus;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use tenure::Moment;
+use tenure::engine::Moment;
 use tokio::time;
 
 use super::handle::{STALL_TIMEOUT, SupervisorHandle};

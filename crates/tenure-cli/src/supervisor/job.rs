@@ -20,8 +20,9 @@ use std::time::Duration;
 
 use clap::Args;
 use rustix::process::Signal;
+use tenure::engine::Moment;
 use tenure::engine::sqlite::Sqlite;
-use tenure::{Key, LossCause, Moment, Released, Tenure};
+use tenure::{Key, LossCause, Released, Tenure};
 use tokio::time;
 
 use super::executable;

@@ -13,7 +13,8 @@ use std::process::ExitStatus;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use tenure::{Key, LossCause, Moment};
+use tenure::engine::Moment;
+use tenure::{Key, LossCause};
 use tokio::time;
 
 use super::handle::{STALL_TIMEOUT, SupervisorHandle};

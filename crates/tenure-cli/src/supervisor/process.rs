@@ -38,7 +38,7 @@ use rustix::net::{
     SendFlags, recvmsg, sendmsg,
 };
 use rustix::process::{Pid, Signal};
-use tenure::Moment;
+use tenure::engine::Moment;
 
 use super::executable;
 use super::process_tree::{ProcessTree, Scope};

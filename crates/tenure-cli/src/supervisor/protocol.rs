@@ -7,7 +7,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tenure::Moment;
+use tenure::engine::Moment;
 
 /// The first message. The supervisor does not start the command until it has received it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,7 +96,7 @@ pub(crate) fn decode<T: DeserializeOwned>(line: &[u8]) -> Option<T> {
 
 mod moment {
     use serde::{Deserialize, Deserializer, Serializer};
-    use tenure::Moment;
+    use tenure::engine::Moment;
 
     pub(super) fn serialize<S: Serializer>(moment: &Moment, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_u64(moment.as_nanos())

@@ -11,10 +11,11 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::FutureExt as _;
 use tenure::engine::{
-    AcquireRequest, Answer, Busy, Engine, Grant, LockEntry, Mode, Released, Renewed, View, Wake, Woken,
+    AcquireRequest, Answer, Busy, Engine, Grant, LockEntry, Mode, Owner, Released, Renewed, View, Wake,
+    Woken, pushed_term, refresh_interval,
 };
 use tenure::unpoisoned::Mutex;
-use tenure::{Error, Key, Owner, Result, pushed_term, refresh_interval};
+use tenure::{Error, Key, Result};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 

@@ -125,7 +125,7 @@ impl Voter for ChaosVoter {
             .await?
     }
 
-    fn voting_since(&self) -> tenure::Moment {
+    fn voting_since(&self) -> tenure::engine::Moment {
         self.inner.voting_since()
     }
 

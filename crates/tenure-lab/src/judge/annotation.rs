@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure::Moment;
+use tenure::engine::Moment;
 
 use super::Attempt;
 

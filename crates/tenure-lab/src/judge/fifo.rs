@@ -11,8 +11,8 @@
 
 use std::collections::HashMap;
 
-use tenure::engine::Mode;
-use tenure::{Key, Moment, Owner, drift};
+use tenure::Key;
+use tenure::engine::{Mode, Moment, Owner, drift};
 
 use super::exclusion::fits;
 use super::{Expectations, History, Violation, What};

@@ -9,7 +9,7 @@
 
 use std::collections::HashMap;
 
-use tenure::{Moment, Owner};
+use tenure::engine::{Moment, Owner};
 
 use super::{Expectations, History, Violation, What};
 

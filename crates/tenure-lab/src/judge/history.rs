@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use tenure::engine::{Mode, Released};
-use tenure::{Key, Moment, Owner};
+use tenure::Key;
+use tenure::engine::{Mode, Moment, Owner, Released};
 
 use super::Annotation;
 

@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use tenure::Moment;
+use tenure::engine::Moment;
 
 use super::leases::{Lease, leases};
 use super::{Annotation, History, Violation, fits, loss_told};

@@ -2,8 +2,8 @@
 
 use std::collections::HashMap;
 
-use tenure::engine::Mode;
-use tenure::{Key, Moment, Owner};
+use tenure::Key;
+use tenure::engine::{Mode, Moment, Owner};
 
 use super::history::{Attempt, History, LeaseId, What};
 

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use tenure::Moment;
+use tenure::engine::Moment;
 
 use super::leases::{Lease, leases};
 use super::{Annotation, Expectations, History, Violation, What};

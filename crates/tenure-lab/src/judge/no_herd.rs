@@ -42,5 +42,5 @@ pub fn check(history: &History, expectations: &Expectations) -> Result<(), Viola
 struct Count {
     departures: usize,
     spurious: usize,
-    woken: Vec<tenure::Owner>,
+    woken: Vec<tenure::engine::Owner>,
 }

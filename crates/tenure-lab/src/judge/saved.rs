@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use tenure::engine::{Mode, Released};
-use tenure::{Key, Moment, Owner};
+use tenure::Key;
+use tenure::engine::{Mode, Moment, Owner, Released};
 
 use super::{Annotation, Event, History, Outcome, What};
 

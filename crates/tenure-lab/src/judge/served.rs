@@ -7,8 +7,8 @@
 
 use std::collections::{HashMap, HashSet};
 
-use tenure::engine::Mode;
-use tenure::{Key, Moment, Owner};
+use tenure::Key;
+use tenure::engine::{Mode, Moment, Owner};
 
 use super::exclusion::fits;
 use super::{Attempt, Event, Expectations, History, Outcome, Violation, What};

@@ -6,9 +6,10 @@ use async_trait::async_trait;
 use futures_util::FutureExt as _;
 use tenure::engine::simulated_network::observe_server_changes;
 use tenure::engine::{
-    AcquireRequest, Answer, Busy, Engine, Grant, LockEntry, LossHints, Released, Renewed, Wake, Woken,
+    AcquireRequest, Answer, Busy, Engine, Grant, LockEntry, LossHints, Moment, Owner, Released, Renewed,
+    Wake, Woken,
 };
-use tenure::{Key, Moment, Owner, Result};
+use tenure::{Key, Result};
 
 use super::history::{Recorder, Renewal, What};
 

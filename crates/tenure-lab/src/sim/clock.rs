@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tenure::{Clock, Moment};
+use tenure::engine::{Clock, Moment};
 use tokio::time::Instant;
 
 /// Runs a future on a new runtime, whose clock advances only when every task is waiting.

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use rand::RngExt;
-use tenure::engine::Engine;
 use tenure::engine::memory::Census;
 use tenure::engine::redis::Redis;
-use tenure::{Background, Key, Owner, Result, refresh_interval};
+use tenure::engine::{Engine, Owner, refresh_interval};
+use tenure::{Background, Key, Result};
 use tokio::task::JoinSet;
 
 use super::clock::SimClock;

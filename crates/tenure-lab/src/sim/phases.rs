@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use tenure::engine::Mode;
+use tenure::Key;
 use tenure::engine::memory::Census;
-use tenure::{Key, refresh_interval};
+use tenure::engine::{Mode, refresh_interval};
 use tokio::time::{sleep, sleep_until, timeout};
 
 use super::workload::{How, Times, work};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use tenure::refresh_interval;
+use tenure::engine::refresh_interval;
 
 use crate::chaos::Faults;
 use crate::judge::Expectations;

@@ -6,11 +6,11 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use tenure::engine::Engine;
 use tenure::engine::memory::{Census, Memory};
+use tenure::engine::{Engine, Owner};
 use tenure::fence::Mark;
 use tenure::unpoisoned::Mutex;
-use tenure::{Background, Key, Owner, Tenure};
+use tenure::{Background, Key, Tenure};
 
 use super::Setup;
 use super::clock::SimClock;

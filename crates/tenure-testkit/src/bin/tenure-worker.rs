@@ -84,7 +84,7 @@ async fn watch(lock: &Lock, folder: &Path) -> Outcome {
     let lease = lock.acquire().await?;
     std::fs::write(folder.join("held"), lease.token().to_string())?;
     let cause = lease.lost().await;
-    if tenure::Moment::now() > lease.valid_until() {
+    if tenure::engine::Moment::now() > lease.valid_until() {
         return Err(format!("the holder was told too late of its loss: {cause:?}").into());
     }
     println!("lost in time: {cause:?}");

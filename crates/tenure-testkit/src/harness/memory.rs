@@ -6,8 +6,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use rand::RngExt;
 use tenure::engine::memory::Memory;
-use tenure::engine::{AcquireRequest, Engine, Holder, LockEntry, Mode};
-use tenure::{Background, Guarantees, Key, Owner, Tenure};
+use tenure::engine::{AcquireRequest, Engine, Holder, LockEntry, Mode, Owner};
+use tenure::{Background, Guarantees, Key, Tenure};
 
 use super::{Harness, background, guarantees_of};
 

@@ -8,9 +8,9 @@ use async_trait::async_trait;
 use rand::RngExt;
 use rusqlite::Connection;
 use tempfile::TempDir;
-use tenure::engine::{Engine, sqlite};
+use tenure::engine::{Engine, Moment, sqlite};
 use tenure::unpoisoned::Mutex;
-use tenure::{Guarantees, Key, Moment, Tenure};
+use tenure::{Guarantees, Key, Tenure};
 
 use super::{Harness, OldJob, background, connect_client, guarantees_of};
 

@@ -6,9 +6,9 @@
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
-use tenure::engine::Mode;
+use tenure::engine::{Mode, Owner};
 use tenure::unpoisoned::Mutex;
-use tenure::{Begun, Error, Key, Lease, Lock, Once, Owner, Run};
+use tenure::{Begun, Error, Key, Lease, Lock, Once, Run};
 use tenure_lab::judge::{Annotation, Attempt, LeaseId, Outcome, Recorder, What};
 use tokio::time::sleep;
 

@@ -3,7 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
-use tenure::{Guarantees, refresh_interval};
+use tenure::Guarantees;
+use tenure::engine::refresh_interval;
 use tenure_lab::judge::{Event, Expectations, History, INVARIANTS, Verdict, Violation};
 use tenure_lab::proxy::{Delivery, Direction};
 

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use tenure::engine::Engine;
 use tenure::engine::memory::Memory;
-use tenure::{Background, Clock, Error, ErrorKind, Guarantees, Key, Moment, Result, Tenure};
+use tenure::engine::{Clock, Engine, Moment};
+use tenure::{Background, Error, ErrorKind, Guarantees, Key, Result, Tenure};
 use tenure_lab::broken::{Broken, Side};
 use tenure_lab::judge::{MachineClock, Recorder, Watched, What};
 use tenure_lab::proxy::Proxy;

@@ -9,9 +9,9 @@
 use std::sync::{Arc, MutexGuard};
 
 use async_trait::async_trait;
-use tenure::engine::{AcquireRequest, Answer, Engine, Grant, LockEntry, Record, Released, Renewed};
+use tenure::engine::{AcquireRequest, Answer, Engine, Grant, LockEntry, Owner, Record, Released, Renewed};
 use tenure::unpoisoned::Mutex;
-use tenure::{Error, ErrorKind, Key, Owner, Result};
+use tenure::{Error, ErrorKind, Key, Result};
 use tenure_lab::forward_to_inner;
 use tenure_lab::proxy::{Direction, Proxy, Stall};
 use tokio::sync::watch;

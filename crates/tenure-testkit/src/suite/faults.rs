@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use tenure::{Ends, ErrorKind, LossCause, Moment, Outage, Policy, Released, Retry, Tenure};
+use tenure::engine::{Ends, Moment};
+use tenure::{ErrorKind, LossCause, Outage, Policy, Released, Retry, Tenure};
 use tenure_lab::patience::{HANG, check_bound, figures_count, rounds};
 use tenure_lab::proxy::{Direction, Verdict};
 use tenure_lab::server::Data;

@@ -8,7 +8,8 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use futures_util::future::{join_all, try_join_all};
-use tenure::{Ends, ErrorKind, Key, Lease, LossCause, Moment, Released, Tenure};
+use tenure::engine::{Ends, Moment};
+use tenure::{ErrorKind, Key, Lease, LossCause, Released, Tenure};
 use tenure_lab::patience::{HANG, check_bound, miss_bound, rounds};
 use tenure_lab::proxy::Direction;
 use tokio::sync::oneshot;

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use tenure::engine::{AcquireRequest, Mode};
-use tenure::{ErrorKind, LossCause, Released, Wakes};
+use tenure::engine::{AcquireRequest, Mode, Wakes};
+use tenure::{ErrorKind, LossCause, Released};
 use tenure_lab::patience::{HANG, check_bound};
 use tenure_lab::raw::redis::Value;
 

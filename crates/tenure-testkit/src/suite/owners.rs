@@ -1,7 +1,7 @@
 //! The rules for an owner's requests: a holder's request never creates a lock, and no retry hides an unknown outcome.
 
-use tenure::engine::{LockEntry, Mode};
-use tenure::{Ends, Released};
+use tenure::Released;
+use tenure::engine::{Ends, LockEntry, Mode};
 use tenure_lab::patience::HANG;
 use tenure_lab::proxy::Verdict;
 

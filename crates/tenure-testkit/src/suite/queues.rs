@@ -7,8 +7,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use tenure::engine::{Answer, Busy, Engine, LockEntry, MOST_RENEWED, Released, Renewed, Woken};
-use tenure::{ErrorKind, Wakes, pushed_term, refresh_interval};
+use tenure::ErrorKind;
+use tenure::engine::{
+    Answer, Busy, Engine, LockEntry, MOST_RENEWED, Released, Renewed, Wakes, Woken, pushed_term,
+    refresh_interval,
+};
 use tenure_lab::patience::{HANG, check_bound, rounds};
 
 use super::tools::assertions::{assert_free, assert_held_by, assert_no_leftovers};

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use tenure::engine::Mode;
-use tenure::{ErrorKind, Released, Wakes};
+use tenure::engine::{Mode, Wakes};
+use tenure::{ErrorKind, Released};
 use tenure_lab::patience::{HANG, rounds};
 
 use super::tools::assertions::{assert_no_leftovers, release_and_assert_empty};

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tenure::Ends;
-use tenure::engine::{LockEntry, MOST_RENEWED, Released, Renewed};
+use tenure::engine::{Ends, LockEntry, MOST_RENEWED, Released, Renewed};
 use tenure_lab::patience::{HANG, figures_count, rounds};
 use tenure_lab::proxy::Direction;
 
@@ -95,7 +94,7 @@ async fn r4_only_the_owner_renews_and_releases(h) {
     let key = key("owner");
     let holder = acquire_free(&*engine, &key, LONG_TTL / 2).await;
     // This owner ID differs from the holder's in a single bit.
-    let similar = tenure::Owner::from_id(holder.owner.id() ^ 1);
+    let similar = tenure::engine::Owner::from_id(holder.owner.id() ^ 1);
     for stranger in [waiting_request(&key, LONG_TTL).lock_entry(), LockEntry { owner: similar, ..holder.clone() }] {
         let stranger = LockEntry { term: LONG_TTL, ..stranger };
         assert_lost(&*other, &stranger).await;

@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tenure::{Ends, Key, Lease, Lock, Moment, Released, Run, Tenure};
+use tenure::engine::{Ends, Moment};
+use tenure::{Key, Lease, Lock, Released, Run, Tenure};
 use tenure_lab::proxy::Direction;
 
 use super::slow_stores::is_built_in;

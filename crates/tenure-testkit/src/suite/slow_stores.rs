@@ -5,8 +5,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use tenure::engine::{Ends, Moment};
 use tenure::unpoisoned::Mutex;
-use tenure::{Ends, ErrorKind, Lease, Moment, Retry, Tenure};
+use tenure::{ErrorKind, Lease, Retry, Tenure};
 use tenure_lab::patience::HANG;
 use tenure_lab::proxy::{Direction, Proxy, Verdict};
 

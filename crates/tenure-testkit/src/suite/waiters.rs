@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use tenure::{Ends, ErrorKind, Wakes};
+use tenure::ErrorKind;
+use tenure::engine::{Ends, Wakes};
 use tenure_lab::patience::{HANG, check_bound};
 use tenure_lab::proxy::{Direction, Verdict};
 
@@ -100,7 +101,7 @@ async fn r7_a_refresh_recovers_a_lost_notification(h) needs [Faults, Words] is [
         });
         let start = Instant::now();
         let next = pass_on(lease, waiting).await;
-        let refresh = tenure::refresh_interval(ttl);
+        let refresh = tenure::engine::refresh_interval(ttl);
         check_bound(start.elapsed(), refresh * 2 + Duration::from_millis(500));
         assert_validity_ends_before_expiry(h, &next).await;
         proxy(h).clear_rule();
@@ -182,7 +183,7 @@ async fn r7_dead_waiter_at_the_head(h) needs [Faults] {
         settle().await;
         let start = Instant::now();
         let next = pass_on(lease, waiting).await;
-        let allowed_delay = if noticed { Duration::ZERO } else { tenure::refresh_interval(ttl) * 4 };
+        let allowed_delay = if noticed { Duration::ZERO } else { tenure::engine::refresh_interval(ttl) * 4 };
         check_bound(start.elapsed(), allowed_delay + Duration::from_millis(400));
         dead_waiter.abort();
         let _ = next.release().await.expect("released");

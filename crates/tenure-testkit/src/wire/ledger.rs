@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use tenure::{Key, Moment, Owner};
+use tenure::Key;
+use tenure::engine::{Moment, Owner};
 
 use super::store::{EntryId, Role};
 

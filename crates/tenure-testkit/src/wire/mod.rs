@@ -33,7 +33,7 @@ use std::fmt;
 use std::io;
 use std::sync::Arc;
 
-use tenure::Moment;
+use tenure::engine::Moment;
 use tenure::unpoisoned::Mutex;
 use tenure_lab::broken::Broken;
 

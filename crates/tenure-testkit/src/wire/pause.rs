@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::task::ready;
 use std::time::Duration;
 
+use tenure::engine::{Clock, Moment};
 use tenure::unpoisoned::Mutex;
-use tenure::{Clock, Moment};
 use tenure_lab::sim::SimClock;
 use tokio::time::{Instant, sleep};
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
-use tenure::Moment;
+use tenure::engine::Moment;
 use tenure_lab::sim::World;
 use tokio::time::{Instant, sleep, timeout};
 

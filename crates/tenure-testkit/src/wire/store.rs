@@ -5,7 +5,8 @@
 use std::io;
 use std::time::Duration;
 
-use tenure::{Key, Owner};
+use tenure::Key;
+use tenure::engine::Owner;
 use tenure_lab::server::Data;
 
 use super::plan::Plan;

@@ -1,7 +1,7 @@
 //! A conversion changes a lock's mode atomically, or leaves it unchanged. The tests run on each engine that converts.
 
-use tenure::engine::{AcquireRequest, Answer, Engine, Mode, Record};
-use tenure::{ErrorKind, Owner};
+use tenure::ErrorKind;
+use tenure::engine::{AcquireRequest, Answer, Engine, Mode, Owner, Record};
 use tenure_testkit::harness::{
     Harness, MemoryHarness, MysqlHarness, PostgresHarness, RedisHarness, SqliteHarness,
 };

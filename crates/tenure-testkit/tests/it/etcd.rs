@@ -16,8 +16,8 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use tenure::engine::{AcquireRequest, Mode};
-use tenure::{ErrorKind, Key, LossCause, Owner, Released, Tenure};
+use tenure::engine::{AcquireRequest, Mode, Owner};
+use tenure::{ErrorKind, Key, LossCause, Released, Tenure};
 use tenure_lab::patience::{HANG, check_bound, until};
 use tenure_lab::proxy::{Direction, Opaque, Proxy, Verdict};
 use tenure_lab::server::etcd::{bytes, number, text};

@@ -8,9 +8,9 @@ use std::sync::{Arc, mpsc};
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
-use tenure::engine::{AcquireRequest, Answer, Mode, Released};
+use tenure::Key;
+use tenure::engine::{AcquireRequest, Answer, Mode, Owner, Released};
 use tenure::unpoisoned::Mutex;
-use tenure::{Key, Owner};
 use tenure_lab::patience::{HANG, until};
 use tenure_lab::server::{EtcdServer, PostgresServer, RedisServer, can_run};
 use tenure_testkit::harness::{EtcdHarness, Harness, PostgresHarness, RedisHarness};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use tenure::engine::{AcquireRequest, Answer, Busy, Mode};
-use tenure::{Key, Owner, Released, Tenure, Wakes};
+use tenure::engine::{AcquireRequest, Answer, Busy, Mode, Owner, Wakes};
+use tenure::{Key, Released, Tenure};
 use tenure_lab::patience::HANG;
 use tenure_lab::raw::redis::Value;
 use tenure_lab::server::{RedisOptions, RedisServer};

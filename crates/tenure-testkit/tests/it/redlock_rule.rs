@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use tenure::engine::Owner;
 use tenure::engine::redis::redlock::Redlock;
 use tenure::engine::redis::redlock::protocol::{Bid, Held, Return, Says, Voter};
-use tenure::{Background, Key, Owner};
+use tenure::{Background, Key};
 use tenure_lab::patience::HANG;
 use tenure_lab::sim::votes;
 use tenure_testkit::harness::RedlockHarness;

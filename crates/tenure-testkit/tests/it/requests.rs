@@ -3,8 +3,8 @@
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use tenure::engine::{AcquireRequest, Busy, Engine, Grant, Mode, Released, Renewed, Woken};
-use tenure::{Error, Key, Owner};
+use tenure::engine::{AcquireRequest, Busy, Engine, Grant, Mode, Owner, Released, Renewed, Woken};
+use tenure::{Error, Key};
 
 use crate::support::{busy_of, grant_of, in_time};
 

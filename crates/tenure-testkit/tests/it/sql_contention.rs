@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use sqlx::{Connection as _, Executor as _, MySqlConnection, PgConnection};
-use tenure::engine::{AcquireRequest, LockEntry, Mode, Renewed};
-use tenure::{ErrorKind, Key, Outage, Owner, Policy};
+use tenure::engine::{AcquireRequest, LockEntry, Mode, Owner, Renewed};
+use tenure::{ErrorKind, Key, Outage, Policy};
 use tenure_lab::patience::{HANG, check_bound, until};
 use tenure_testkit::harness::{Harness, MysqlHarness, PostgresHarness};
 

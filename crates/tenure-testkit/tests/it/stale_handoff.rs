@@ -13,8 +13,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tenure::engine::{self, LockEntry, Mode};
-use tenure::{Background, Key, Lease, Owner, Tenure};
+use tenure::engine::{self, LockEntry, Mode, Owner};
+use tenure::{Background, Key, Lease, Tenure};
 use tenure_lab::judge::{MachineClock, Recorder, Watched, What};
 use tenure_lab::patience::{HANG, until};
 use tenure_lab::proxy::{Caught, Http2, Kind, Message, Pg, Proxy, Trap};

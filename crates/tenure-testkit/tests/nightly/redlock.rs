@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use tenure::{ErrorKind, Moment, Released, Retry, Tenure};
+use tenure::engine::Moment;
+use tenure::{ErrorKind, Released, Retry, Tenure};
 use tenure_lab::patience::HANG;
 use tenure_lab::raw::redis::Value;
 use tenure_lab::server::{Data, RedisOptions, RedisServer};

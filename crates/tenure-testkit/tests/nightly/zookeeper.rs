@@ -4,7 +4,8 @@ mod expiry;
 
 use std::time::Duration;
 
-use tenure::{ErrorKind, Moment, Tenure};
+use tenure::engine::Moment;
+use tenure::{ErrorKind, Tenure};
 use tenure_lab::patience::{HANG, until};
 use tenure_lab::proxy::{Direction, Opaque, Proxy};
 use tenure_lab::server::{Data, ZookeeperEnsemble, ZookeeperOptions, ZookeeperServer};

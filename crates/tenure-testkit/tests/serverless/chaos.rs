@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tenure::engine::memory::Memory;
-use tenure::engine::{AcquireRequest, Engine, Mode, Renewed, Woken};
-use tenure::{Background, ErrorKind, Key, Owner};
+use tenure::engine::{AcquireRequest, Engine, Mode, Owner, Renewed, Woken};
+use tenure::{Background, ErrorKind, Key};
 use tenure_lab::chaos::{Chaos, Faults};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};

@@ -18,8 +18,8 @@ mod wakeups;
 
 use std::time::Duration;
 
-use tenure::engine::{Mode, Released};
-use tenure::{Key, Moment, Owner};
+use tenure::Key;
+use tenure::engine::{Mode, Moment, Owner, Released};
 use tenure_lab::judge::{Event, Expectations, History, Violation, What};
 
 /// Builds a history of one key. Times are in milliseconds.

@@ -417,7 +417,7 @@ impl Error {
     }
 
     /// Returns whether the store is running but at its connection limit.
-    #[doc(alias("too_many_connections", "is_crowded"))]
+    #[doc(alias = "too_many_connections")]
     #[must_use]
     pub fn is_at_connection_limit(&self) -> bool {
         self.0.at_connection_limit

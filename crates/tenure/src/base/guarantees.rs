@@ -40,7 +40,7 @@ pub enum Ends {
 /// assert!(tenure.guarantees().fifo, "this service needs fair locks");
 /// # tenure.close().await }
 /// ```
-#[doc(alias("Promises", "Capabilities"))]
+#[doc(alias = "Capabilities")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Guarantees {
     /// The engine's name, such as `redis`.

@@ -37,7 +37,7 @@ impl Moment {
     }
 
     /// Returns the moment `nanos` nanoseconds after the clock's origin. This is meant for implementations of
-    /// [`Clock`](crate::Clock).
+    /// [`Clock`](crate::engine::Clock).
     #[must_use]
     pub const fn from_nanos(nanos: u64) -> Moment {
         Moment(nanos)

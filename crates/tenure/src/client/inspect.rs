@@ -51,11 +51,7 @@ impl Tenure {
     /// This method only reads.
     #[doc(alias("is_locked", "who"))]
     pub async fn inspect(&self, key: impl AsRef<str>) -> Result<View> {
-        self.inspect_as("inspect", key).await
-    }
-
-    pub(crate) async fn inspect_as(&self, operation: &'static str, key: impl AsRef<str>) -> Result<View> {
-        let with_context = |error: Error| self.with_context(operation, error);
+        let with_context = |error: Error| self.with_context("inspect", error);
         let key = Key::new(key).map_err(with_context)?;
         self.core().check_open().map_err(with_context)?;
         self.core().engine.look(&key).await.map_err(|error| with_context(error).key(&key))
@@ -80,16 +76,7 @@ impl Tenure {
     /// This method only reads.
     #[doc(alias = "scan")]
     pub async fn list_held(&self, starts_with: &str, limit: usize) -> Result<Listing> {
-        self.list_held_as("list_held", starts_with, limit).await
-    }
-
-    pub(crate) async fn list_held_as(
-        &self,
-        operation: &'static str,
-        starts_with: &str,
-        limit: usize,
-    ) -> Result<Listing> {
-        let with_context = |error: Error| self.with_context(operation, error);
+        let with_context = |error: Error| self.with_context("list_held", error);
         self.core().check_open().map_err(with_context)?;
         let mut keys = BTreeSet::new();
         let mut after = None;

@@ -56,7 +56,6 @@ impl fmt::Debug for Wake {
 /// A callback for loss hints: it reports that an owner's lock or queue entry may be gone.
 ///
 /// It is cheap to clone, can be called from any thread, and never blocks.
-#[doc(alias = "Doubt")]
 #[derive(Clone)]
 pub struct LossHints {
     on_hint: Arc<dyn Fn(Owner) + Send + Sync>,

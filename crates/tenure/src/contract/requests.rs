@@ -46,7 +46,6 @@ pub(crate) fn check_permits(mode: Mode) -> Result<()> {
 }
 
 /// A request to acquire a key.
-#[doc(alias = "Claim")]
 #[derive(Clone, Debug)]
 pub struct AcquireRequest {
     /// The key to acquire.
@@ -109,7 +108,6 @@ pub struct Busy {
 }
 
 /// What one acquisition has in a store: a held lock or a queue entry.
-#[doc(alias = "Stake")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LockEntry {
     /// The key.

@@ -82,7 +82,7 @@ pub struct Leader {
 }
 
 /// Leadership, which lasts until it is resigned, dropped or lost. [`Election::campaign`] returns it.
-#[doc(alias("Office", "LeaderGuard"))]
+#[doc(alias = "LeaderGuard")]
 #[derive(Debug)]
 #[must_use = "dropping a `Leadership` resigns it"]
 pub struct Leadership {

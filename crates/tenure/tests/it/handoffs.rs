@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use tenure::engine::Engine as _;
 use tenure::engine::memory::Memory;
-use tenure::{ErrorKind, Key, Lease, Lock, Owner, Tenure};
+use tenure::engine::{Engine as _, Owner};
+use tenure::{ErrorKind, Key, Lease, Lock, Tenure};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};

@@ -1,7 +1,7 @@
 //! Leases: renewal, loss, extension, dropping, closing.
 
-use tenure::engine::{Engine, LockEntry, Mode};
-use tenure::{Background, ErrorKind, Key, Lease, LossCause, Moment, Released};
+use tenure::engine::{Engine, LockEntry, Mode, Moment};
+use tenure::{Background, ErrorKind, Key, Lease, LossCause, Released};
 
 use crate::support::{Lossy, client, client_on, holders, ms, settle, two_clients, waiting_for};
 
@@ -174,9 +174,9 @@ async fn a_nearly_expired_lease_is_not_returned() {
 #[derive(Debug, Default)]
 struct Jumping(std::sync::atomic::AtomicU64);
 
-impl tenure::Clock for Jumping {
-    fn now(&self) -> tenure::Moment {
-        tenure::Moment::from_nanos(self.0.load(std::sync::atomic::Ordering::Relaxed))
+impl tenure::engine::Clock for Jumping {
+    fn now(&self) -> tenure::engine::Moment {
+        tenure::engine::Moment::from_nanos(self.0.load(std::sync::atomic::Ordering::Relaxed))
     }
 }
 

@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::FutureExt as _;
 use tenure::engine::memory::Memory;
-use tenure::{Background, Clock, Error, JobOutcome, Lease, Moment, Result, RunState, Tenure};
+use tenure::engine::{Clock, Moment};
+use tenure::{Background, Error, JobOutcome, Lease, Result, RunState, Tenure};
 
 use crate::support::{client, force_release, ms, two_clients};
 

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tenure::engine::memory::Memory;
-use tenure::engine::{AcquireRequest, Answer, Engine, Mode};
-use tenure::{ErrorKind, Key, LeaseSet, LockSet, Owner, Released, Tenure};
+use tenure::engine::{AcquireRequest, Answer, Engine, Mode, Owner};
+use tenure::{ErrorKind, Key, LeaseSet, LockSet, Released, Tenure};
 
 use crate::support::{another, assert_unused, client, force_release, holders, ms, settle, two_clients};
 

@@ -9,9 +9,10 @@ use futures_util::FutureExt as _;
 use metrics_util::debugging::{DebuggingRecorder, Snapshotter};
 use tenure::engine::memory::Memory;
 use tenure::engine::{
-    AcquireRequest, Answer, Cursor, Engine, LockEntry, LossHints, Page, Record, Released, Renewed, View,
+    AcquireRequest, Answer, Cursor, Engine, LockEntry, LossHints, Owner, Page, Record, Released, Renewed,
+    View,
 };
-use tenure::{Background, Error, ErrorKind, Guarantees, Key, Lease, Lock, Owner, Result, Tenure};
+use tenure::{Background, Error, ErrorKind, Guarantees, Key, Lease, Lock, Result, Tenure};
 use tokio::task::JoinHandle;
 use tokio::time::advance;
 

@@ -3,7 +3,8 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use tenure::{DEFAULT_TTL, ErrorKind, Moment, Tenure, connect};
+use tenure::engine::Moment;
+use tenure::{DEFAULT_TTL, ErrorKind, Tenure, connect};
 
 use crate::support::{assert_error, ms};
 

@@ -14,7 +14,8 @@ use std::time::{Duration, SystemTime};
 
 use rustix::process::{self, Signal};
 use serde::{Deserialize, Serialize};
-use tenure::{Begun, ErrorKind, JobStatus, Key, Moment, RunState};
+use tenure::engine::Moment;
+use tenure::{Begun, ErrorKind, JobStatus, Key, RunState};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};

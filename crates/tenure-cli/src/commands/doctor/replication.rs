@@ -1,7 +1,7 @@
 //! Checks whether the commits of PostgreSQL, MySQL and MariaDB wait for a replica.
 
 use sqlx::MySqlConnection;
-use tenure::Ends;
+use tenure::engine::Ends;
 
 use super::check::Check;
 use super::finding::{Finding, Level};

@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use sqlx::{MySqlConnection, Row};
-use tenure::engine::KeyScope;
+use tenure::Guarantees;
 use tenure::engine::mysql::Installation;
 use tenure::engine::postgres::AdminConnection;
-use tenure::{Guarantees, Wakes};
+use tenure::engine::{KeyScope, Wakes};
 
 use super::check::Check;
 use super::clock::Reading;

@@ -6,7 +6,8 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use tenure::{LossCause, Moment};
+use tenure::LossCause;
+use tenure::engine::Moment;
 use tokio::time;
 
 use super::program::kill_margin;

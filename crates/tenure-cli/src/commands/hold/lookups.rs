@@ -9,9 +9,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use serde::Serialize;
-use tenure::engine::Holder;
+use tenure::engine::{Holder, Moment};
 use tenure::unpoisoned::Mutex;
-use tenure::{Key, Lock, Moment, Tenure};
+use tenure::{Key, Lock, Tenure};
 use tokio::time;
 
 use crate::output::holder::Host;

@@ -14,7 +14,7 @@ mod single;
 mod watchdog;
 
 use clap::Args;
-use tenure::Moment;
+use tenure::engine::Moment;
 
 use crate::args::engine_url::EngineArgs;
 use crate::exit::{Exit, Failure};

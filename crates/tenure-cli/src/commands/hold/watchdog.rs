@@ -25,8 +25,9 @@ use std::time::Duration;
 
 use futures_util::future::select_all;
 use rustix::process::Signal;
+use tenure::engine::Moment;
 use tenure::unpoisoned::Mutex;
-use tenure::{Lease, LeaseEnd, LeaseWatch, LossCause, Moment};
+use tenure::{Lease, LeaseEnd, LeaseWatch, LossCause};
 use tokio::runtime::{self, Handle};
 use tokio::task::JoinHandle;
 use tokio::time;

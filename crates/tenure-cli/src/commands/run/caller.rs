@@ -6,7 +6,8 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use tenure::{Begun, LastRun, Moment, Once, Tenure};
+use tenure::engine::Moment;
+use tenure::{Begun, LastRun, Once, Tenure};
 
 pub(super) struct Caller {
     job: Once,

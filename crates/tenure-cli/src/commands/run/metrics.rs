@@ -7,7 +7,7 @@ use std::io::{self, Write as _};
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use tenure::Moment;
+use tenure::engine::Moment;
 
 use crate::exit::Exit;
 use crate::output::log;

@@ -8,7 +8,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use tenure::{Begun, Moment, Tenure};
+use tenure::engine::Moment;
+use tenure::{Begun, Tenure};
 
 use crate::args::engine_url::EngineArgs;
 use crate::args::lock::LockArgs;

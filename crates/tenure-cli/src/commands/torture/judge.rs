@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::Args;
 use serde::{Deserialize, Serialize};
-use tenure::refresh_interval;
+use tenure::engine::refresh_interval;
 use tenure_lab::judge::{Expectations, History, saved};
 use tenure_lab::work::longest_term;
 

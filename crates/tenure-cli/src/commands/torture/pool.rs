@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
-use tenure::Moment;
+use tenure::engine::Moment;
 use tenure_lab::judge::leases::leases;
 use tenure_lab::judge::{Event, History, MachineClock, Recorder, What, saved};
 use tenure_lab::proxy::Proxy;

@@ -116,8 +116,7 @@ impl HolderRow {
 pub(super) mod tests {
     use std::time::Duration;
 
-    use tenure::Owner;
-    use tenure::engine::{Record, Wake};
+    use tenure::engine::{Owner, Record, Wake};
 
     use super::*;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use rustix::process::{self, Pid, Signal, WaitId, WaitIdOptions};
-use tenure::Moment;
+use tenure::engine::Moment;
 
 use super::procfs::{Stat, children_of, children_of_main_thread, directory_of, this_process};
 use crate::platform::Process;

@@ -16,7 +16,7 @@ use rustix::process::{self, Pid, PidfdFlags, Signal};
 use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
 };
-use tenure::Moment;
+use tenure::engine::Moment;
 use tokio::net::unix::pipe;
 
 pub(crate) use self::descendants::{Descendants, adopt_orphans};

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use rustix::io::Errno;
 use rustix::process::{self, Pid, Signal, WaitOptions};
-use tenure::Moment;
+use tenure::engine::Moment;
 
 use super::group_of;
 use super::listing::{Listed, Lister};

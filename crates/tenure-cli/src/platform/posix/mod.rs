@@ -13,7 +13,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::FileType;
 use rustix::io::Errno;
 use rustix::process::{self, Pid, Signal};
-use tenure::Moment;
+use tenure::engine::Moment;
 
 pub(crate) use self::descendants::{Descendants, adopt_orphans};
 

@@ -8,8 +8,9 @@ use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, MutexGuard};
 
+use tenure::Key;
+use tenure::engine::{Clock, Moment, Owner};
 use tenure::unpoisoned::Mutex;
-use tenure::{Clock, Key, Moment, Owner};
 
 use super::{Event, History, What};
 use crate::judge::Annotation;

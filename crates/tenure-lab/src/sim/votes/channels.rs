@@ -134,7 +134,7 @@ impl Voter for Client {
         Ok(())
     }
 
-    fn voting_since(&self) -> tenure::Moment {
+    fn voting_since(&self) -> tenure::engine::Moment {
         self.server.voter.voting_since()
     }
 

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tenure::engine::redis::redlock::protocol::{Bid, Held, Return, Says, Silent, Voter, Votes};
-use tenure::engine::{Holder, Page};
+use tenure::engine::{Holder, Owner, Page};
 use tenure::unpoisoned::Mutex;
-use tenure::{Key, Owner, Result};
+use tenure::{Key, Result};
 use tokio::time::timeout;
 
 use crate::chaos::ChaosVoter;

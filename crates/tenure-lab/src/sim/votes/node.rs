@@ -12,9 +12,9 @@ use async_trait::async_trait;
 use tenure::engine::redis::redlock::protocol::{
     AHEAD, Bid, Held, Return, Says, Silent, Voter, Votes, silence,
 };
-use tenure::engine::{Holder, Mode, Page};
+use tenure::engine::{Holder, Mode, Owner, Page};
 use tenure::unpoisoned::Mutex;
-use tenure::{Error, ErrorKind, Key, Owner, Result};
+use tenure::{Error, ErrorKind, Key, Result};
 use tokio::time::Instant;
 
 use super::Wrong;

@@ -7,9 +7,10 @@ use std::time::Duration;
 use async_trait::async_trait;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use tenure::Key;
+use tenure::engine::Owner;
 use tenure::engine::memory::Census;
 use tenure::unpoisoned::Mutex;
-use tenure::{Key, Owner};
 use tokio::time::{Instant, sleep};
 
 use super::Wrong;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use rand::RngExt as _;
 use rand::rngs::StdRng;
-use tenure::engine::Mode;
-use tenure::{Begun, ErrorKind, Moment, Once, Token};
+use tenure::engine::{Mode, Moment};
+use tenure::{Begun, ErrorKind, Once, Token};
 use tokio::time::{sleep, timeout};
 
 use super::{Client, Handle, Held, World, happens, part_of};

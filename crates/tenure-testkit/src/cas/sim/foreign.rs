@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tenure::engine::Mode;
-use tenure::{Key, Moment, Owner};
+use tenure::Key;
+use tenure::engine::{Mode, Moment, Owner};
 use tenure_lab::judge::What;
 use tokio::time::{Instant, sleep};
 

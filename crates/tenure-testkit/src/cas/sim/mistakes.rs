@@ -11,9 +11,11 @@ use std::time::Duration;
 use async_trait::async_trait;
 use serde_json::{Value, json};
 use tenure::engine::cas::{CasEngine, CellStore, Options, Profile, Reading, Write, Written};
-use tenure::engine::{AcquireRequest, Answer, Cursor, Engine, Grant, LockEntry, Released, Renewed, View};
+use tenure::engine::{
+    AcquireRequest, Answer, Cursor, Engine, Grant, LockEntry, Owner, Released, Renewed, View,
+};
 use tenure::unpoisoned::Mutex;
-use tenure::{Background, Key, Owner, Result};
+use tenure::{Background, Key, Result};
 use tenure_lab::forward_to_inner;
 use tokio::time::Instant;
 

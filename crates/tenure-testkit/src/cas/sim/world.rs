@@ -9,8 +9,9 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 use tenure::engine::cas::Cell;
+use tenure::engine::{Clock, Moment};
 use tenure::unpoisoned::Mutex;
-use tenure::{Background, Clock, Moment, Tenure};
+use tenure::{Background, Tenure};
 use tenure_lab::judge::Recorder;
 use tokio::time::Instant;
 

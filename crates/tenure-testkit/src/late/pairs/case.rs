@@ -5,7 +5,8 @@ use std::fmt;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use tenure::{Guarantees, Wakes};
+use tenure::Guarantees;
+use tenure::engine::Wakes;
 
 use super::scene::Scene;
 

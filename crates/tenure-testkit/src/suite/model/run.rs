@@ -13,8 +13,10 @@ use futures_util::FutureExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
-use tenure::engine::{AcquireRequest, Answer, Engine, Grant, LockEntry, Mode, Released, Renewed, Woken};
-use tenure::{Ends, ErrorKind, Owner, Wakes};
+use tenure::ErrorKind;
+use tenure::engine::{
+    AcquireRequest, Answer, Ends, Engine, Grant, LockEntry, Mode, Owner, Released, Renewed, Wakes, Woken,
+};
 use tenure_lab::judge::fits;
 use tokio::time::{Instant, sleep_until};
 

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use tenure::engine::LockEntry;
-use tenure::{Error, ErrorKind, Key, Lease, Moment};
+use tenure::engine::{LockEntry, Moment};
+use tenure::{Error, ErrorKind, Key, Lease};
 use tenure_lab::patience::HANG;
 
 use super::clients::assert_refused;

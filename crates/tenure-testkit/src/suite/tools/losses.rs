@@ -3,7 +3,8 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use tenure::{Lease, LossCause, Moment};
+use tenure::engine::Moment;
+use tenure::{Lease, LossCause};
 use tenure_lab::patience::{HANG, deadlines_count, miss_bound};
 use tenure_lab::stalls;
 

@@ -5,8 +5,10 @@ use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
 use rand::RngExt;
-use tenure::engine::{AcquireRequest, Busy, Engine, Grant, LockEntry, Mode, Released, Renewed, Woken};
-use tenure::{Guarantees, Key, Owner, Wakes};
+use tenure::engine::{
+    AcquireRequest, Busy, Engine, Grant, LockEntry, Mode, Owner, Released, Renewed, Wakes, Woken,
+};
+use tenure::{Guarantees, Key};
 use tenure_lab::patience::HANG;
 
 use super::clients::{busy_of, grant_of, within};
@@ -155,5 +157,5 @@ pub(crate) async fn poll_for_grant(engine: &dyn Engine, entry: &LockEntry) -> Gr
 /// Returns whether a grant's token is that of its queue entry. If so, a repeated acquire request issues no
 /// new token.
 pub(crate) fn has_token_per_entry(guarantees: &Guarantees) -> bool {
-    guarantees.wakes == tenure::Wakes::Watch
+    guarantees.wakes == tenure::engine::Wakes::Watch
 }

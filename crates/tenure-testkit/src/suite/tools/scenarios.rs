@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use tenure::engine::Released;
-use tenure::{Error, ErrorKind, Key, Lease, Lock, Tenure, Wakes};
+use tenure::engine::{Released, Wakes};
+use tenure::{Error, ErrorKind, Key, Lease, Lock, Tenure};
 use tenure_lab::patience::HANG;
 use tokio::task::{JoinHandle, JoinSet};
 

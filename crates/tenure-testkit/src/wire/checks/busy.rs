@@ -2,8 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use tenure::engine::Mode;
-use tenure::{Moment, Owner};
+use tenure::engine::{Mode, Moment, Owner};
 use tenure_lab::judge::{Annotation, Attempt, Event, Outcome, What, fits};
 
 use super::{Evidence, Violation};

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use tenure::{LossCause, Moment};
+use tenure::LossCause;
+use tenure::engine::Moment;
 use tenure_lab::judge::What;
 use tenure_lab::judge::leases::Lease;
 use tenure_lab::sim::workload::LeaseEnd;

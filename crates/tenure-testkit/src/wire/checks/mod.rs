@@ -16,7 +16,7 @@ mod script;
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use tenure::{Moment, Owner};
+use tenure::engine::{Moment, Owner};
 use tenure_lab::judge::history::Renewal;
 use tenure_lab::judge::leases::{Lease, leases};
 use tenure_lab::judge::{Event, History, INVARIANTS, LeaseId, What};

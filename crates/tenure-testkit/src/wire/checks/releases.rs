@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use tenure::Moment;
-use tenure::engine::Released;
+use tenure::engine::{Moment, Released};
 use tenure_lab::judge::What;
 use tenure_lab::judge::leases::Lease;
 use tenure_lab::sim::workload::LeaseEnd;

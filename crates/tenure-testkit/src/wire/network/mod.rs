@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use tenure::Moment;
+use tenure::engine::Moment;
 use tenure::unpoisoned::Mutex;
 use tenure_lab::judge::{Recorder, What};
 use tenure_lab::sim::NOBODY;

@@ -9,7 +9,8 @@ use std::io;
 use std::time::Duration;
 
 use rand::RngExt;
-use tenure::{Key, Owner};
+use tenure::Key;
+use tenure::engine::Owner;
 use tenure_lab::raw::resp;
 
 use super::{Servers, first_word};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use tenure::engine::{AcquireRequest, Mode};
-use tenure::{Key, Owner};
+use tenure::Key;
+use tenure::engine::{AcquireRequest, Mode, Owner};
 use tenure_lab::patience::{HANG, until};
 use tenure_lab::proxy::{Direction, Opaque, Proxy, Verdict};
 

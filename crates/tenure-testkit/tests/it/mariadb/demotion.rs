@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use sqlx::mysql::{MySqlConnection, MySqlDatabaseError};
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _};
-use tenure::engine::{AcquireRequest, Mode, Record, Renewed};
-use tenure::{ErrorKind, Key, LossCause, Owner};
+use tenure::engine::{AcquireRequest, Mode, Owner, Record, Renewed};
+use tenure::{ErrorKind, Key, LossCause};
 
 use super::installation::{Procedures, log_position, superuser_url, with_binary_log};
 use super::{ALONE, claim, client, release, send, tenure};

@@ -139,7 +139,7 @@ async fn a_client_notifies_in_a_transaction_that_is_not_flushed() {
         // A client on a busy machine can take the server for a pooler.
         let tenure = loop {
             let tenure = client(format!("{}?timeout=60s{parameters}", server.url())).await;
-            if tenure.guarantees().wakes == tenure::Wakes::Push {
+            if tenure.guarantees().wakes == tenure::engine::Wakes::Push {
                 break tenure;
             }
         };

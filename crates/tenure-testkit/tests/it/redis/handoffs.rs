@@ -47,7 +47,7 @@ async fn a_waiter_that_is_skipped_after_a_planned_failover_gets_no_grant() {
     }
     let woken = tokio::time::timeout(Duration::from_millis(200), &mut skipped.wake).await;
     assert!(!matches!(woken, Ok(Woken::Granted(_))), "two waiters were granted the key");
-    assert_eq!(granted, [tenure::Owner::from_id(3).to_string()]);
+    assert_eq!(granted, [tenure::engine::Owner::from_id(3).to_string()]);
 }
 
 /// Earlier versions publish a grant before they know whether they will set the key.

@@ -38,7 +38,7 @@ async fn locks_are_renewed_before_and_after_their_keys_have_left_a_migrating_slo
     let are_renewed = async |ttl: Duration| {
         for holder in &holders {
             assert_eq!(engine.kept(&AcquireRequest { term: ttl, ..holder.clone() }).await, ttl);
-            let stranger = AcquireRequest { owner: tenure::Owner::from_id(9), ..holder.clone() };
+            let stranger = AcquireRequest { owner: tenure::engine::Owner::from_id(9), ..holder.clone() };
             let renewed = engine.renew(&[stranger.lock_entry()]).await.remove(0);
             let Renewed::Unknown(error) = renewed else { panic!("{renewed:?}") };
             assert!(

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 
 use futures_util::future::{join_all, try_join_all};
-use tenure::Owner;
+use tenure::engine::Owner;
 
 use super::*;
 

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use tenure::Owner;
+use tenure::engine::Owner;
 use tenure_lab::proxy::{Proxy, Resp, Verdict};
 
 use super::*;

@@ -1,6 +1,6 @@
 //! The entries in a key's queue: their tokens, the entries of other programs, and expired sessions.
 
-use tenure::{Clock, Moment};
+use tenure::engine::{Clock, Moment};
 use tenure_lab::proxy::Kind;
 
 use super::ensemble::Ensemble;

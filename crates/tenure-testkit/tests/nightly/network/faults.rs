@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use tenure::Moment;
+use tenure::engine::Moment;
 use tenure_lab::patience::{HANG, check_bound, until};
 use tenure_lab::server::{
     EtcdOptions, EtcdServer, PostgresOptions, PostgresServer, RedisOptions, RedisServer,

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use tempfile::TempDir;
-use tenure::{Moment, Tenure, refresh_interval};
+use tenure::Tenure;
+use tenure::engine::{Moment, refresh_interval};
 use tenure_lab::judge::{Expectations, MachineClock, Recorder, What, exclusion, no_stale_write, tokens_grow};
 use tenure_lab::patience::{HANG, check_bound, until};
 use tenure_lab::register::Register;

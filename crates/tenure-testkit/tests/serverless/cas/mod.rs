@@ -21,8 +21,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tenure::engine::cas::{CasEngine, Cell, Options, cell_name};
-use tenure::engine::{AcquireRequest, Mode};
-use tenure::{Background, Key, Lease, Lock, Owner, Tenure};
+use tenure::engine::{AcquireRequest, Mode, Owner};
+use tenure::{Background, Key, Lease, Lock, Tenure};
 use tenure_testkit::cas::{FaultyStore, LeaseStore, MemoryStore, StoreFaults};
 use tokio::time::Instant;
 

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tenure::engine::memory::Memory;
-use tenure::{Background, Clock, Key, Moment, Tenure};
+use tenure::engine::{Clock, Moment};
+use tenure::{Background, Key, Tenure};
 use tenure_lab::judge::{Event, History, Recorder, What, loss_told};
 use tenure_lab::register::Counter;
 use tenure_lab::work::{FailedRuns, Pace, Protected, Worker};

@@ -10,7 +10,7 @@
 use std::sync::{Arc, OnceLock};
 
 use super::record::RunState;
-use super::run::{JobOutcome, Run, final_state};
+use super::run::{JobOutcome, Run};
 use super::withdrawal::Unstarted;
 use crate::base::error::{Error, Result};
 use crate::core::hold::LossCause;
@@ -25,7 +25,7 @@ struct OwnEnd(Arc<OnceLock<RunState>>);
 impl OwnEnd {
     fn note<T, E>(&self, lease: &Lease, result: Result<T, E>) -> Result<T, E> {
         if !lease.turn().hold.was_asked_to_stop() {
-            self.0.get_or_init(|| final_state(result.is_ok()));
+            self.0.get_or_init(|| if result.is_ok() { RunState::Done } else { RunState::Failed });
         }
         result
     }

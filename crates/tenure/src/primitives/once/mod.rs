@@ -27,7 +27,7 @@ mod next_run;
 mod overdue;
 mod record;
 mod recorder;
-pub(crate) mod run;
+mod run;
 mod schedule;
 mod scheduled_time;
 mod status;

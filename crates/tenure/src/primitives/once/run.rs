@@ -222,7 +222,7 @@ impl Run {
         }
     }
 
-    pub(crate) async fn record(&self, state: RunState, operation: &'static str) -> Result<()> {
+    async fn record(&self, state: RunState, operation: &'static str) -> Result<()> {
         if state == RunState::Done && self.lease().turn().hold.was_asked_to_stop() {
             return Err(self.lease().with_context(operation, renewer::lost()));
         }
@@ -247,12 +247,8 @@ impl Run {
         self.end_events.lock().push(event);
     }
 
-    pub(crate) async fn finish(self, state: RunState, operation: &'static str) -> Result<Released> {
+    async fn finish(self, state: RunState, operation: &'static str) -> Result<Released> {
         self.record(state, operation).await?;
         self.recorder.lease.release().await
     }
-}
-
-pub(crate) fn final_state(succeeded: bool) -> RunState {
-    if succeeded { RunState::Done } else { RunState::Failed }
 }

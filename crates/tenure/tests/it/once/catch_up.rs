@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use tenure::engine::{AcquireRequest, Mode, Record};
-use tenure::{Begun, ErrorKind, JobStatus, Key, Once, Owner, Tenure};
+use tenure::engine::{AcquireRequest, Mode, Owner, Record};
+use tenure::{Begun, ErrorKind, JobStatus, Key, Once, Tenure};
 
 use super::faulty_store::{NEW_YEAR, Store};
 use super::{HOUR, expect_skip};

@@ -4,8 +4,8 @@ use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use tenure::engine::Mode;
-use tenure::{Begun, Key, LastRun, Lock, LockSet, Moment, Once, Tenure, testing};
+use tenure::engine::{Mode, Moment};
+use tenure::{Begun, Key, LastRun, Lock, LockSet, Once, Tenure, testing};
 
 use super::Server;
 use super::connector::Patience;

@@ -3,7 +3,8 @@
 use std::slice;
 use std::time::Duration;
 
-use tenure::{Leadership, Lease, LeaseSet, LossCause, Moment, Released, Run};
+use tenure::engine::Moment;
+use tenure::{Leadership, Lease, LeaseSet, LossCause, Released, Run};
 
 use super::event::{Granted, Validity};
 use super::request::JobResult;

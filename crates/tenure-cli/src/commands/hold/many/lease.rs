@@ -5,7 +5,8 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::future::{BoxFuture, OptionFuture};
 use futures_util::stream::FuturesUnordered;
-use tenure::{Moment, Released};
+use tenure::Released;
+use tenure::engine::Moment;
 use tokio::time;
 
 use super::Server;

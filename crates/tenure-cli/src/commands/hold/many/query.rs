@@ -4,7 +4,8 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use tenure::{Key, Moment, Tenure};
+use tenure::engine::Moment;
+use tenure::{Key, Tenure};
 
 use super::Server;
 use super::connector::Patience;

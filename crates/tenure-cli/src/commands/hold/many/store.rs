@@ -4,8 +4,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tenure::engine::Moment;
 use tenure::unpoisoned::Mutex;
-use tenure::{Moment, Tenure, testing};
+use tenure::{Tenure, testing};
 use tokio::time;
 
 use super::connector::{Connector, Patience};

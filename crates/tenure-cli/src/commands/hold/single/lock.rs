@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::pin::{Pin, pin};
 use std::time::Duration;
 
-use tenure::{LockSet, LossCause, Moment, Released, Tenure};
+use tenure::engine::Moment;
+use tenure::{LockSet, LossCause, Released, Tenure};
 
 use super::Options;
 use super::event::{Event, emit, emit_last, emit_or_drop};

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use tenure::Moment;
+use tenure::engine::Moment;
 use tenure_lab::judge::leases::{Lease, leases};
 use tenure_lab::judge::{History, Verdict, What};
 

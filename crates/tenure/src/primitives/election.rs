@@ -150,7 +150,7 @@ impl Election {
         &self,
         value: impl AsRef<[u8]>,
     ) -> Pin<Box<dyn Future<Output = Result<Leadership>> + Send>> {
-        // An unboxed future that does not borrow `self` would need a type parameter, which released versions lack.
+        // An unboxed future would borrow a value such as `&address`, and could then not be spawned.
         Box::pin(elected("campaign", self.candidate(value).acquire()))
     }
 

@@ -78,12 +78,10 @@ impl Lock {
     /// # Errors
     /// As for [`acquire`](Lock::acquire), in which case the work has not started. `Lost` as for [`Lease::run`].
     #[doc(alias("with_lock", "critical_section"))]
-    pub fn run<'work, T: 'work>(
-        &self,
-        work: impl AsyncFnOnce(&Lease) -> T + 'work,
-    ) -> impl Future<Output = Result<T>> + 'work {
-        // `use<T, F>` would need a second type parameter, which would break callers that write `run::<T>`. The bound
-        // `'work` also tells the compiler that the future does not borrow `self`.
+    pub fn run<T, F>(&self, work: F) -> impl Future<Output = Result<T>> + use<T, F>
+    where
+        F: AsyncFnOnce(&Lease) -> T,
+    {
         let acquiring = self.acquire();
         let work = Box::new(work);
         called("run", async move { acquiring.await?.run_and_release(work).await })

@@ -218,7 +218,7 @@ async fn generic_borrowing_and_qualified_calls_compile() {
     let lock = tenure.mutex("k");
     drop(Lock::acquire(&lock).await.unwrap());
     drop(join_all([lock.clone()].iter().map(Lock::try_acquire)).await);
-    assert_eq!(lock.run::<Result<u8, ()>>(async |_| Ok(1)).await.unwrap(), Ok(1));
+    assert_eq!(lock.run(async |_| Ok::<u8, ()>(1)).await.unwrap(), Ok(1));
     let not_send = std::rc::Rc::new(2);
     assert_eq!(generic(&lock, async |_| *not_send).await.unwrap(), 2);
     let task =

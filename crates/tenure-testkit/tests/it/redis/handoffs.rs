@@ -1,11 +1,9 @@
-//! A handoff message is a grant only if the key was set, whichever server delivers it and whichever version published
-//! it.
+//! A handoff message is a grant only if the key was set, whichever server delivers it.
 
 use tenure::engine::Woken;
 use tenure_lab::server::Member;
 
 use super::*;
-use crate::support::connect;
 
 /// Waits until the replica of `primary` has applied everything that `primary` has done.
 fn replicate(primary: &RedisServer) {
@@ -48,31 +46,4 @@ async fn a_waiter_that_is_skipped_after_a_planned_failover_gets_no_grant() {
     let woken = tokio::time::timeout(Duration::from_millis(200), &mut skipped.wake).await;
     assert!(!matches!(woken, Ok(Woken::Granted(_))), "two waiters were granted the key");
     assert_eq!(granted, [tenure::engine::Owner::from_id(3).to_string()]);
-}
-
-/// Earlier versions publish a grant before they know whether they will set the key.
-#[tokio::test]
-async fn a_handoff_message_of_an_earlier_version_is_confirmed_by_a_request() {
-    for member in [Member::OfNone, Member::Alone] {
-        let server = RedisServer::start(RedisOptions { member, ..RedisOptions::default() }).unwrap();
-        let scheme = if member == Member::Alone { "redis+cluster" } else { "redis" };
-        let tenure = connect(format!("{scheme}://{}?restart_wait=0&timeout=60s", server.address())).await;
-        let engine = tenure.engine();
-        let waiter = acquire_request("a", 2, ALONE);
-        let raw = engine.granted(&acquire_request("a", 1, ALONE)).await.raw;
-        let waiting = engine.busy(&waiter).await;
-
-        let entry = text(&server, &format!("HGET tenure:{{a}}:entries {}", waiter.owner));
-        let channel = entry.rsplit('|').next().unwrap();
-        let message = format!("g1:{}:{}:3000:a", waiter.owner, raw + 1);
-        let publish = if member == Member::Alone {
-            let info = text(&server, "INFO replication");
-            let repl_id = &info.split_once("master_replid:").unwrap().1[..16];
-            format!("SPUBLISH {channel} {repl_id}:{message}")
-        } else {
-            format!("PUBLISH {channel} {message}")
-        };
-        assert_eq!(number(&server, &publish), 1);
-        assert_eq!(in_time(waiting.wake).await, Woken::Ask);
-    }
 }

@@ -10,7 +10,7 @@ use super::failure::{failure, is_conflict};
 use super::options::{DEFAULT_REQUEST_LIMIT, Options};
 use super::retry::MissingProcedureRetry;
 use super::revision::{Installation, procedures_to_keep};
-use super::schema::{self, INIT_LOCK, OLD_INIT_LOCK, Replacement};
+use super::schema::{self, INIT_LOCK, Replacement};
 use super::unique_keys::missing_keys;
 use super::writable::check_writable;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -62,8 +62,6 @@ async fn install(connection: &mut MySqlConnection, timeout: Duration) -> Result<
     for setting in schema::SETTINGS {
         execute(connection, setting.to_owned()).await?;
     }
-    // The first lock excludes older versions of `init`. A server that cannot compute its name cannot run them either.
-    let _ = lock(connection, OLD_INIT_LOCK, timeout).await;
     lock(connection, INIT_LOCK, timeout).await?;
     let missing = missing_keys(connection, KeyScope::All).await?;
     if missing.is_empty() {

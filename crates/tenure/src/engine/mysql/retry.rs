@@ -1,7 +1,7 @@
 //! Retries a call during the gap in which `tenure init` has dropped its procedure and not yet recreated it.
 //!
-//! MySQL cannot replace a procedure atomically. On MariaDB, the printed script and older versions of `init` do not
-//! either. A call that finds a procedure missing has changed nothing, because its transaction is rolled back.
+//! MySQL cannot replace a procedure atomically, and the printed script does not on MariaDB either. A call that finds a
+//! procedure missing has changed nothing, because its transaction is rolled back.
 
 #![allow(
     clippy::disallowed_methods,
@@ -15,7 +15,7 @@ use sqlx::{AssertSqlSafe, Executor as _, Row as _};
 use tokio::time::Instant;
 
 use super::failure::{NO_SUCH_ROUTINE, failure, number};
-use super::schema::{INIT_LOCK, OLD_INIT_LOCK};
+use super::schema::INIT_LOCK;
 use crate::base::error::Error;
 use crate::engine_common::sql::errors::unavailable;
 
@@ -60,12 +60,7 @@ impl MissingProcedureRetry {
 }
 
 async fn is_init_running(connection: &mut MySqlConnection) -> bool {
-    for lock in [INIT_LOCK, OLD_INIT_LOCK] {
-        let query = sqlx::raw_sql(AssertSqlSafe(format!("select is_used_lock({lock}) is not null")));
-        let is_used = connection.fetch_one(query).await.and_then(|row| row.try_get_unchecked::<i64, _>(0));
-        if matches!(is_used, Ok(1)) {
-            return true;
-        }
-    }
-    false
+    let query = sqlx::raw_sql(AssertSqlSafe(format!("select is_used_lock({INIT_LOCK}) is not null")));
+    let is_used = connection.fetch_one(query).await.and_then(|row| row.try_get_unchecked::<i64, _>(0));
+    matches!(is_used, Ok(1))
 }

@@ -66,9 +66,6 @@ pub(super) const SETTINGS: [&str; 2] = [
 
 /// The name of the user-level lock that serializes concurrent installations. The lock ends with its connection.
 pub(super) const INIT_LOCK: &str = "concat('tenure-', left(sha2(database(), 256), 40))";
-/// The lock name that revision 1 uses. The expression fails on MySQL 9.6 and later, where that revision cannot be
-/// installed.
-pub(super) const OLD_INIT_LOCK: &str = "concat('tenure-', sha1(database()))";
 
 /// How an existing procedure is replaced.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -20,7 +20,6 @@ mod connection;
 mod eviction;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
-mod handoff;
 mod handshake;
 mod identity;
 mod lock;

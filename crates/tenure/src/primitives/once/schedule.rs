@@ -111,11 +111,9 @@ impl Schedule {
     /// Rejects an expiry that could let the job run twice in one period.
     fn check_keep(&self) -> Result<()> {
         let Some(keep) = self.keep else { return Ok(()) };
-        // Released programs compare this message, which had seconds. They are hard to read only from a day on.
-        let show = |time: Duration| if time < DAY { format!("{time:?}") } else { duration::format(time) };
         let requirement = match &self.rule {
             Rule::Every(period) if keep < *period => {
-                format!("at least the period, which is {}", show(*period))
+                format!("at least the period, which is {}", duration::format(*period))
             }
             // A change of the clocks or of the named time makes a day longer than 24 hours.
             #[cfg(feature = "daily")]
@@ -131,8 +129,8 @@ impl Schedule {
             _ if keep > DAY * MAX_KEEP_DAYS => format!("at most {MAX_KEEP_DAYS} days, or without an expiry"),
             _ => return Ok(()),
         };
-        let what =
-            format!("the run record would expire after {}, but must be kept for {requirement}", show(keep));
+        let keep = duration::format(keep);
+        let what = format!("the run record would expire after {keep}, but must be kept for {requirement}");
         Err(Error::new(ErrorKind::Invalid, what))
     }
 

@@ -97,7 +97,7 @@ async fn an_expiry_that_could_repeat_a_run_is_rejected() {
     let (tenure, _) = client();
     let job = || tenure.once("job");
     for (job, why) in [
-        (job().every(HOUR).keep_for(HOUR - ms(1)), "at least the period, which is 3600s"),
+        (job().every(HOUR).keep_for(HOUR - ms(1)), "at least the period, which is 1h"),
         (job().every(HOUR * 24 * 31).keep_for(HOUR), "at least the period, which is 31d"),
         (job().keep_for(HOUR).every(HOUR * 2), "at least the period"),
         #[cfg(feature = "daily")]

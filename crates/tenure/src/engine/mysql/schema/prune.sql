@@ -103,20 +103,6 @@ begin
     close expired;
 end
 //
--- Earlier revisions of tenure_prune and tenure_prune_notes call the next two procedures, and their clients check that
--- both exist.
-create procedure tenure_prune_rows(in p_idle bigint, in p_most int, out p_pruned bigint)
-begin
-    declare v_after varbinary(1280) default '';
-    call tenure_prune_chunk(p_idle, p_most, v_after, p_pruned);
-end
-//
-create procedure tenure_prune_notes_rows(in p_most int, out p_pruned bigint)
-begin
-    declare v_after varbinary(1280) default '';
-    call tenure_prune_notes_chunk(p_most, v_after, p_pruned);
-end
-//
 -- Removes at most p_most idle keys, and returns how many. It commits after each chunk, so that no row stays locked for
 -- long. As in tenure_fly, the commit has the privileges of the caller. Released clients keep the server's
 -- completion_type.

@@ -47,7 +47,6 @@ use super::{Connection, ConnectionGroup, LOG_TARGET, Subscriber};
 use crate::base::background::log_off_renewal_thread;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::contract::events::StoreEvent;
-use crate::engine::redis::handoff;
 use crate::engine::redis::handshake::{Established, establish};
 use crate::engine::redis::identity::{Check, Identity};
 use crate::engine::redis::options::Options;
@@ -246,11 +245,11 @@ impl Task {
         let payload = payload.text().unwrap_or_default();
         match kind.text() {
             Some(b"message") if channel.text() == subscriber.channel.as_deref() => {
-                subscriber.mailboxes.deliver(payload, self.minimum_for(payload));
+                subscriber.mailboxes.deliver(payload, self.minimum_handoff_token());
             }
             Some(b"smessage") => {
                 if let Some(message) = self.published_here(payload) {
-                    subscriber.mailboxes.deliver(message, self.minimum_for(message));
+                    subscriber.mailboxes.deliver(message, self.minimum_handoff_token());
                 }
             }
             // The slot has moved to another node, together with its queues.
@@ -264,9 +263,9 @@ impl Task {
 
     /// Returns the value that the token in a handoff message must exceed to count as a grant. Any other message only
     /// makes the waiter ask the server.
-    fn minimum_for(&self, message: &[u8]) -> u64 {
+    fn minimum_handoff_token(&self) -> u64 {
         // With `min_replicas`, the replicas may not have the grant yet.
-        let is_grant = handoff::is_confirmed(message) && self.options.min_replicas == 0;
+        let is_grant = self.options.min_replicas == 0;
         // The publisher may not have noticed a failover that lost tokens, so this connection's own identity check
         // decides.
         let is_trusted = self.shared.lock().identity.as_ref().is_some_and(Identity::is_trusted);

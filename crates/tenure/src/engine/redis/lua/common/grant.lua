@@ -154,7 +154,7 @@ local function hand_off(state, owner, mode, ttl, value, channel)
 
   local token = next_token()
   add_holder(state, owner, mode, ttl, value, token)
-  -- The zero before the TTL tells the waiter that the key was set. See `handoff.rs`.
+  -- Without the zero before the TTL, a waiter of 0.1.7 confirms the grant with another request.
   local message = string.format('g1:%s:%.0f:0%s:%s', owner, token, ttl, lock_key)
   if repl_id then message = repl_id .. ':' .. message end
   redis.pcall(publish, channel, message)
@@ -215,8 +215,8 @@ end
 
 -- Stores the sum of a semaphore's weights, so that the next script need not read every holder.
 --
--- Earlier versions change the holders without updating the sum. It is therefore valid only while both hold:
--- * The permit total has a leading zero. Every version reads the total as a number, and rewrites it without
+-- The holders can change without the sum, because storing it is optional. It is therefore valid only while both hold:
+-- * The permit total has a leading zero. Every script reads the total as a number, and rewrites it without
 --   the zero whenever it adds a holder or changes a weight.
 -- * The number of holders is unchanged. Since none was added, none was removed either.
 local function store_sum(state)

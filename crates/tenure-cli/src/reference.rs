@@ -12,7 +12,7 @@ use tenure::engine::{self, Ends, Known, Wakes};
 
 use crate::cloud;
 use crate::commands::cli::Cli;
-use crate::commands::engines::{condition_lists, format_ttl, has_rate_limits};
+use crate::commands::engines::{condition_lists, format_ttl};
 use crate::exit::{COMMAND_STATUS_NOTE, STATUSES};
 use crate::output::json::millis;
 
@@ -302,8 +302,8 @@ fn optional_engines() -> [Known; 2] {
                     MinIO does with several server pools; the store ignores conditions, as some MinIO \
                     releases do without a read quorum";
     [
-        Known { urls: &["kubernetes:", "kubernetes://NAMESPACE"], promises: kubernetes.promises() },
-        Known { urls: &["s3://BUCKET[/PREFIX]"], promises: s3.promises() },
+        Known { urls: &["kubernetes:", "kubernetes://NAMESPACE"], promises: kubernetes.guarantees() },
+        Known { urls: &["s3://BUCKET[/PREFIX]"], promises: s3.guarantees() },
     ]
 }
 
@@ -369,7 +369,7 @@ fn primitives_row(known: &Known) -> Vec<String> {
         guarantees.permits,
         guarantees.converts,
         guarantees.notes,
-        has_rate_limits(guarantees.engine),
+        guarantees.rate_limits,
         guarantees.fifo,
     ] {
         row.push(if is_supported { "yes" } else { "no" }.to_owned());

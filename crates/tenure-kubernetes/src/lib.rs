@@ -68,8 +68,8 @@ pub fn register() -> Result<()> {
 
 /// Returns the engine's guarantees.
 #[must_use]
-pub fn promises() -> Guarantees {
-    store::profile().promises()
+pub fn guarantees() -> Guarantees {
+    store::profile().guarantees()
 }
 
 /// Connects with the program's own configuration. The Leases are in its `default_namespace`.

@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tenure::engine::{
-    AcquireRequest, Answer, Busy, Cursor, Engine, Grant, LockEntry, Page, Record, RecordPage, Released,
-    Renewed, View,
+    AcquireRequest, Answer, Cursor, Demand, Engine, Grant, Interest, LockEntry, Page, Record, RecordPage,
+    Released, RenewRequest, Renewed, View,
 };
 use tenure::{Key, Result};
 
@@ -67,7 +67,7 @@ impl Chaos {
     {
         let inner = self.inner.clone();
         let reply = self.connection.send(copies, move || work(inner.clone(), request.clone())).await;
-        reply.map_err(|error| error.engine(self.inner.promises().engine))
+        reply.map_err(|error| error.engine(self.inner.guarantees().engine))
     }
 }
 
@@ -80,17 +80,21 @@ impl fmt::Debug for Chaos {
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl Engine for Chaos {
-    forward_to_inner!(promises, renewal_group, may_lack_clock, takeover_delay, on_doubt);
+    forward_to_inner!(guarantees, renewal_group, may_lack_clock, takeover_delay, subscribe);
     forward_to_inner!(records_complete_since);
     forward_to_inner!(prune, rate_limit);
 
-    async fn claim(&self, acquire: &AcquireRequest) -> Result<Answer> {
-        let request = (acquire.clone(), self.connection.clone(), self.connection.draw_wake_fault());
+    async fn acquire(&self, acquire: &AcquireRequest) -> Result<Answer> {
+        // A request that is on the network cannot be withdrawn.
+        let mut acquire = acquire.clone();
+        acquire.demand = Demand::default();
+        let request = (acquire, self.connection.clone(), self.connection.draw_wake_fault());
         let answer =
             self.send(Copies::Immediate, request, |inner, (acquire, connection, fault)| async move {
-                Ok(match inner.claim(&acquire).await? {
-                    Answer::Busy(busy) => {
-                        Answer::Busy(Busy { wake: with_fault(connection, busy.wake, fault), ..busy })
+                Ok(match inner.acquire(&acquire).await? {
+                    Answer::Busy(mut busy) => {
+                        busy.wake = with_fault(connection, busy.wake, fault);
+                        Answer::Busy(busy)
                     }
                     granted => granted,
                 })
@@ -105,23 +109,12 @@ impl Engine for Chaos {
         self.send(Copies::Immediate, (entry.clone(), value.to_vec()), update).await?
     }
 
-    async fn renew(&self, entries: &[LockEntry]) -> Vec<Renewed> {
-        let answers =
-            self.send(
-                Copies::Late,
-                entries.to_vec(),
-                |inner, entries| async move { inner.renew(&entries).await },
-            );
-        answers
-            .await
-            .unwrap_or_else(|error| entries.iter().map(|_| Renewed::Unknown(error.clone())).collect())
-    }
-
-    async fn renew_once(&self, entries: &[LockEntry]) -> Vec<Renewed> {
-        let renew =
-            |inner: Arc<dyn Engine>, entries: Vec<LockEntry>| async move { inner.renew_once(&entries).await };
-        let answers = self.send(Copies::Late, entries.to_vec(), renew).await;
-        answers.unwrap_or_else(|error| entries.iter().map(|_| Renewed::Unknown(error.clone())).collect())
+    async fn renew(&self, request: &RenewRequest) -> Vec<Renewed> {
+        // A late copy must reach the store even if no lease waits for it.
+        let mut sent = request.clone();
+        sent.interest = Interest::default();
+        let answers = self.send(Copies::Late, sent, |inner, sent| async move { inner.renew(&sent).await });
+        answers.await.unwrap_or_else(|error| request.unknown(&error))
     }
 
     async fn release(&self, entry: &LockEntry) -> Result<Released> {
@@ -129,13 +122,15 @@ impl Engine for Chaos {
             .await?
     }
 
-    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
-        let note = |inner: Arc<dyn Engine>, (entry, record)| async move { inner.note(&entry, &record).await };
+    async fn write_record(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+        let note = |inner: Arc<dyn Engine>, (entry, record)| async move {
+            inner.write_record(&entry, &record).await
+        };
         self.send(Copies::Late, (entry.clone(), record.clone()), note).await?
     }
 
-    async fn look(&self, key: &Key) -> Result<View> {
-        self.send(Copies::Late, key.clone(), |inner, key| async move { inner.look(&key).await }).await?
+    async fn inspect(&self, key: &Key) -> Result<View> {
+        self.send(Copies::Late, key.clone(), |inner, key| async move { inner.inspect(&key).await }).await?
     }
 
     async fn inspect_holders(&self, key: &Key) -> Result<View> {

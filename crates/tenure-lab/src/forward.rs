@@ -22,20 +22,20 @@ macro_rules! async_method {
 macro_rules! forward_to_inner {
     ($($method:ident),+) => { $($crate::forward_to_inner!(@named $method);)+ };
 
-    (@named promises) => { $crate::forward_to_inner!(@fn promises() -> tenure::Guarantees); };
+    (@named guarantees) => { $crate::forward_to_inner!(@fn guarantees() -> tenure::Guarantees); };
     (@named may_lack_clock) => { $crate::forward_to_inner!(@fn may_lack_clock() -> bool); };
     (@named takeover_delay) => { $crate::forward_to_inner!(@fn takeover_delay() -> Option<std::time::Duration>); };
     (@named renewal_group) => { $crate::forward_to_inner!(@fn renewal_group(entry: &tenure::engine::LockEntry) -> u64); };
     (@named records_complete_since) => {
         $crate::forward_to_inner!(@fn records_complete_since(key: &tenure::Key) -> Option<std::time::Duration>);
     };
-    (@named on_doubt) => { $crate::forward_to_inner!(@fn on_doubt(hints: tenure::engine::LossHints) -> ()); };
-    (@named note) => {
+    (@named subscribe) => { $crate::forward_to_inner!(@fn subscribe(listener: tenure::engine::EventListener) -> ()); };
+    (@named write_record) => {
         $crate::forward_to_inner!(
-            @async note<'a, 'b>(entry: &'a tenure::engine::LockEntry, record: &'b tenure::engine::Record) -> ()
+            @async write_record<'a, 'b>(entry: &'a tenure::engine::LockEntry, record: &'b tenure::engine::Record) -> ()
         );
     };
-    (@named look) => { $crate::forward_to_inner!(@async look<'a>(key: &'a tenure::Key) -> tenure::engine::View); };
+    (@named inspect) => { $crate::forward_to_inner!(@async inspect<'a>(key: &'a tenure::Key) -> tenure::engine::View); };
     (@named inspect_holders) => {
         $crate::forward_to_inner!(@async inspect_holders<'a>(key: &'a tenure::Key) -> tenure::engine::View);
     };

@@ -88,8 +88,8 @@ impl Harness for Disguised {
         self.inner.name()
     }
 
-    fn promises(&self) -> Guarantees {
-        self.inner.promises()
+    fn guarantees(&self) -> Guarantees {
+        self.inner.guarantees()
     }
 
     fn guise(&self) -> Guise {

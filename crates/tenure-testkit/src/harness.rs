@@ -51,7 +51,7 @@ pub trait Harness: Send + Sync {
     fn name(&self) -> &'static str;
 
     /// Returns the engine's guarantees.
-    fn promises(&self) -> Guarantees;
+    fn guarantees(&self) -> Guarantees;
 
     /// Returns the lock variant that the cases use as a mutex.
     fn guise(&self) -> Guise {
@@ -235,11 +235,11 @@ impl Need {
             Need::Faults => harness.faults().is_some(),
             Need::Words => harness.faults().is_some_and(Faults::is_readable),
             Need::Redis => harness.redis().is_some(),
-            Need::Queue => harness.promises().fifo,
-            Need::Shared => harness.promises().shared,
-            Need::Converts => harness.promises().converts,
-            Need::Permits => harness.promises().permits,
-            Need::Notes => harness.promises().notes,
+            Need::Queue => harness.guarantees().fifo,
+            Need::Shared => harness.guarantees().shared,
+            Need::Converts => harness.guarantees().converts,
+            Need::Permits => harness.guarantees().permits,
+            Need::Notes => harness.guarantees().notes,
             Need::Processors => true,
         }
     }

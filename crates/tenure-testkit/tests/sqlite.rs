@@ -43,7 +43,7 @@ async fn held(folder: &Path) {
 
 async fn until_one_waits(tenure: &Tenure) {
     let key = Key::new(KEY).unwrap();
-    until("the waiter", HANG, async || tenure.engine().look(&key).await.unwrap().waiters.len() == 1).await;
+    until("the waiter", HANG, async || tenure.engine().inspect(&key).await.unwrap().waiters.len() == 1).await;
 }
 
 /// Waits for the lock, and gets it once `free` has run. `tenure` sees that it waits.
@@ -101,9 +101,8 @@ async fn a_copied_liveness_descriptor_keeps_the_lock() {
     let engine = Sqlite::at(file.path(), &background).await.unwrap();
     let key = Key::new(KEY).unwrap();
     let owner = Owner::from_id(7);
-    let request =
-        AcquireRequest { key, owner, mode: Mode::Exclusive, term: LONG, value: Vec::new(), join: false };
-    assert!(matches!(engine.claim(&request).await, Ok(Answer::Granted(_))));
+    let request = AcquireRequest::new(key, owner, Mode::Exclusive, LONG);
+    assert!(matches!(engine.acquire(&request).await, Ok(Answer::Granted(_))));
     let copy = engine.liveness().as_fd().try_clone_to_owned().unwrap();
     let mut child = Command::new("sleep").arg("600").stdin(Stdio::from(copy)).spawn().unwrap();
     drop(engine);
@@ -140,7 +139,7 @@ async fn pid_namespaces_share_a_folder() {
     let key = Key::new(KEY).unwrap();
     until_one_waits(&tenure).await;
     assert!(!two.path().join("held").exists(), "both are in");
-    let host = tenure.engine().look(&key).await.unwrap().holders[0].host.clone().unwrap();
+    let host = tenure.engine().inspect(&key).await.unwrap().holders[0].host.clone().unwrap();
     assert!(host.starts_with("1@"), "not in a namespace of its own: {host}");
     drop(first);
     until("the other's hold", HANG, async || two.path().join("held").exists()).await;

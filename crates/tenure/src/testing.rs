@@ -26,8 +26,8 @@ use async_trait::async_trait;
 
 use crate::base::unpoisoned::Mutex;
 use crate::contract::{
-    AcquireRequest, Answer, Cursor, Engine, Grant, LockEntry, LossHints, Mode, Page, PrunePage, RateReply,
-    RateRequest, Record, RecordPage, Released, Renewed, View,
+    AcquireRequest, Answer, Cursor, Engine, EventListener, Grant, LockEntry, Mode, Page, PrunePage,
+    RateReply, RateRequest, Record, RecordPage, Released, RenewRequest, Renewed, StoreEvent, View,
 };
 use crate::engine::memory::Memory;
 use crate::{Background, Error, ErrorKind, Guarantees, Key, Result, Tenure};
@@ -42,7 +42,7 @@ struct Shared {
     memory: Memory,
     answers: AtomicBool,
     clients: AtomicU64,
-    loss_hint_callbacks: Mutex<Vec<LossHints>>,
+    listeners: Mutex<Vec<EventListener>>,
 }
 
 impl Store {
@@ -58,7 +58,7 @@ impl Store {
             memory,
             answers: true.into(),
             clients: 1.into(),
-            loss_hint_callbacks: Mutex::default(),
+            listeners: Mutex::default(),
         }))
     }
 
@@ -101,9 +101,8 @@ impl Store {
             let entry =
                 LockEntry { key: key.clone(), owner, mode: Mode::Exclusive, term: Duration::ZERO, raw: None };
             let _ = self.0.memory.release(&entry).await?;
-            let loss_hint_callbacks = self.0.loss_hint_callbacks.lock();
-            for callback in loss_hint_callbacks.iter() {
-                callback.tell(owner);
+            for listener in self.0.listeners.lock().iter() {
+                listener.send(StoreEvent::LossHint(owner));
             }
         }
         Ok(())
@@ -129,22 +128,22 @@ impl Connection {
 
 #[async_trait]
 impl Engine for Connection {
-    fn promises(&self) -> Guarantees {
-        self.memory.promises()
+    fn guarantees(&self) -> Guarantees {
+        self.memory.guarantees()
     }
 
-    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
-        self.if_available()?.claim(request).await
+    async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
+        self.if_available()?.acquire(request).await
     }
 
     async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
         self.if_available()?.update_lock(entry, value).await
     }
 
-    async fn renew(&self, entries: &[LockEntry]) -> Vec<Renewed> {
+    async fn renew(&self, request: &RenewRequest) -> Vec<Renewed> {
         match self.if_available() {
-            Ok(memory) => memory.renew(entries).await,
-            Err(error) => entries.iter().map(|_| Renewed::Unknown(error.clone())).collect(),
+            Ok(memory) => memory.renew(request).await,
+            Err(error) => request.unknown(&error),
         }
     }
 
@@ -152,12 +151,12 @@ impl Engine for Connection {
         self.if_available()?.release(entry).await
     }
 
-    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
-        self.if_available()?.note(entry, record).await
+    async fn write_record(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+        self.if_available()?.write_record(entry, record).await
     }
 
-    async fn look(&self, key: &Key) -> Result<View> {
-        self.if_available()?.look(key).await
+    async fn inspect(&self, key: &Key) -> Result<View> {
+        self.if_available()?.inspect(key).await
     }
 
     async fn inspect_holders(&self, key: &Key) -> Result<View> {
@@ -184,7 +183,7 @@ impl Engine for Connection {
         self.if_available()?.time(key).await
     }
 
-    fn on_doubt(&self, hints: LossHints) {
-        self.store.loss_hint_callbacks.lock().push(hints);
+    fn subscribe(&self, listener: EventListener) {
+        self.store.listeners.lock().push(listener);
     }
 }

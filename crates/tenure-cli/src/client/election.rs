@@ -24,7 +24,8 @@ mod tests {
     #[tokio::test]
     async fn a_full_queue_is_final_but_a_full_store_is_not() {
         let with_queue = tenure::connect("memory:").await.unwrap().guarantees().clone();
-        let without_queue = Guarantees { fifo: false, ..with_queue.clone() };
+        let mut without_queue = with_queue.clone();
+        without_queue.fifo = false;
         let full = Error::new(ErrorKind::Full, "full");
         assert!(is_final(&full, &with_queue));
         assert!(!is_final(&full, &without_queue));

@@ -64,6 +64,8 @@ struct Row {
     #[serde(rename = "longest_term_ms")]
     longest_ttl_ms: u64,
     longest_queue: usize,
+    #[serde(skip)]
+    rate_limits: bool,
 }
 
 impl From<Known> for Row {
@@ -92,6 +94,7 @@ impl From<Known> for Row {
             shortest_ttl_ms: json::millis(known.promises.shortest_term),
             longest_ttl_ms: json::millis(known.promises.longest_term),
             longest_queue: known.promises.longest_queue,
+            rate_limits: known.promises.rate_limits,
         }
     }
 }
@@ -134,7 +137,7 @@ fn table(rows: &[Row]) -> String {
             format_ttl(row.shortest_ttl_ms),
             format_ttl(row.longest_ttl_ms),
             row.longest_queue.to_string(),
-            yes_or_no(has_rate_limits(row.name)),
+            yes_or_no(row.rate_limits),
         ]
     }));
     let mut text = columns::align(&lines).join("\n");
@@ -151,11 +154,6 @@ fn table(rows: &[Row]) -> String {
         }
     }
     format!("{text}\n\n{}", columns::wrap(ON_EVERY_ENGINE, "", WIDTH))
-}
-
-/// `Guarantees` has no field for this, because that struct cannot grow without breaking programs.
-pub(crate) fn has_rate_limits(engine: &str) -> bool {
-    matches!(engine, "memory" | "redis" | "cluster" | "sqlite" | "postgres" | "postgres-session" | "mysql")
 }
 
 /// Returns an engine's conditions under their headings. The library separates them with semicolons.

@@ -78,14 +78,8 @@ mod tests {
 
     #[test]
     fn a_run_that_etcd_could_not_date_does_not_appear_as_recent() {
-        let note = Some((Record(b"run1 done 5000 42@db-1 7".to_vec()), Duration::ZERO));
-        let view = View {
-            holders: Vec::new(),
-            waiters: Vec::new(),
-            note,
-            physical: Vec::new(),
-            wake: Wake::never(),
-        };
+        let mut view = View::new(Vec::new(), Wake::never());
+        view.note = Some((Record(b"run1 done 5000 42@db-1 7".to_vec()), Duration::ZERO));
         let summary = RunSummary::of_view(&view, "etcd").unwrap();
         assert!(summary.to_string().starts_with("started at an unknown time by process 42"), "{summary}");
         assert!(json::line(&summary).contains(r#""started_ago_ms":null"#));

@@ -108,15 +108,11 @@ mod tests {
     #[test]
     fn the_line_shows_the_holder_and_the_queue_position() {
         let key = Key::new("jobs/nightly").unwrap();
-        let holder = Holder {
-            owner: Some(tenure::engine::Owner::from_id(1)),
-            mode: tenure::engine::Mode::Exclusive,
-            remaining: Duration::ZERO,
-            raw: None,
-            host: Some("7@db\u{1b}".to_owned()),
-            since_unix_ms: Some(1_700_000_000_000),
-            value: b"build 7".to_vec(),
-        };
+        let owner = tenure::engine::Owner::from_id(1);
+        let mut holder = Holder::new(Some(owner), tenure::Mode::Exclusive, Duration::ZERO);
+        holder.host = Some("7@db\u{1b}".to_owned());
+        holder.since_unix_ms = Some(1_700_000_000_000);
+        holder.value = b"build 7".to_vec();
         let text = text(&key, "redis", std::slice::from_ref(&holder), Some(2), Duration::from_secs(65));
         assert!(
             text.starts_with(

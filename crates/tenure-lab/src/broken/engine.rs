@@ -11,8 +11,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::FutureExt as _;
 use tenure::engine::{
-    AcquireRequest, Answer, Busy, Engine, Grant, LockEntry, Mode, Owner, Released, Renewed, View, Wake,
-    Woken, pushed_term, refresh_interval,
+    AcquireRequest, Answer, Busy, Engine, Grant, LockEntry, Mode, Owner, Released, RenewRequest, Renewed,
+    View, Wake, Woken, pushed_term, refresh_interval,
 };
 use tenure::unpoisoned::Mutex;
 use tenure::{Error, Key, Result};
@@ -69,19 +69,19 @@ impl fmt::Debug for BrokenEngine {
 #[async_trait]
 // `update_lock` keeps its default, so that the mistakes in acquire requests also affect a holder's requests.
 impl Engine for BrokenEngine {
-    forward_to_inner!(promises, renewal_group, may_lack_clock, takeover_delay, on_doubt);
+    forward_to_inner!(guarantees, renewal_group, may_lack_clock, takeover_delay, subscribe);
     forward_to_inner!(records_complete_since);
-    forward_to_inner!(note, look, inspect_holders, list, list_records, time, prune, rate_limit);
+    forward_to_inner!(write_record, inspect, inspect_holders, list, list_records, time, prune, rate_limit);
 
-    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
+    async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
         if self.broken == Broken::DowngradeWithGap
             && request.mode == Mode::Shared
-            && mode_of(request.owner, &self.inner.look(&request.key).await?) == Some(Mode::Exclusive)
+            && mode_of(request.owner, &self.inner.inspect(&request.key).await?) == Some(Mode::Exclusive)
         {
             return self.release_and_claim(request).await;
         }
         let sent = Instant::now();
-        let reply = self.inner.claim(&self.before_claim(request)).await;
+        let reply = self.inner.acquire(&self.before_claim(request)).await;
         if matches!(self.broken, Broken::NoUndoAfterTimeout | Broken::OwnerReusedAfterUndo)
             && reply.as_ref().is_err_and(Error::may_have_taken_effect)
         {
@@ -90,29 +90,26 @@ impl Engine for BrokenEngine {
         Ok(self.after_claim(request, reply?, sent))
     }
 
-    async fn renew(&self, entries: &[LockEntry]) -> Vec<Renewed> {
+    async fn renew(&self, request: &RenewRequest) -> Vec<Renewed> {
+        // The mistakes apply to a lock without automatic renewal too, even though it then lasts longer on SQLite.
+        let entries = &request.entries;
         let mut replies = Vec::new();
         if self.broken == Broken::ReadersPassWriter {
             for entry in entries {
                 if self.is_waiter(entry) && self.admit_writer(&entry.key).await.is_ok() {
                     replies.push(still_waiting(entry));
                 } else {
-                    replies.extend(self.inner.renew(std::slice::from_ref(entry)).await);
+                    replies.extend(self.inner.renew(&RenewRequest::new(std::slice::from_ref(entry))).await);
                 }
             }
             return replies;
         }
         let sent = Instant::now();
         let aliased: Vec<LockEntry> = entries.iter().map(|entry| self.aliased(entry)).collect();
-        for (entry, reply) in entries.iter().zip(self.inner.renew(&aliased).await) {
+        for (entry, reply) in entries.iter().zip(self.inner.renew(&RenewRequest::new(&aliased)).await) {
             replies.push(self.after_renewal(entry, reply, sent).await);
         }
         replies
-    }
-
-    /// The mistakes in renewals apply here too, even though `renew` makes a lock on SQLite last longer.
-    async fn renew_once(&self, entries: &[LockEntry]) -> Vec<Renewed> {
-        self.renew(entries).await
     }
 
     async fn release(&self, entry: &LockEntry) -> Result<Released> {
@@ -148,7 +145,9 @@ impl BrokenEngine {
                 request.mode = Mode::Permits { take: 1, of }
             }
             // This imitates a plain counter, to which the permits of a dead holder never return.
-            (Broken::PermitsWithoutTerm, Mode::Permits { .. }) => request.term = self.promises().longest_term,
+            (Broken::PermitsWithoutTerm, Mode::Permits { .. }) => {
+                request.term = self.guarantees().longest_term
+            }
             // The client uses one owner ID per key instead of one per acquisition.
             (Broken::OwnerReusedAfterUndo, _) => {
                 let undone = state.undone.get_mut(&request.key).and_then(Vec::pop);
@@ -172,37 +171,44 @@ impl BrokenEngine {
         match (self.broken, reply) {
             // Counting from the reply is equivalent to a TTL that is longer by the round trip.
             (Broken::ValidityAfterReply, Answer::Granted(grant)) => {
-                Answer::Granted(Grant { term: grant.term + sent.elapsed(), ..grant })
+                Answer::Granted(with_ttl(grant, grant.term + sent.elapsed()))
             }
             (Broken::NoAllowance, reply) => {
-                change_grants(reply, |grant| Grant { term: without_allowance(grant.term), ..grant })
+                change_grants(reply, |grant| with_ttl(grant, without_allowance(grant.term)))
             }
             (Broken::CounterRestarts, reply) => {
                 let engine = self.clone();
                 let key = request.key.clone();
-                change_grants(reply, move |grant| {
+                change_grants(reply, move |mut grant| {
                     let mut state = engine.state();
                     let counter = state.counters.entry(key).or_default();
                     counter.last = counter.last.max(grant.raw);
-                    Grant { raw: grant.raw.saturating_sub(counter.base).max(1), ..grant }
+                    grant.raw = grant.raw.saturating_sub(counter.base).max(1);
+                    grant
                 })
             }
             (Broken::TokenMintedBeforeTheGrant, reply) => {
                 let raw = self.state().tokens[&request.owner];
-                change_grants(reply, move |grant| Grant { raw, ..grant })
+                change_grants(reply, move |mut grant| {
+                    grant.raw = raw;
+                    grant
+                })
             }
             (Broken::PermitsWithoutTerm, Answer::Granted(grant)) if takes_permits => {
                 self.state().affected.insert(request.owner);
-                Answer::Granted(Grant { term: request.term, ..grant })
+                Answer::Granted(with_ttl(grant, request.term))
             }
-            (Broken::ReadersPassWriter, Answer::Busy(busy))
+            (Broken::ReadersPassWriter, Answer::Busy(mut busy))
                 if request.mode == Mode::Exclusive && request.join =>
             {
-                Answer::Busy(Busy { ahead: Some(0), wake: self.add_waiter(request), ..busy })
+                busy.ahead = Some(0);
+                busy.wake = self.add_waiter(request);
+                Answer::Busy(busy)
             }
             (Broken::PermitWakesEveryone, reply) if !takes_permits => reply,
-            (_, Answer::Busy(busy)) if busy.ahead.is_some() => {
-                Answer::Busy(Busy { wake: self.change_wake(request, busy.wake), ..busy })
+            (_, Answer::Busy(mut busy)) if busy.ahead.is_some() => {
+                busy.wake = self.change_wake(request, busy.wake);
+                Answer::Busy(busy)
             }
             (_, reply) => reply,
         }
@@ -264,8 +270,8 @@ impl BrokenEngine {
             // This imitates a renewal with `SET` instead of `PEXPIRE`.
             (Broken::RenewalRecreates, Renewed::Lost) => {
                 let LockEntry { key, owner, mode, term: ttl, .. } = entry.clone();
-                let request = AcquireRequest { key, owner, mode, term: ttl, value: Vec::new(), join: false };
-                match self.inner.claim(&request).await {
+                let request = AcquireRequest::new(key, owner, mode, ttl);
+                match self.inner.acquire(&request).await {
                     Ok(Answer::Granted(grant)) => Renewed::Kept(grant.term),
                     _ => Renewed::Lost,
                 }
@@ -283,16 +289,16 @@ impl BrokenEngine {
         let holders = |view: View| view.holders.into_iter().filter_map(|holder| holder.owner);
         Ok(match self.broken {
             // This imitates a release with a plain `DEL`.
-            Broken::ReleaseWithoutOwnerCheck => holders(self.inner.look(&entry.key).await?).collect(),
+            Broken::ReleaseWithoutOwnerCheck => holders(self.inner.inspect(&entry.key).await?).collect(),
             // The first reader that leaves deletes the whole set of readers.
             Broken::OneReaderFreesAll => {
-                let view = self.inner.look(&entry.key).await?;
+                let view = self.inner.inspect(&entry.key).await?;
                 let reads = mode_of(entry.owner, &view) == Some(Mode::Shared);
                 holders(view).filter(|owner| reads && *owner != entry.owner).collect()
             }
             // The head is removed from the queue before the handoff.
             Broken::HeadIsSkipped => {
-                let view = self.inner.look(&entry.key).await?;
+                let view = self.inner.inspect(&entry.key).await?;
                 match view.waiters[..] {
                     [head, _, ..] if mode_of(entry.owner, &view).is_some() => vec![head],
                     _ => Vec::new(),
@@ -306,27 +312,32 @@ impl BrokenEngine {
         match self.broken {
             // The handoff grants the full TTL, so a dead waiter blocks the key for all of it.
             Broken::PushedGrantWithoutShortTerm => {
-                for holder in self.inner.look(&entry.key).await?.holders {
+                for holder in self.inner.inspect(&entry.key).await?.holders {
                     let Some(owner) = holder.owner else { continue };
                     let Some(ttl) = self.state().requests.get(&owner).map(|request| request.term) else {
                         continue;
                     };
                     self.inner
-                        .renew(&[LockEntry { owner, mode: holder.mode, term: ttl, ..entry.clone() }])
+                        .renew(&RenewRequest::new(&[LockEntry {
+                            owner,
+                            mode: holder.mode,
+                            term: ttl,
+                            ..entry.clone()
+                        }]))
                         .await;
                 }
             }
             // This imitates a retry that is unaware of the release.
             Broken::ClaimResentAfterRelease => {
                 let Some(request) = self.state().requests.remove(&entry.owner) else { return Ok(()) };
-                self.inner.claim(&AcquireRequest { join: false, ..request }).await?;
+                self.inner.acquire(&request.with_join(false)).await?;
             }
             Broken::OwnerReusedAfterUndo if self.state().affected.remove(&entry.owner) => {
                 let LockEntry { key, owner, .. } = self.aliased(entry);
                 self.state().undone.entry(key).or_default().push(owner);
             }
             // The counter is stored in the lock, and is deleted with it.
-            Broken::CounterRestarts if self.inner.look(&entry.key).await?.holders.is_empty() => {
+            Broken::CounterRestarts if self.inner.inspect(&entry.key).await?.holders.is_empty() => {
                 let mut state = self.state();
                 let counter = state.counters.entry(entry.key.clone()).or_default();
                 counter.base = counter.last;
@@ -346,23 +357,24 @@ impl BrokenEngine {
     /// Releases the write lock, and then acquires a read lock.
     async fn release_and_claim(&self, request: &AcquireRequest) -> Result<Answer> {
         let _ = self.inner.release(&request.lock_entry()).await?;
-        let grant = match self.inner.claim(&AcquireRequest { join: true, ..request.clone() }).await? {
+        let grant = match self.inner.acquire(&request.clone().with_join(true)).await? {
             Answer::Granted(grant) => grant,
             Answer::Busy(busy) => match busy.wake.await {
                 Woken::Granted(grant) => grant,
                 Woken::Ask => std::future::pending().await,
             },
         };
-        Ok(Answer::Granted(Grant { made: false, ..grant }))
+        Ok(Answer::Granted(Grant::found(grant.raw, grant.term)))
     }
 
     /// Tries to acquire the key for the first of the writers that wait outside the store's queue.
     async fn admit_writer(&self, key: &Key) -> Result<()> {
         let next = self.state().waiters.get(key).and_then(|waiters| Some(waiters.first()?.0.clone()));
         let Some(request) = next else { return Ok(()) };
-        let short = AcquireRequest { term: pushed_term(request.term), join: false, ..request };
-        let Answer::Granted(grant) = self.inner.claim(&short).await? else { return Ok(()) };
-        let woken = Woken::Granted(Grant { made: false, ..grant });
+        let ttl = pushed_term(request.term);
+        let short = request.with_ttl(ttl).with_join(false);
+        let Answer::Granted(grant) = self.inner.acquire(&short).await? else { return Ok(()) };
+        let woken = Woken::Granted(Grant::found(grant.raw, grant.term));
         if self.remove_waiter(&short.lock_entry()).is_none_or(|(_, sender)| sender.send(woken).is_err()) {
             let _ = self.inner.release(&short.lock_entry()).await?;
         }
@@ -432,20 +444,26 @@ fn without_allowance(ttl: Duration) -> Duration {
 }
 
 fn still_waiting(entry: &LockEntry) -> Renewed {
-    let ask_within = refresh_interval(entry.term);
-    Renewed::Waiting(Busy { ahead: Some(0), wake: Wake::never(), ask_within, holder: None })
+    let mut busy = Busy::new(Wake::never(), refresh_interval(entry.term));
+    busy.ahead = Some(0);
+    Renewed::Waiting(busy)
+}
+
+fn with_ttl(mut grant: Grant, ttl: Duration) -> Grant {
+    grant.term = ttl;
+    grant
 }
 
 /// Applies `change` to a grant, whether it is in the reply or arrives later with a wakeup.
 fn change_grants(reply: Answer, change: impl FnOnce(Grant) -> Grant + Send + 'static) -> Answer {
     match reply {
         Answer::Granted(grant) => Answer::Granted(change(grant)),
-        Answer::Busy(busy) => {
-            let wake = Wake::new(busy.wake.map(|woken| match woken {
+        Answer::Busy(mut busy) => {
+            busy.wake = Wake::new(busy.wake.map(|woken| match woken {
                 Woken::Granted(grant) => Woken::Granted(change(grant)),
                 Woken::Ask => Woken::Ask,
             }));
-            Answer::Busy(Busy { wake, ..busy })
+            Answer::Busy(busy)
         }
     }
 }

@@ -4,10 +4,9 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use futures_util::FutureExt as _;
-use tenure::engine::simulated_network::observe_server_changes;
 use tenure::engine::{
-    AcquireRequest, Answer, Busy, Engine, Grant, LockEntry, LossHints, Moment, Owner, Released, Renewed,
-    Wake, Woken,
+    AcquireRequest, Answer, Engine, EventListener, Grant, LockEntry, Moment, Owner, Released, RenewRequest,
+    Renewed, StoreEvent, Wake, Woken,
 };
 use tenure::{Key, Result};
 
@@ -69,15 +68,15 @@ impl Watched {
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl Engine for Watched {
-    forward_to_inner!(promises, renewal_group, may_lack_clock, takeover_delay);
+    forward_to_inner!(guarantees, renewal_group, may_lack_clock, takeover_delay);
     forward_to_inner!(records_complete_since);
-    forward_to_inner!(note, look, inspect_holders, list, list_records, time, prune, rate_limit);
+    forward_to_inner!(write_record, inspect, inspect_holders, list, list_records, time, prune, rate_limit);
 
-    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
+    async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
         let owner = request.owner;
         let sent = self.recorder.now();
         self.record(&request.key, What::ClaimBegins { owner, mode: request.mode });
-        let answer = self.inner.claim(request).await;
+        let answer = self.inner.acquire(request).await;
         let what = match &answer {
             Ok(Answer::Granted(_)) => What::Granted { owner },
             Ok(Answer::Busy(busy)) if busy.ahead.is_some() => What::Queued { owner, sent },
@@ -89,12 +88,13 @@ impl Engine for Watched {
             self.recorder.count_discard();
         }
         match answer? {
-            Answer::Busy(busy) if busy.ahead.is_some() => {
+            Answer::Busy(mut busy) if busy.ahead.is_some() => {
                 let recorder = self.recorder.clone();
                 let key = request.key.clone();
                 let listener = Listener { recorder, client: self.client, key, owner, woken: None };
                 // A wakeup that has fired may be polled again, and must then stay pending.
-                Ok(Answer::Busy(Busy { wake: Wake::new(listener.listen(busy.wake).fuse()), ..busy }))
+                busy.wake = Wake::new(listener.listen(busy.wake).fuse());
+                Ok(Answer::Busy(busy))
             }
             answer => Ok(answer),
         }
@@ -114,16 +114,10 @@ impl Engine for Watched {
         grant
     }
 
-    async fn renew(&self, entries: &[LockEntry]) -> Vec<Renewed> {
+    async fn renew(&self, request: &RenewRequest) -> Vec<Renewed> {
+        let entries = &request.entries;
         let sent = self.begin_renewals(entries);
-        let answers = self.inner.renew(entries).await;
-        self.record_renewals(entries, &answers, sent);
-        answers
-    }
-
-    async fn renew_once(&self, entries: &[LockEntry]) -> Vec<Renewed> {
-        let sent = self.begin_renewals(entries);
-        let answers = self.inner.renew_once(entries).await;
+        let answers = self.inner.renew(request).await;
         self.record_renewals(entries, &answers, sent);
         answers
     }
@@ -137,11 +131,15 @@ impl Engine for Watched {
         Ok(answer)
     }
 
-    fn on_doubt(&self, hints: LossHints) {
+    fn subscribe(&self, listener: EventListener) {
         let recorder = self.recorder.clone();
         let client = self.client;
-        let observer = move || recorder.noticed_server_changes().push((client, recorder.now()));
-        self.inner.on_doubt(observe_server_changes(hints, observer));
+        // The messages on the network do not show when a client notices a change, because it may discard a reply.
+        self.inner.subscribe(listener.with_observer(move |event| {
+            if matches!(event, StoreEvent::ServerChanged) {
+                recorder.noticed_server_changes().push((client, recorder.now()));
+            }
+        }));
     }
 }
 

@@ -53,7 +53,7 @@ impl Store for Server {
     }
 
     async fn holders(&self, key: &Key) -> Vec<Owner> {
-        let view = self.redis.look(key).await;
+        let view = self.redis.inspect(key).await;
         view.map(|view| view.holders.iter().filter_map(|holder| holder.owner).collect()).unwrap_or_default()
     }
 

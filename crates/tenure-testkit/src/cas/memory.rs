@@ -194,5 +194,9 @@ pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>>
 /// # Errors
 /// `Invalid` if another engine has that scheme.
 pub fn register() -> Result<()> {
-    tenure::engine::register(URLS, || profile().promises(), |url, background| Box::pin(open(url, background)))
+    tenure::engine::register(
+        URLS,
+        || profile().guarantees(),
+        |url, background| Box::pin(open(url, background)),
+    )
 }

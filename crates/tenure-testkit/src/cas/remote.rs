@@ -143,5 +143,9 @@ pub(super) async fn open(url: &str, background: &Background) -> Result<Arc<dyn E
 }
 
 pub(super) fn register() -> Result<()> {
-    tenure::engine::register(URLS, || profile().promises(), |url, background| Box::pin(open(url, background)))
+    tenure::engine::register(
+        URLS,
+        || profile().guarantees(),
+        |url, background| Box::pin(open(url, background)),
+    )
 }

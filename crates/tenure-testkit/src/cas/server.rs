@@ -153,8 +153,8 @@ impl CasDeployment for CellServer {
         "cas"
     }
 
-    fn promises(&self) -> Guarantees {
-        remote::profile().promises()
+    fn guarantees(&self) -> Guarantees {
+        remote::profile().guarantees()
     }
 
     fn address(&self) -> SocketAddr {

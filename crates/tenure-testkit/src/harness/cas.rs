@@ -35,7 +35,7 @@ pub trait CasDeployment: Send + Sync + 'static {
     fn name(&self) -> &'static str;
 
     /// Returns the engine's guarantees.
-    fn promises(&self) -> Guarantees;
+    fn guarantees(&self) -> Guarantees;
 
     /// Returns the server's address.
     fn address(&self) -> SocketAddr;
@@ -286,8 +286,8 @@ impl<D: CasDeployment> Harness for CasHarness<D> {
         self.deployment.name()
     }
 
-    fn promises(&self) -> Guarantees {
-        self.deployment.promises()
+    fn guarantees(&self) -> Guarantees {
+        self.deployment.guarantees()
     }
 
     async fn engine(&self) -> Arc<dyn Engine> {
@@ -343,7 +343,7 @@ impl<D: CasDeployment> Harness for CasHarness<D> {
     }
 
     fn ttl(&self) -> Duration {
-        self.promises().shortest_term
+        self.guarantees().shortest_term
     }
 
     fn faults(&self) -> Option<&dyn Faults> {

@@ -162,7 +162,7 @@ impl Harness for EtcdHarness {
         self.name
     }
 
-    fn promises(&self) -> Guarantees {
+    fn guarantees(&self) -> Guarantees {
         guarantees_of("etcd")
     }
 

@@ -143,7 +143,7 @@ impl CasDeployment for KubernetesDeployment {
         "kubernetes"
     }
 
-    fn promises(&self) -> Guarantees {
+    fn guarantees(&self) -> Guarantees {
         guarantees_of("kubernetes")
     }
 

@@ -29,7 +29,7 @@ impl Default for MemoryHarness {
 impl MemoryHarness {
     /// Reads the holders through a client that no case uses, because only the engine can access this store.
     async fn holders(&self, key: &Key) -> Vec<Holder> {
-        self.store.look(key).await.expect("the memory engine answers").holders
+        self.store.inspect(key).await.expect("the memory engine answers").holders
     }
 }
 
@@ -39,7 +39,7 @@ impl Harness for MemoryHarness {
         "memory"
     }
 
-    fn promises(&self) -> Guarantees {
+    fn guarantees(&self) -> Guarantees {
         guarantees_of("memory")
     }
 
@@ -76,15 +76,8 @@ impl Harness for MemoryHarness {
     async fn usurp(&self, key: &Key, ttl: Duration) {
         self.evict(key).await;
         let owner = Owner::from_id(rand::rng().random());
-        let request = AcquireRequest {
-            key: key.clone(),
-            owner,
-            mode: Mode::Exclusive,
-            term: ttl,
-            value: Vec::new(),
-            join: false,
-        };
-        self.store.claim(&request).await.expect("the memory engine answers");
+        let request = AcquireRequest::new(key.clone(), owner, Mode::Exclusive, ttl);
+        self.store.acquire(&request).await.expect("the memory engine answers");
     }
 
     async fn leftovers(&self) -> Vec<String> {

@@ -110,7 +110,7 @@ impl Harness for MysqlHarness {
         self.name
     }
 
-    fn promises(&self) -> Guarantees {
+    fn guarantees(&self) -> Guarantees {
         guarantees_of("mysql")
     }
 

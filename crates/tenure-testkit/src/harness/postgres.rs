@@ -165,7 +165,7 @@ impl Harness for PostgresHarness {
         self.name
     }
 
-    fn promises(&self) -> Guarantees {
+    fn guarantees(&self) -> Guarantees {
         guarantees_of("postgres")
     }
 

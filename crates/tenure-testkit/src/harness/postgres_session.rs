@@ -102,7 +102,7 @@ impl Harness for PostgresSessionHarness {
         "postgres-session"
     }
 
-    fn promises(&self) -> Guarantees {
+    fn guarantees(&self) -> Guarantees {
         guarantees_of("postgres-session")
     }
 

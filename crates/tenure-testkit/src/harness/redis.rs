@@ -177,7 +177,7 @@ impl Harness for RedisHarness {
         self.name
     }
 
-    fn promises(&self) -> Guarantees {
+    fn guarantees(&self) -> Guarantees {
         guarantees_of(if self.is_cluster() { "cluster" } else { "redis" })
     }
 

@@ -118,7 +118,7 @@ impl Harness for RedlockHarness {
         "redlock"
     }
 
-    fn promises(&self) -> Guarantees {
+    fn guarantees(&self) -> Guarantees {
         guarantees_of("redlock")
     }
 

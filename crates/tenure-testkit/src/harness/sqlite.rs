@@ -96,7 +96,7 @@ impl Harness for SqliteHarness {
         "sqlite"
     }
 
-    fn promises(&self) -> Guarantees {
+    fn guarantees(&self) -> Guarantees {
         guarantees_of("sqlite")
     }
 

@@ -220,7 +220,7 @@ impl Harness for ZookeeperHarness {
         if self.server().has_tls() { "zookeeper-tls" } else { "zookeeper" }
     }
 
-    fn promises(&self) -> Guarantees {
+    fn guarantees(&self) -> Guarantees {
         guarantees_of("zookeeper")
     }
 

@@ -172,7 +172,7 @@ impl Sweep {
     }
 
     async fn run(self, stage: Stage, concurrency: usize) -> Report {
-        let promises = stage.promises();
+        let promises = stage.guarantees();
         let test_arguments = self.test_arguments.clone().unwrap_or_else(|| stage.test_arguments());
         let runner = Arc::new(Runner { stage, next_number: AtomicUsize::new(0) });
         if let Some(name) = &self.only {
@@ -210,7 +210,7 @@ impl Sweep {
     }
 
     fn cases(&self, counts: &MessageCounts, stage: &Stage) -> Vec<Case> {
-        let promises = stage.promises();
+        let promises = stage.guarantees();
         let sample = |target: Target| {
             // The step matters most for a request that later ones overtake.
             let count = match target.hold {

@@ -83,10 +83,10 @@ impl Stage {
         Stage::Real(Deployment { harness, connection, timeout, rival, witness })
     }
 
-    pub(super) fn promises(&self) -> Guarantees {
+    pub(super) fn guarantees(&self) -> Guarantees {
         match self {
-            Stage::Simulated(_) => Memory::new(&Background::on_this_runtime(0)).promises(),
-            Stage::Real(deployment) => deployment.harness.promises(),
+            Stage::Simulated(_) => Memory::new(&Background::on_this_runtime(0)).guarantees(),
+            Stage::Real(deployment) => deployment.harness.guarantees(),
         }
     }
 

@@ -9,7 +9,10 @@
 use std::sync::{Arc, MutexGuard};
 
 use async_trait::async_trait;
-use tenure::engine::{AcquireRequest, Answer, Engine, Grant, LockEntry, Owner, Record, Released, Renewed};
+use tenure::engine::{
+    AcquireRequest, Answer, Demand, Engine, Grant, Interest, LockEntry, Owner, Record, Released,
+    RenewRequest, Renewed,
+};
 use tenure::unpoisoned::Mutex;
 use tenure::{Error, ErrorKind, Key, Result};
 use tenure_lab::forward_to_inner;
@@ -187,15 +190,19 @@ async fn run_late<T>(stall: Stall, work: impl Future<Output = T>) {
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl Engine for Tap {
-    forward_to_inner!(promises, renewal_group, may_lack_clock, takeover_delay, on_doubt);
+    forward_to_inner!(guarantees, renewal_group, may_lack_clock, takeover_delay, subscribe);
     forward_to_inner!(records_complete_since);
-    forward_to_inner!(look, inspect_holders, list, list_records, time, prune, rate_limit);
+    forward_to_inner!(inspect, inspect_holders, list, list_records, time, prune, rate_limit);
 
-    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
+    async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
         let call = self.unless_ignored(&request.key, Call::Acquire);
         let inner = self.inner.clone();
-        let request = request.clone();
-        self.pass(call, async move { inner.claim(&request).await }).await?
+        let mut request = request.clone();
+        if self.proxy.is_none() {
+            // The tap stands for the network, on which a request cannot be withdrawn.
+            request.demand = Demand::default();
+        }
+        self.pass(call, async move { inner.acquire(&request).await }).await?
     }
 
     async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
@@ -206,19 +213,21 @@ impl Engine for Tap {
         self.pass(call, async move { inner.update_lock(&entry, &value).await }).await?
     }
 
-    async fn renew(&self, entries: &[LockEntry]) -> Vec<Renewed> {
-        let call = entries.iter().find_map(|entry| {
+    async fn renew(&self, request: &RenewRequest) -> Vec<Renewed> {
+        // The scenario's locks are renewed automatically, so any other renewal is not one of its writes.
+        if !request.is_repeated {
+            return self.inner.renew(request).await;
+        }
+        let call = request.entries.iter().find_map(|entry| {
             self.unless_ignored(&entry.key, if entry.raw.is_some() { Call::Renew } else { Call::Refresh })
         });
         let inner = self.inner.clone();
-        let batch = entries.to_vec();
+        let mut batch = request.clone();
+        if self.proxy.is_none() {
+            batch.interest = Interest::default();
+        }
         let replies = self.pass(call, async move { inner.renew(&batch).await }).await;
-        replies.unwrap_or_else(|error| entries.iter().map(|_| Renewed::Unknown(error.clone())).collect())
-    }
-
-    /// The scenario's locks are renewed automatically, so this is never one of its writes.
-    async fn renew_once(&self, entries: &[LockEntry]) -> Vec<Renewed> {
-        self.inner.renew_once(entries).await
+        replies.unwrap_or_else(|error| request.unknown(&error))
     }
 
     async fn release(&self, entry: &LockEntry) -> Result<Released> {
@@ -234,10 +243,10 @@ impl Engine for Tap {
         self.pass(call, async move { inner.release(&entry).await }).await?
     }
 
-    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+    async fn write_record(&self, entry: &LockEntry, record: &Record) -> Result<()> {
         let inner = self.inner.clone();
         let entry = entry.clone();
         let record = record.clone();
-        self.pass(Some(Call::Record), async move { inner.note(&entry, &record).await }).await?
+        self.pass(Some(Call::Record), async move { inner.write_record(&entry, &record).await }).await?
     }
 }

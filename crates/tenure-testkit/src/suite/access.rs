@@ -107,7 +107,7 @@ async fn the_documented_permissions_are_sufficient(h) needs [Redis] {
     tokio::time::sleep(SHORT_TTL * 3 / 2).await;
     assert!(lease.is_held());
     lease.extend(LONG_TTL).await.expect("extended");
-    two.engine().look(&key).await.expect("a view");
+    two.engine().inspect(&key).await.expect("a view");
     two.engine().list("suite-", None).await.expect("a page");
     release_and_assert_empty(h, pass_on(lease, waiting).await).await;
 }

@@ -2,7 +2,7 @@
 //!
 //! Rust, Lua and two SQL dialects each implement the rule. One table of cases keeps them consistent.
 
-use tenure::engine::{AcquireRequest, Answer, Engine, LockEntry, Mode, Renewed};
+use tenure::engine::{Answer, Engine, LockEntry, Mode, RenewRequest, Renewed};
 use tenure_lab::patience::HANG;
 
 use super::tools::assertions::assert_no_leftovers;
@@ -40,7 +40,7 @@ async fn holding(engine: &dyn Engine, entries: &[LockEntry]) -> Vec<bool> {
             Renewed::Unknown(_) => None,
             Renewed::Lost => panic!("one of {entries:?} was lost"),
         };
-        match engine.renew(entries).await.into_iter().map(holds).collect() {
+        match engine.renew(&RenewRequest::new(entries)).await.into_iter().map(holds).collect() {
             Some(holding) => return holding,
             None => settle().await,
         }
@@ -58,8 +58,8 @@ async fn grants_follow_the_admission_rule(h) needs [Queue, Shared, Permits] {
         let mut entries = Vec::new();
         let mut replies = Vec::new();
         for (index, &mode) in modes.iter().enumerate() {
-            let request = AcquireRequest { mode, ..waiting_request(&key, LONG_TTL) };
-            replies.push(engine.claim(&request).await.expect("a reply"));
+            let request = waiting_request(&key, LONG_TTL).with_mode(mode);
+            replies.push(engine.acquire(&request).await.expect("a reply"));
             assert_eq!(matches!(replies[index], Answer::Granted(_)), index < granted, "{index} of {modes:?}");
             entries.push(request.lock_entry());
             holding(&*engine, &entries).await;

@@ -77,7 +77,7 @@ fn keys(h: &dyn Harness) -> Vec<Key> {
 
 /// Returns how many connections one client may have open, according to the limits in the manual.
 fn max_connections(h: &dyn Harness) -> u64 {
-    match h.promises().engine {
+    match h.guarantees().engine {
         _ if h.is_cas() => 200,
         "redis" | "cluster" | "zookeeper" => 3,
         "etcd" => 4,

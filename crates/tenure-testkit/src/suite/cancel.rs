@@ -27,7 +27,7 @@ async fn r3_a_release_does_not_overtake_a_cancelled_acquire(h) {
     for round in 0..rounds(300) {
         let acquire = waiting_request(&key, LONG_TTL);
         {
-            let mut request = engine.claim(&acquire);
+            let mut request = engine.acquire(&acquire);
             for _ in 0..round % 3 {
                 if poll_once(request.as_mut()).await {
                     break;

@@ -21,9 +21,9 @@ cases! { claims:
 async fn r5_a_ttl_out_of_bounds_is_rejected(h) {
     let engine = h.engine().await;
     let key = key("bounds");
-    let guarantees = engine.promises();
+    let guarantees = engine.guarantees();
     for ttl in [guarantees.shortest_term / 2, guarantees.longest_term * 2] {
-        let error = engine.claim(&waiting_request(&key, ttl)).await.expect_err("it is out of bounds");
+        let error = engine.acquire(&waiting_request(&key, ttl)).await.expect_err("it is out of bounds");
         assert_refused(&error, ErrorKind::Invalid, key.as_str());
     }
     assert_free(h, &key).await;
@@ -34,7 +34,7 @@ async fn a_free_key_is_granted(h) {
     let engine = h.engine().await;
     let key = key("free");
     let request = waiting_request(&key, LONG_TTL);
-    let grant = grant_of(engine.claim(&request).await);
+    let grant = grant_of(engine.acquire(&request).await);
     assert!(grant.made);
     assert_eq!(grant.term, LONG_TTL);
     assert!((1..Token::RAW_END).contains(&grant.raw), "{grant:?}");
@@ -62,13 +62,13 @@ async fn excludes(h) {
             let engine = engine.clone();
             let request = single_attempt(&key, LONG_TTL);
             attempts.spawn(async move {
-                let reply = engine.claim(&request).await.expect("a reply");
+                let reply = engine.acquire(&request).await.expect("a reply");
                 if let Answer::Granted(grant) = reply { Some((request.lock_entry(), grant)) } else { None }
             });
         }
         let granted: Vec<_> = attempts.join_all().await.into_iter().flatten().collect();
         // On an engine whose servers vote, the requests may all block each other.
-        if granted.is_empty() && !h.promises().fifo {
+        if granted.is_empty() && !h.guarantees().fifo {
             continue;
         }
         assert_eq!(granted.len(), 1, "{granted:?}");
@@ -84,7 +84,7 @@ async fn a_failed_single_attempt_leaves_nothing(h) {
     let engine = h.engine().await;
     let key = key("try");
     let holder = acquire_free(&*engine, &key, LONG_TTL).await;
-    let busy = busy_of(engine.claim(&single_attempt(&key, LONG_TTL)).await);
+    let busy = busy_of(engine.acquire(&single_attempt(&key, LONG_TTL)).await);
     assert_eq!(busy.ahead, None);
     release(&*engine, &holder).await;
     assert_free(h, &key).await;
@@ -97,17 +97,17 @@ async fn repeating_an_acquire_keeps_the_ttl(h) {
     let engine = h.engine().await;
     let key = key("twice");
     let first = waiting_request(&key, LONG_TTL / 2);
-    let grant = grant_of(engine.claim(&first).await);
-    let again = AcquireRequest { value: b"changed".to_vec(), term: LONG_TTL, ..first.clone() };
-    let second = grant_of(engine.claim(&again).await);
+    let grant = grant_of(engine.acquire(&first).await);
+    let again = first.clone().with_value("changed").with_ttl(LONG_TTL);
+    let second = grant_of(engine.acquire(&again).await);
     assert!(!second.made);
-    let keeps_token = has_token_per_entry(&engine.promises()) && second.raw == grant.raw;
+    let keeps_token = has_token_per_entry(&engine.guarantees()) && second.raw == grant.raw;
     assert!(second.raw > grant.raw || keeps_token, "{second:?} after {grant:?}");
     assert_held_by(h, &first.lock_entry()).await;
     let remaining = h.remaining(&key).await.expect("it is held");
     assert!(remaining <= first.term, "the repeated request lengthened the TTL to {remaining:?}");
     assert!(remaining > first.term - HANG, "the repeated request shortened the TTL to {remaining:?}");
-    let view = engine.look(&key).await.expect("a view");
+    let view = engine.inspect(&key).await.expect("a view");
     assert_eq!(view.holders[0].value, b"changed");
     release(&*engine, &first.lock_entry()).await;
     assert_free(h, &key).await;
@@ -119,11 +119,11 @@ async fn repeating_an_acquire_keeps_the_queue_position(h) needs [Queue] {
     let key = key("place");
     let holder = acquire_free(&*engine, &key, LONG_TTL).await;
     let waiter = waiting_request(&key, LONG_TTL);
-    let first = busy_of(engine.claim(&waiter).await);
+    let first = busy_of(engine.acquire(&waiter).await);
     let (behind, _wake) = join_queue(&*engine, &key, LONG_TTL).await;
-    let again = busy_of(engine.claim(&waiter).await);
+    let again = busy_of(engine.acquire(&waiter).await);
     assert_eq!(again.ahead, Some(0));
-    assert_eq!(engine.look(&key).await.expect("a view").waiters, [waiter.owner, behind.owner]);
+    assert_eq!(engine.inspect(&key).await.expect("a view").waiters, [waiter.owner, behind.owner]);
     release(&*engine, &holder).await;
     // There is only one notification, and the engine may deliver it through either wakeup.
     let entry = waiter.lock_entry();
@@ -141,7 +141,7 @@ async fn expiry_frees(h) {
     let start = Instant::now();
     let holder = acquire_free(&*engine, &key, h.ttl()).await;
     let second = loop {
-        match engine.claim(&single_attempt(&key, LONG_TTL)).await.expect("a reply") {
+        match engine.acquire(&single_attempt(&key, LONG_TTL)).await.expect("a reply") {
             Answer::Granted(grant) => break grant,
             Answer::Busy(_) => tokio::time::sleep(Duration::from_millis(2)).await,
         }
@@ -215,7 +215,7 @@ async fn r9_similar_keys_do_not_collide(h) {
     }
     for entry in &entries {
         assert_held_by(h, entry).await;
-        if !h.promises().fifo {
+        if !h.guarantees().fifo {
             release(&*engine, entry).await;
             continue;
         }
@@ -231,12 +231,12 @@ async fn r9_similar_keys_do_not_collide(h) {
 /// The minimum and the maximum TTL are honored.
 async fn r5_a_ttl_at_either_bound_is_honored(h) {
     let engine = h.engine().await;
-    let guarantees = engine.promises();
+    let guarantees = engine.guarantees();
     for (name, ttl) in [("shortest", guarantees.shortest_term), ("longest", guarantees.longest_term)] {
         let (entry, start) = loop {
             let request = waiting_request(&key(name), ttl);
             let start = Instant::now();
-            match engine.claim(&request).await {
+            match engine.acquire(&request).await {
                 // A stall can outlast the minimum TTL.
                 Err(error) if error.kind() == ErrorKind::Unavailable && start.elapsed() > ttl / 2 => {}
                 reply => break (LockEntry { raw: Some(grant_of(reply).raw), ..request.lock_entry() }, start),
@@ -255,44 +255,44 @@ async fn r5_a_ttl_at_either_bound_is_honored(h) {
 async fn shared_locks_are_shared_or_rejected(h) {
     let engine = h.engine().await;
     let key = key("shared");
-    let shared = || AcquireRequest { mode: Mode::Shared, ..waiting_request(&key, LONG_TTL) };
-    if !engine.promises().shared {
+    let shared = || waiting_request(&key, LONG_TTL).with_mode(Mode::Shared);
+    if !engine.guarantees().shared {
         return assert_mode_rejected(h, &*engine, &shared()).await;
     }
     let one = shared();
     let two = shared();
-    grant_of(engine.claim(&one).await);
-    grant_of(engine.claim(&two).await);
-    busy_of(engine.claim(&single_attempt(&key, LONG_TTL)).await);
+    grant_of(engine.acquire(&one).await);
+    grant_of(engine.acquire(&two).await);
+    busy_of(engine.acquire(&single_attempt(&key, LONG_TTL)).await);
     release(&*engine, &one.lock_entry()).await;
-    busy_of(engine.claim(&single_attempt(&key, LONG_TTL)).await);
+    busy_of(engine.acquire(&single_attempt(&key, LONG_TTL)).await);
     release(&*engine, &two.lock_entry()).await;
-    grant_of(engine.claim(&single_attempt(&key, LONG_TTL)).await);
+    grant_of(engine.acquire(&single_attempt(&key, LONG_TTL)).await);
 }
 
 /// The granted permits never exceed the total. An engine without permits rejects the mode.
 async fn permits_are_counted_or_rejected(h) {
     let engine = h.engine().await;
     let key = key("permits");
-    let permits = |take| AcquireRequest { mode: Mode::Permits { take, of: 3 }, ..single_attempt(&key, LONG_TTL) };
-    if !engine.promises().permits {
+    let permits = |take| single_attempt(&key, LONG_TTL).with_mode(Mode::Permits { take, of: 3 });
+    if !engine.guarantees().permits {
         return assert_mode_rejected(h, &*engine, &permits(1)).await;
     }
     let two = permits(2);
-    grant_of(engine.claim(&two).await);
-    busy_of(engine.claim(&permits(2)).await);
-    grant_of(engine.claim(&permits(1)).await);
-    busy_of(engine.claim(&permits(1)).await);
+    grant_of(engine.acquire(&two).await);
+    busy_of(engine.acquire(&permits(2)).await);
+    grant_of(engine.acquire(&permits(1)).await);
+    busy_of(engine.acquire(&permits(1)).await);
     release(&*engine, &two.lock_entry()).await;
-    grant_of(engine.claim(&permits(2)).await);
+    grant_of(engine.acquire(&permits(2)).await);
 }
 
 }
 
 /// Asserts that the engine rejects an unsupported mode, names itself in the error, and writes nothing.
 async fn assert_mode_rejected(h: &dyn Harness, engine: &dyn Engine, request: &AcquireRequest) {
-    let error = engine.claim(request).await.expect_err("the engine does not support it");
-    assert_refused(&error, ErrorKind::Unsupported, engine.promises().engine);
+    let error = engine.acquire(request).await.expect_err("the engine does not support it");
+    assert_refused(&error, ErrorKind::Unsupported, engine.guarantees().engine);
     assert_free(h, &request.key).await;
     assert_no_leftovers(h).await;
 }

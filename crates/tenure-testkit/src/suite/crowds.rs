@@ -55,7 +55,7 @@ async fn r27_the_first_waiter_keeps_its_position_on_a_saturated_key(h) needs [Pr
     let (lease, waiting) = holder_and_waiter(&holder, writer(&holder), writer(&waiter)).await;
     let mut rivals = JoinSet::new();
     for client in &clients {
-        let lock = if h.promises().shared { client.rw_lock(&key).read_lock() } else { client.mutex(&key) };
+        let lock = if h.guarantees().shared { client.rw_lock(&key).read_lock() } else { client.mutex(&key) };
         rivals.spawn(try_until_granted(lock.ttl(LONG_TTL)));
     }
     tokio::time::sleep(BEYOND_ENTRY_TTL).await;

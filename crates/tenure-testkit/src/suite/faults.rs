@@ -245,7 +245,7 @@ async fn requests_time_out_when_socket_buffers_are_full(h) needs [Faults, Proces
     let value = vec![b'x'; 1000];
     // If servers vote, each request goes to several of them, and the backlog of undos delays the first
     // attempts.
-    let attempts = if h.promises().fifo { 3 } else { 10 };
+    let attempts = if h.guarantees().fifo { 3 } else { 10 };
     let requests: Vec<_> = (0..5_000)
         .map(|number| {
             let lock = tenure.mutex(format!("{base}/{number}")).ttl(LONG_TTL).value(&value);

@@ -87,7 +87,7 @@ async fn prune_and_list(h: &dyn Harness, jobs: usize) {
 /// Fills the store with up to `count` jobs that have ended, and returns them. The first tenth of their records has
 /// expired.
 pub async fn fill(h: &dyn Harness, count: usize) -> Vec<OldJob> {
-    if !h.promises().notes {
+    if !h.guarantees().notes {
         return Vec::new();
     }
     // Connecting creates the SQLite file.
@@ -102,7 +102,7 @@ pub async fn fill(h: &dyn Harness, count: usize) -> Vec<OldJob> {
         let engine = engine.clone();
         async move {
             let entry = acquire_free(&*engine, &Key::new(&job.key).expect("a key"), LONG_TTL).await;
-            engine.note(&entry, &Record(job.record().into())).await.expect("stored");
+            engine.write_record(&entry, &Record(job.record().into())).await.expect("stored");
             release(&*engine, &entry).await;
         }
     };

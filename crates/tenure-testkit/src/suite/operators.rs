@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use tenure::engine::{AcquireRequest, Mode, Wakes};
+use tenure::engine::{Mode, Wakes};
 use tenure::{ErrorKind, LossCause, Released};
 use tenure_lab::patience::{HANG, check_bound};
 use tenure_lab::raw::redis::Value;
@@ -81,16 +81,16 @@ async fn a_forced_release_removes_all_shared_holders(h) {
     let operator = h.tenure().await;
     let key = key("shared");
     for mode in [Mode::Shared, Mode::Permits { take: 1, of: 2 }] {
-        let requests = [(); 2].map(|()| AcquireRequest { mode, ..single_attempt(&key, LONG_TTL) });
+        let requests = [(); 2].map(|()| single_attempt(&key, LONG_TTL).with_mode(mode));
         let is_supported =
-            if mode == Mode::Shared { engine.promises().shared } else { engine.promises().permits };
+            if mode == Mode::Shared { engine.guarantees().shared } else { engine.guarantees().permits };
         if !is_supported {
-            let error = engine.claim(&requests[0]).await.expect_err("the engine does not support it");
+            let error = engine.acquire(&requests[0]).await.expect_err("the engine does not support it");
             assert_eq!(error.kind(), ErrorKind::Unsupported, "{error}");
             continue;
         }
         for request in &requests {
-            grant_of(engine.claim(request).await);
+            grant_of(engine.acquire(request).await);
         }
         let seen = operator.inspect(&key).await.expect("a view");
         assert_eq!(operator.force_release(&key, &seen.holders).await.expect("released").len(), 2);
@@ -142,7 +142,7 @@ async fn a_listing_ends_at_its_limit(h) {
 
 /// The list of engines states the same guarantees as a connected client.
 async fn r11_the_list_of_engines_states_the_guarantees(h) {
-    let guarantees = h.engine().await.promises();
+    let guarantees = h.engine().await.guarantees();
     let known = tenure::engine::known();
     let known = known.iter().find(|known| known.promises.engine == guarantees.engine).expect("it is listed");
     assert!(!known.urls.is_empty());
@@ -152,10 +152,15 @@ async fn r11_the_list_of_engines_states_the_guarantees(h) {
     // A client falls back to polling if its server cannot notify it of a release.
     assert!([known.promises.wakes, Wakes::Poll].contains(&guarantees.wakes));
     // On some engines, the server determines the minimum TTL.
-    let shortest_term = known.promises.shortest_term;
-    let longest_term = known.promises.longest_term;
-    let wakes = known.promises.wakes;
-    assert_eq!(tenure::Guarantees { shortest_term, longest_term, wakes, ..guarantees }, known.promises);
+    let mut general = guarantees;
+    general.shortest_term = known.promises.shortest_term;
+    general.longest_term = known.promises.longest_term;
+    general.wakes = known.promises.wakes;
+    assert_eq!(general, known.promises);
+
+    let take = h.tenure().await.rate_limit("guarantees", 1, Duration::from_secs(1)).try_take(1).await;
+    let is_unsupported = take.is_err_and(|error| error.kind() == ErrorKind::Unsupported);
+    assert_eq!(general.rate_limits, !is_unsupported);
 }
 
 /// Errors name the operation and the engine, and a closed client rejects every operation.

@@ -25,7 +25,7 @@ async fn an_update_changes_the_value_but_not_the_ttl(h) {
     assert!(!grant.made && Some(grant.raw) >= entry.raw, "{grant:?} after {entry:?}");
     assert_held_by(h, &entry).await;
     assert!(h.remaining(&key).await.expect("it is held") <= LONG_TTL / 2);
-    assert_eq!(engine.look(&key).await.expect("a view").holders[0].value, b"changed");
+    assert_eq!(engine.inspect(&key).await.expect("a view").holders[0].value, b"changed");
     release(&*engine, &entry).await;
     assert_no_leftovers(h).await;
 }
@@ -43,7 +43,7 @@ async fn an_update_creates_no_lock(h) {
         let is_lost =
             || async { engine.update_lock(entry, b"changed").await.expect_err("not held").is_lost() };
         eventually(HANG, "the loss", true, is_lost).await;
-        if engine.promises().converts {
+        if engine.guarantees().converts {
             let shared = LockEntry { mode: Mode::Shared, ..entry.clone() };
             assert!(engine.update_lock(&shared, b"").await.expect_err("not held").is_lost());
         }
@@ -78,7 +78,7 @@ async fn an_acquire_request_is_not_repeated_after_a_lost_reply(h) needs [Faults,
     release(&*engine, &first).await;
     let request = waiting_request(&key, LONG_TTL);
     intercept_reply(h, &key, 0, Verdict::Cut);
-    assert_unknown(&engine.claim(&request).await.expect_err("the reply was lost"));
+    assert_unknown(&engine.acquire(&request).await.expect_err("the reply was lost"));
     proxy(h).clear_rule();
     eventually(HANG, "the undo", true, || async { engine.release(&request.lock_entry()).await.is_ok() }).await;
     assert_no_leftovers(h).await;

@@ -179,7 +179,7 @@ async fn conflicting_uses_of_a_key_are_rejected(h) needs [Permits] {
     let held = one.semaphore(&key, 5).permits(2).ttl(LONG_TTL).acquire().await.expect("acquired");
     let mut conflicting =
         vec![other.semaphore(&key, 4).permits(1), other.semaphore(&key, 6).permits(1), other.mutex(&key)];
-    if h.promises().shared {
+    if h.guarantees().shared {
         conflicting.push(other.rw_lock(&key).read_lock());
     }
     for lock in conflicting {

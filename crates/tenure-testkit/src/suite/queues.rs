@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use tenure::ErrorKind;
 use tenure::engine::{
-    Answer, Busy, Engine, LockEntry, MOST_RENEWED, Released, Renewed, Wakes, Woken, pushed_term,
-    refresh_interval,
+    Answer, Busy, Engine, LockEntry, MOST_RENEWED, Released, RenewRequest, Renewed, Wakes, Woken,
+    pushed_term, refresh_interval,
 };
 use tenure_lab::patience::{HANG, check_bound, rounds};
 
@@ -48,7 +48,7 @@ async fn outlast_short_ttl(engine: &dyn Engine, entries: &[LockEntry]) {
     let start = tokio::time::Instant::now();
     for third in 1..3 {
         tokio::time::sleep_until(start + SHORT_TTL / 3 * third).await;
-        let replies = engine.renew(entries).await;
+        let replies = engine.renew(&RenewRequest::new(entries)).await;
         assert!(!replies.iter().any(|reply| matches!(reply, Renewed::Lost)), "{replies:?}");
     }
     tokio::time::sleep_until(start + SHORT_TTL + Duration::from_millis(50)).await;
@@ -76,11 +76,11 @@ async fn r7_a_handoff_notifies_the_waiter(h) needs [Queue] {
     assert!(!grant.made);
     assert!(grant.raw > holder.raw.expect("granted"), "{grant:?} after {holder:?}");
     assert_held_by(h, &waiter).await;
-    if other.promises().wakes != Wakes::Poll {
+    if other.guarantees().wakes != Wakes::Poll {
         assert_eq!(grant.term, pushed_term(LONG_TTL), "a handoff must have the provisional TTL");
     }
     // If waiters watch the store, the client enforces the provisional TTL instead of the store.
-    if other.promises().wakes == Wakes::Push {
+    if other.guarantees().wakes == Wakes::Push {
         let remaining = h.remaining(&key).await.expect("it is held");
         assert!(remaining <= pushed_term(LONG_TTL), "a handoff was stored for {remaining:?}");
     }
@@ -174,8 +174,8 @@ async fn r8_a_new_request_does_not_overtake_waiters_after_expiry(h) needs [Queue
             h.truth(&key).await.first() != Some(&_holder.owner.to_string())
         })
         .await;
-        let newcomer = tenure::engine::AcquireRequest { join, ..waiting_request(&key, LONG_TTL) };
-        let reply = late.claim(&newcomer).await;
+        let newcomer = waiting_request(&key, LONG_TTL).with_join(join);
+        let reply = late.acquire(&newcomer).await;
         assert!(matches!(reply, Ok(Answer::Busy(_))), "the new request overtook the waiter: {reply:?}");
         let grant = wait_for_handoff(&*engine, &waiter, busy).await;
         assert!(!grant.made);
@@ -194,7 +194,7 @@ async fn r8_a_refresh_after_expiry_admits_the_first_waiter(h) needs [Queue] {
     let (head, _lost) = join_queue(&*engine, &key, LONG_TTL).await;
     let (second, _wakeup) = join_queue(&*engine, &key, LONG_TTL).await;
     outlast_short_ttl(&*engine, &[head.clone(), second.clone()]).await;
-    let replies = engine.renew(std::slice::from_ref(&second)).await;
+    let replies = engine.renew(&RenewRequest::new(std::slice::from_ref(&second))).await;
     assert!(matches!(replies[..], [Renewed::Waiting(_)]), "{replies:?}");
     assert_held_by(h, &head).await;
 }
@@ -206,13 +206,13 @@ async fn r7_a_refresh_recovers_an_unread_notification(h) needs [Queue] {
     let key = key("lost-push");
     let holder = acquire_free(&*engine, &key, LONG_TTL).await;
     let request = waiting_request(&key, LONG_TTL);
-    let busy = busy_of(engine.claim(&request).await);
+    let busy = busy_of(engine.acquire(&request).await);
     release(&*engine, &holder).await;
     // If the store cannot hand the lock off itself, the notified client acquires it.
     eventually(HANG, "the handoff", vec![request.owner.to_string()], || h.truth(&key)).await;
     // The wakeup is never polled, which simulates a lost notification.
     renew_held(&*engine, &request.lock_entry()).await;
-    let grant = grant_of(engine.claim(&request).await);
+    let grant = grant_of(engine.acquire(&request).await);
     assert!(!grant.made);
     assert!(grant.raw > holder.raw.expect("granted"));
     drop(busy);
@@ -229,7 +229,7 @@ async fn r7_an_abandoned_handoff_is_released(h) needs [Queue] {
     drop(busy);
     release(&*engine, &holder).await;
     // If waiters poll, the grant expires after its provisional TTL.
-    let polls = engine.promises().wakes == Wakes::Poll;
+    let polls = engine.guarantees().wakes == Wakes::Poll;
     let bound = Duration::from_secs(2) + if polls { pushed_term(LONG_TTL) } else { Duration::ZERO };
     let released = Instant::now();
     eventually(HANG, "the grant that no waiter took", Vec::<String>::new(), || h.truth(&key)).await;
@@ -246,7 +246,7 @@ async fn a_waiter_can_leave(h) needs [Queue] {
     let (staying, busy) = join_queue(&*engine, &key, LONG_TTL).await;
     release(&*engine, &leaving).await;
     assert_eq!(engine.release(&leaving).await.expect("a reply"), Released::WasLost);
-    assert_eq!(engine.look(&key).await.expect("a view").waiters, [staying.owner]);
+    assert_eq!(engine.inspect(&key).await.expect("a view").waiters, [staying.owner]);
     release(&*engine, &holder).await;
     wait_for_handoff(&*engine, &staying, busy).await;
     assert_held_by(h, &staying).await;
@@ -270,7 +270,7 @@ async fn r7_a_waiter_is_notified_after_its_predecessor_leaves(h) needs [Queue] {
         let left = Instant::now();
         release(&*one, &holder).await;
         wait_for_handoff(&*engine, &staying, busy).await;
-        if engine.promises().wakes != Wakes::Poll {
+        if engine.guarantees().wakes != Wakes::Poll {
             check_bound(left.elapsed(), Duration::from_millis(200));
         }
         release(&*engine, &staying).await;
@@ -305,7 +305,7 @@ async fn r7_advancing_in_the_queue_is_not_a_grant(h) needs [Queue] {
     let (staying, mut busy) = join_queue(&*engine, &key, LONG_TTL).await;
     release(&*engine, &leaving).await;
     tokio::time::sleep(Duration::from_millis(50)).await;
-    let refreshed = engine.renew(std::slice::from_ref(&staying)).await;
+    let refreshed = engine.renew(&RenewRequest::new(std::slice::from_ref(&staying))).await;
     assert!(matches!(refreshed[..], [Renewed::Waiting(_)]), "{refreshed:?}");
     assert_not_granted(&mut busy).await;
     assert_held_by(h, &holder).await;
@@ -352,7 +352,7 @@ async fn r7_a_dead_waiter_at_the_head(h) needs [Queue] {
             assert!(matches!(woken, Woken::Granted(_)), "{woken:?}");
             break;
         }
-        if matches!(renew(&*engine, &alive).await, Renewed::Kept(_)) && engine.promises().wakes == Wakes::Poll
+        if matches!(renew(&*engine, &alive).await, Renewed::Kept(_)) && engine.guarantees().wakes == Wakes::Poll
         {
             break;
         }
@@ -399,7 +399,7 @@ async fn waiters_that_give_up_leave_no_trace(h) needs [Queue] {
 async fn r14_a_queue_has_a_bound(h) needs [Queue, Processors] {
     let engine = h.engine().await;
     let key = key("bound");
-    let bound = engine.promises().longest_queue;
+    let bound = engine.guarantees().longest_queue;
     let holder = acquire_free(&*engine, &key, LONG_TTL).await;
     let mut waiting = Vec::<(LockEntry, _)>::new();
     let mut refreshed = Instant::now();
@@ -409,7 +409,7 @@ async fn r14_a_queue_has_a_bound(h) needs [Queue, Processors] {
     // If the machine stalls in between, queue entries may rightly expire: new ones replace them.
     let error = loop {
         if waiting.len() == bound {
-            match engine.claim(&one_more).await {
+            match engine.acquire(&one_more).await {
                 Err(error) => break error,
                 Ok(reply) => {
                     assert!(refreshed.elapsed() >= entry_ttl, "the full queue accepted a waiter: {reply:?}")
@@ -423,7 +423,7 @@ async fn r14_a_queue_has_a_bound(h) needs [Queue, Processors] {
             let key = key.clone();
             joins.spawn(async move {
                 let request = waiting_request(&key, LONG_TTL);
-                match engine.claim(&request).await {
+                match engine.acquire(&request).await {
                     // The store is overloaded. An unknown outcome is undone, as the core does.
                     Err(error) if error.kind() == ErrorKind::Unavailable => {
                         if error.may_have_taken_effect() {
@@ -447,7 +447,7 @@ async fn r14_a_queue_has_a_bound(h) needs [Queue, Processors] {
         let mut replies = Vec::new();
         let lock_entries: Vec<LockEntry> = waiting.iter().map(|(lock_entry, _)| lock_entry.clone()).collect();
         for batch in lock_entries.chunks(MOST_RENEWED) {
-            replies.extend(engine.renew(batch).await);
+            replies.extend(engine.renew(&RenewRequest::new(batch)).await);
         }
         // Filling the queue may take longer than a TTL.
         assert!(matches!(renew(&*engine, &holder).await, Renewed::Kept(_) | Renewed::Unknown(_)));
@@ -466,10 +466,10 @@ async fn r14_a_queue_has_a_bound(h) needs [Queue, Processors] {
     };
     assert_refused(&error, ErrorKind::Full, "");
     assert_eq!(engine.release(&one_more.lock_entry()).await.expect("a reply"), Released::WasLost);
-    busy_of(engine.claim(&single_attempt(&key, LONG_TTL)).await);
+    busy_of(engine.acquire(&single_attempt(&key, LONG_TTL)).await);
     let (in_the_middle, _) = &waiting[bound / 2];
     let _ = engine.release(in_the_middle).await.expect("a reply");
-    busy_of(engine.claim(&waiting_request(&key, LONG_TTL)).await);
+    busy_of(engine.acquire(&waiting_request(&key, LONG_TTL)).await);
     assert_held_by(h, &holder).await;
 }
 

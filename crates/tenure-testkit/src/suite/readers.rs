@@ -58,7 +58,7 @@ async fn a_writer_is_alone(h) needs [Shared] {
     let overlapped = Arc::new(AtomicBool::new(false));
     // If waiters poll, short reads need not overlap. Otherwise the rounds continue until two reads have
     // overlapped.
-    overlapped.store(h.engine().await.promises().wakes == Wakes::Poll, Ordering::SeqCst);
+    overlapped.store(h.engine().await.guarantees().wakes == Wakes::Poll, Ordering::SeqCst);
     let mut tasks = tokio::task::JoinSet::new();
     for client in 0..4 {
         let lock = h.tenure().await.rw_lock(&key);

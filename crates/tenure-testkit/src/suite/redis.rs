@@ -174,7 +174,7 @@ async fn scripts_that_are_gone_are_sent_again(h) needs [Redis] {
         flush();
         let next = within(HANG, "the lock", waiting).await.expect("no panic");
         flush();
-        other.engine().look(&key).await.expect("a view");
+        other.engine().inspect(&key).await.expect("a view");
         other.engine().list("", None).await.expect("a page");
         flush();
         let _ = next.release().await.expect("released");

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tenure::engine::{Ends, LockEntry, MOST_RENEWED, Released, Renewed};
+use tenure::engine::{Ends, LockEntry, MOST_RENEWED, Released, RenewRequest, Renewed};
 use tenure_lab::patience::{HANG, figures_count, rounds};
 use tenure_lab::proxy::Direction;
 
@@ -26,7 +26,7 @@ async fn r2_renewal_extends_and_never_shortens(h) {
     let long = LockEntry { term: LONG_TTL, ..entry.clone() };
     // If a lock ends with its process, a renewal may extend it up to the maximum TTL.
     let max_ttl =
-        if engine.promises().ends == Ends::Process { engine.promises().longest_term } else { LONG_TTL };
+        if engine.guarantees().ends == Ends::Process { engine.guarantees().longest_term } else { LONG_TTL };
     let ttl = renew_held(&*engine, &long).await;
     assert!(ttl <= max_ttl && ttl > LONG_TTL - HANG, "{ttl:?}");
     assert!(renew_held(&*engine, &entry).await > LONG_TTL - HANG, "it was shortened");
@@ -81,7 +81,7 @@ async fn r2_renewal_never_creates(h) {
     wait_for_expiry(h, &*engine, &key).await;
     assert_lost(&*engine, &LockEntry { term: LONG_TTL, ..expired }).await;
     // On etcd an expired entry is deleted in the background; one that this renewal made would stay.
-    if h.promises().engine != "etcd" {
+    if h.guarantees().engine != "etcd" {
         assert_free(h, &key).await;
     }
     assert_no_leftovers(h).await;
@@ -141,7 +141,7 @@ async fn r2_a_lost_entry_does_not_affect_its_batch(h) needs [Processors] {
         h.evict(&entries[number].key).await;
     }
     let held = acquire_free(&*engine, &key("held"), LONG_TTL).await;
-    if h.promises().fifo {
+    if h.guarantees().fifo {
         let (waiter, _wakeup) = join_queue(&*engine, &held.key, LONG_TTL).await;
         entries.push(waiter);
     }
@@ -149,9 +149,9 @@ async fn r2_a_lost_entry_does_not_affect_its_batch(h) needs [Processors] {
     let extended: Vec<LockEntry> = entries.iter().map(|entry| LockEntry { term: longer, ..entry.clone() }).collect();
     let mut replies = Vec::new();
     for batch in extended.chunks(MOST_RENEWED) {
-        replies.extend(engine.renew(batch).await);
+        replies.extend(engine.renew(&RenewRequest::new(batch)).await);
         // Refresh as the renewer does: the queue entry expires however long the other renewals take.
-        engine.renew(&entries[1000..]).await;
+        engine.renew(&RenewRequest::new(&entries[1000..])).await;
     }
     assert_eq!(replies.len(), entries.len());
     for (number, reply) in replies.iter().enumerate() {
@@ -162,7 +162,7 @@ async fn r2_a_lost_entry_does_not_affect_its_batch(h) needs [Processors] {
         };
         assert!(is_expected, "entry {number}: {reply:?}");
     }
-    assert!(engine.renew(&[]).await.is_empty());
+    assert!(engine.renew(&RenewRequest::new(&[])).await.is_empty());
 }
 
 /// A renewal in flight does not undo a release, whichever comes first.
@@ -178,7 +178,7 @@ async fn r2_a_renewal_in_flight_does_not_undo_a_release(h) {
                 let renewal = {
                     let engine = engine.clone();
                     let entry = entry.clone();
-                    tokio::spawn(async move { engine.renew(&[entry]).await })
+                    tokio::spawn(async move { engine.renew(&RenewRequest::new(&[entry])).await })
                 };
                 assert_eq!(engine.release(&entry).await.expect("released"), Released::Released);
                 renewal.await.expect("a reply");

@@ -90,9 +90,12 @@ fn keys() -> Vec<Key> {
 /// Returns a lock for each of three keys, in as many modes as the engine supports.
 fn in_all_modes(h: &dyn Harness, tenure: &Tenure, keys: &[Key]) -> Vec<Lock> {
     let first =
-        if h.promises().shared { tenure.rw_lock(&keys[0]).read_lock() } else { tenure.mutex(&keys[0]) };
-    let second =
-        if h.promises().permits { tenure.semaphore(&keys[1], 3).permits(2) } else { tenure.mutex(&keys[1]) };
+        if h.guarantees().shared { tenure.rw_lock(&keys[0]).read_lock() } else { tenure.mutex(&keys[0]) };
+    let second = if h.guarantees().permits {
+        tenure.semaphore(&keys[1], 3).permits(2)
+    } else {
+        tenure.mutex(&keys[1])
+    };
     vec![tenure.mutex(&keys[2]).ttl(LONG_TTL), second.ttl(LONG_TTL), first.ttl(LONG_TTL)]
 }
 

@@ -105,7 +105,7 @@ async fn client(h: &dyn Harness) -> Option<Tenure> {
 pub(super) fn is_built_in(h: &dyn Harness) -> bool {
     let engines =
         ["redis", "cluster", "redlock", "postgres", "postgres-session", "mysql", "etcd", "zookeeper"];
-    let is_built_in = h.is_cas() || engines.contains(&h.promises().engine);
+    let is_built_in = h.is_cas() || engines.contains(&h.guarantees().engine);
     if !is_built_in {
         omit("only the built-in engines wait for a renewal beyond the request timeout");
     }

@@ -48,7 +48,7 @@ fn workers(h: &dyn Harness, tenure: &Tenure, other: &Tenure) -> Vec<(Lock, Reque
         ),
         (other.mutex(&keys[1]), request(set, |set| async move { set.acquire().await })),
     ];
-    if h.promises().notes {
+    if h.guarantees().notes {
         // A dropped run counts as failed, so the next attempt runs the job again.
         let once = tenure.once(&job).tick("1").retry_failed(true).ttl(LONG_TTL);
         let begin = request(once, |once| async move {
@@ -56,10 +56,10 @@ fn workers(h: &dyn Harness, tenure: &Tenure, other: &Tenure) -> Vec<(Lock, Reque
         });
         workers.push((other.mutex(&job), begin));
     }
-    if h.promises().shared {
+    if h.guarantees().shared {
         workers.push((other.mutex(&read), request_for(tenure.rw_lock(&read).read_lock())));
     }
-    if h.promises().permits {
+    if h.guarantees().permits {
         let two = |client: &Tenure| client.semaphore(&permits, 3).permits(2);
         workers.push((two(other), request_for(two(tenure))));
     }

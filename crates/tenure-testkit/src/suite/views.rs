@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tenure::ErrorKind;
-use tenure::engine::{AcquireRequest, Mode, Record};
+use tenure::engine::{Mode, Record};
 use tenure_lab::patience::HANG;
 
 use super::tools::assertions::{assert_held_by, assert_no_leftovers};
@@ -19,16 +19,16 @@ async fn a_view_shows_holder_and_waiters(h) {
     let engine = h.engine().await;
     let other = h.engine().await;
     let key = key("view");
-    let empty = engine.look(&key).await.expect("a view");
+    let empty = engine.inspect(&key).await.expect("a view");
     assert!(empty.holders.is_empty() && empty.waiters.is_empty() && empty.note.is_none(), "{empty:?}");
 
     let value = b"\0\xff:value \r\n".to_vec();
-    let request = AcquireRequest { value: value.clone(), ..waiting_request(&key, LONG_TTL) };
-    grant_of(engine.claim(&request).await);
+    let request = waiting_request(&key, LONG_TTL).with_value(value.clone());
+    grant_of(engine.acquire(&request).await);
     let (second, _wakeup) = join_queue(&*other, &key, LONG_TTL).await;
     let (third, _wakeup) = join_queue(&*engine, &key, LONG_TTL).await;
-    let view = other.look(&key).await.expect("a view");
-    let queue = if h.promises().fifo { vec![second.owner, third.owner] } else { Vec::new() };
+    let view = other.inspect(&key).await.expect("a view");
+    let queue = if h.guarantees().fifo { vec![second.owner, third.owner] } else { Vec::new() };
     assert_eq!(view.waiters, queue);
     let [holder] = &view.holders[..] else { panic!("{view:?}") };
     assert_eq!((holder.owner, holder.mode, &holder.value), (Some(request.owner), Mode::Exclusive, &value));
@@ -41,10 +41,10 @@ async fn a_view_shows_holder_and_waiters(h) {
 async fn a_view_changes_nothing(h) {
     let engine = h.engine().await;
     let key = key("look");
-    engine.look(&key).await.expect("a view");
+    engine.inspect(&key).await.expect("a view");
     assert_no_leftovers(h).await;
     let entry = acquire_free(&*engine, &key, LONG_TTL / 2).await;
-    engine.look(&key).await.expect("a view");
+    engine.inspect(&key).await.expect("a view");
     assert_held_by(h, &entry).await;
     assert!(h.remaining(&key).await.expect("held") <= LONG_TTL / 2);
 }
@@ -55,14 +55,14 @@ async fn r9_a_view_has_the_physical_names(h) {
     let engine = h.engine().await;
     let other = h.engine().await;
     let key = key("names");
-    let free = engine.look(&key).await.expect("a view").physical;
+    let free = engine.inspect(&key).await.expect("a view").physical;
     assert!(free.first().is_some_and(|name| name.contains(&stored_name(h, &key))), "{free:?}");
     let entry = acquire_free(&*engine, &key, LONG_TTL).await;
     let (_waiter, _wakeup) = join_queue(&*other, &key, LONG_TTL).await;
-    if engine.promises().notes {
-        engine.note(&entry, &Record(b"done".to_vec())).await.expect("stored");
+    if engine.guarantees().notes {
+        engine.write_record(&entry, &Record(b"done".to_vec())).await.expect("stored");
     }
-    let names = other.look(&key).await.expect("a view").physical;
+    let names = other.inspect(&key).await.expect("a view").physical;
     assert_eq!(names, free, "the names must not depend on the key's state");
     if let Some(redis) = h.redis() {
         let mut kept = redis.all_keys();
@@ -72,7 +72,7 @@ async fn r9_a_view_has_the_physical_names(h) {
     }
     for longer in [format!("{key}/1"), format!("{key}:queue"), format!("{key}}}")] {
         let others = tenure::Key::new(longer).expect("a valid key");
-        let others = engine.look(&others).await.expect("a view").physical;
+        let others = engine.inspect(&others).await.expect("a view").physical;
         assert!(others.iter().all(|name| !names.contains(name)), "{others:?} {names:?}");
     }
 }
@@ -110,18 +110,18 @@ async fn run_records_are_stored_or_rejected(h) {
     let key = key("note");
     let record = Record(b"done\0\xff".to_vec());
     let entry = acquire_free(&*engine, &key, LONG_TTL).await;
-    if !engine.promises().notes {
-        let error = engine.note(&entry, &record).await.expect_err("the engine does not support it");
-        assert_error(&error, ErrorKind::Unsupported, engine.promises().engine);
+    if !engine.guarantees().notes {
+        let error = engine.write_record(&entry, &record).await.expect_err("the engine does not support it");
+        assert_error(&error, ErrorKind::Unsupported, engine.guarantees().engine);
         release(&*engine, &entry).await;
         return assert_no_leftovers(h).await;
     }
-    engine.note(&entry, &record).await.expect("stored");
+    engine.write_record(&entry, &record).await.expect("stored");
     release(&*engine, &entry).await;
-    let error = engine.note(&entry, &Record(b"late".to_vec())).await.expect_err("it is not held");
+    let error = engine.write_record(&entry, &Record(b"late".to_vec())).await.expect_err("it is not held");
     assert_eq!(error.kind(), ErrorKind::Lost, "{error}");
     tokio::time::sleep(Duration::from_millis(30)).await;
-    let (kept, age) = engine.look(&key).await.expect("a view").note.expect("the record outlives the lock");
+    let (kept, age) = engine.inspect(&key).await.expect("a view").note.expect("the record outlives the lock");
     assert_eq!(kept, record);
     assert!(age >= Duration::from_millis(30) && age < HANG, "{age:?}");
 }

@@ -122,13 +122,13 @@ async fn r7_a_late_notification_does_not_release_the_lock(h) needs [Queue, Fault
     let key = key("late-push");
     let holder = acquire_free(&*one, &key, LONG_TTL).await;
     let request = waiting_request(&key, LONG_TTL);
-    let busy = busy_of(other.claim(&request).await);
+    let busy = busy_of(other.acquire(&request).await);
     let late = Duration::from_millis(200);
     proxy(h).rule(move |message| if message.is_push() { Verdict::Delay(late) } else { Verdict::Pass });
     release(&*one, &holder).await;
     eventually(HANG, "the handoff", vec![request.owner.to_string()], || h.truth(&key)).await;
     renew_held(&*other, &request.lock_entry()).await;
-    grant_of(other.claim(&request).await);
+    grant_of(other.acquire(&request).await);
     drop(busy);
     tokio::time::sleep(late * 2).await;
     proxy(h).clear_rule();

@@ -9,7 +9,7 @@ use tenure_testkit::harness::{
 use crate::requests::{Requests as _, TTL, acquire_request, attempt, key};
 
 async fn held(engine: &dyn Engine, name: &str) -> Vec<(Owner, Mode)> {
-    let view = engine.look(&key(name)).await.unwrap();
+    let view = engine.inspect(&key(name)).await.unwrap();
     let mut held: Vec<_> = view.holders.iter().map(|held| (held.owner.unwrap(), held.mode)).collect();
     held.sort_by_key(|(owner, _)| *owner);
     held
@@ -31,19 +31,19 @@ async fn assert_conversions_are_atomic(harness: &dyn Harness) {
     let writer = acquire_request("down", 3, alone);
     let queued = (other.busy(&reader).await, other.busy(&writer).await);
     assert_eq!((queued.0.ahead, queued.1.ahead), (Some(0), Some(1)));
-    let read = one.granted(&AcquireRequest { term: TTL * 2, mode: shared, ..mine.clone() }).await;
+    let read = one.granted(&mine.clone().with_ttl(TTL * 2).with_mode(shared)).await;
     assert!(read.raw > written.raw && !read.made && read.term <= TTL, "{read:?} after {written:?}");
     assert_eq!(held(&*one, "down").await, [(me, shared), (you, shared)]);
     other.kept(&reader).await;
     let _waits = other.waiting(&writer).await;
     // The mode of an entry may be stale: only the owner counts.
     one.kept(&mine).await;
-    one.note(&mine.lock_entry(), &Record(b"x".to_vec())).await.unwrap();
+    one.write_record(&mine.lock_entry(), &Record(b"x".to_vec())).await.unwrap();
 
     // An upgrade is rejected while there is another reader. The lock is unchanged, and no queue entry is left.
     assert_eq!(one.busy(&acquire_request("down", 1, alone)).await.ahead, None);
     assert_eq!(held(&*one, "down").await, [(me, shared), (you, shared)]);
-    assert_eq!(one.look(&reader.key).await.unwrap().waiters, [third]);
+    assert_eq!(one.inspect(&reader.key).await.unwrap().waiters, [third]);
     other.released(&reader).await;
     // The only reader may upgrade although a writer waits: that writer never held.
     let again = one.granted(&mine).await;
@@ -58,7 +58,7 @@ async fn assert_conversions_are_atomic(harness: &dyn Harness) {
         one.granted(&attempt(&key, 1, from)).await;
         one.granted(&attempt(&key, 1, to)).await;
         assert_eq!(held(&*one, &key).await, [(me, to)]);
-        let beside = other.claim(&attempt(&key, 2, shared)).await.unwrap();
+        let beside = other.acquire(&attempt(&key, 2, shared)).await.unwrap();
         assert_eq!(matches!(beside, Answer::Granted(_)), to == shared, "{from:?} to {to:?}: {beside:?}");
         one.released(&attempt(&key, 1, from)).await;
     }
@@ -73,14 +73,14 @@ async fn keeps_large_values(harness: &dyn Harness) {
     // An owner waits for only one key, because a late notification of its handoff would end its next wait.
     for (mode, waiter) in [(Mode::Exclusive, 2), (Mode::Shared, 3), (Mode::Permits { take: 2, of: 2 }, 4)] {
         let key = format!("large {mode:?}");
-        let large = |request: AcquireRequest| AcquireRequest { value: value.clone(), ..request };
+        let large = |request: AcquireRequest| request.with_value(value.clone());
         one.granted(&large(attempt(&key, 1, mode))).await;
         let blocker = if mode == Mode::Shared { Mode::Exclusive } else { mode };
         let next = large(acquire_request(&key, waiter, blocker));
         let queued = other.busy(&next).await;
         assert_eq!(queued.ahead, Some(0));
         for owner in [1, waiter] {
-            let view = one.look(&next.key).await.unwrap();
+            let view = one.inspect(&next.key).await.unwrap();
             assert_eq!(view.holders[0].owner, Some(Owner::from_id(owner)));
             assert!(view.holders[0].value == value, "{} bytes", view.holders[0].value.len());
             let _ = one.release(&attempt(&key, owner, mode).lock_entry()).await.unwrap();
@@ -88,7 +88,7 @@ async fn keeps_large_values(harness: &dyn Harness) {
         drop(queued);
     }
     if ["postgres", "mysql"].contains(&harness.name()) {
-        let more = AcquireRequest { value: vec![0; 65_537], ..attempt("more", 1, Mode::Exclusive) };
+        let more = attempt("more", 1, Mode::Exclusive).with_value(vec![0; 65_537]);
         assert_eq!(one.fails(&more).await.kind(), ErrorKind::Invalid);
     }
 }

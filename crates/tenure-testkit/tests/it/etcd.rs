@@ -259,8 +259,7 @@ async fn r3_an_acquire_that_is_repeated_after_a_lost_reply_has_one_entry() {
     let key = Key::new("twice").unwrap();
     let owner = Owner::from_id(1);
     let ttl = Duration::from_secs(3600);
-    let request =
-        AcquireRequest { key, owner, mode: Mode::Exclusive, term: ttl, value: Vec::new(), join: true };
+    let request = AcquireRequest::new(key, owner, Mode::Exclusive, ttl).with_join(true);
     let mut is_sent = false;
     proxy.rule(move |message| {
         is_sent |= message.holds("twice/");
@@ -271,9 +270,9 @@ async fn r3_an_acquire_that_is_repeated_after_a_lost_reply_has_one_entry() {
         proxy.clear_rule();
         proxy.cut();
     };
-    let (first, ()) = tokio::join!(tenure.engine().claim(&request), cut);
+    let (first, ()) = tokio::join!(tenure.engine().acquire(&request), cut);
     assert!(first.unwrap_err().may_have_taken_effect());
-    let grant = grant_of(tenure.engine().claim(&request).await);
+    let grant = grant_of(tenure.engine().acquire(&request).await);
     let there = entries(&server, "twice");
     assert_eq!(there["count"], "1");
     assert_eq!(number(&there["kvs"][0]["create_revision"]).unsigned_abs(), grant.raw);

@@ -64,7 +64,7 @@ async fn connections_that_closed_while_idle_are_not_used() {
     let engine = tenure.engine();
     let key = tenure::Key::new("k").unwrap();
     for silently in [false, true] {
-        let looks = tokio::join!(engine.look(&key), engine.look(&key), engine.look(&key));
+        let looks = tokio::join!(engine.inspect(&key), engine.inspect(&key), engine.inspect(&key));
         assert!(looks.0.is_ok() && looks.1.is_ok() && looks.2.is_ok());
         // A login outlives the call that began it, so a connection may not be idle yet.
         let mut reads = 0;
@@ -79,7 +79,7 @@ async fn connections_that_closed_while_idle_are_not_used() {
         }
         // After this long, the client checks an idle connection before it uses it.
         tokio::time::sleep(Duration::from_millis(300)).await;
-        engine.look(&key).await.unwrap();
+        engine.inspect(&key).await.unwrap();
     }
 }
 

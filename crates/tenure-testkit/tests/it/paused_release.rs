@@ -60,22 +60,16 @@ impl Drop for Pause {
 }
 
 fn request(key: &Key, owner: u128) -> AcquireRequest {
-    AcquireRequest {
-        key: key.clone(),
-        owner: Owner::from_id(owner),
-        mode: Mode::Exclusive,
-        term: Duration::from_secs(3600),
-        value: Vec::new(),
-        join: true,
-    }
+    AcquireRequest::new(key.clone(), Owner::from_id(owner), Mode::Exclusive, Duration::from_secs(3600))
+        .with_join(true)
 }
 
 async fn hand_off_during_a_release(harness: &dyn Harness) {
     let key = Key::new("paused-release").unwrap();
     let (holder, held) = (harness.engine().await, request(&key, 1));
     let (waiter, awaited) = (harness.engine().await, request(&key, 2));
-    assert!(matches!(holder.claim(&held).await, Ok(Answer::Granted(_))));
-    let Ok(Answer::Busy(mut busy)) = waiter.claim(&awaited).await else { panic!("the key is not busy") };
+    assert!(matches!(holder.acquire(&held).await, Ok(Answer::Granted(_))));
+    let Ok(Answer::Busy(mut busy)) = waiter.acquire(&awaited).await else { panic!("the key is not busy") };
 
     let begun = Arc::new(Notify::new());
     let (resume, end) = mpsc::channel();

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt as _;
 use sqlx::Connection as _;
 use sqlx::postgres::{PgConnectOptions, PgConnection, PgSslMode};
-use tenure::engine::{AcquireRequest, Answer, Mode, Owner, Renewed};
+use tenure::engine::{AcquireRequest, Answer, Mode, Owner, RenewRequest, Renewed};
 use tenure::{ErrorKind, Key, Tenure};
 use tenure_lab::patience::{HANG, check_bound, until};
 use tenure_lab::proxy::{Direction, Opaque, Proxy, Verdict};
@@ -264,7 +264,7 @@ fn attempt(owner: u128) -> AcquireRequest {
     let key = Key::new("k").unwrap();
     let owner = Owner::from_id(owner);
     let ttl = Duration::from_secs(600);
-    AcquireRequest { key, owner, mode: Mode::Exclusive, term: ttl, value: Vec::new(), join: false }
+    AcquireRequest::new(key, owner, Mode::Exclusive, ttl)
 }
 
 #[tokio::test]
@@ -274,12 +274,12 @@ async fn a_cancelled_acquire_does_not_undo_the_next_one_of_its_owner() {
     let engine = tenure.engine();
     let first = attempt(1);
     let second = attempt(2);
-    assert!(matches!(engine.claim(&first).await.unwrap(), Answer::Granted(_)));
+    assert!(matches!(engine.acquire(&first).await.unwrap(), Answer::Granted(_)));
     // The worker gets these three together. The cancelled request finds the key busy, and its repetition finds it free.
-    assert!(engine.claim(&second).now_or_never().is_none());
+    assert!(engine.acquire(&second).now_or_never().is_none());
     assert!(engine.release(&first.lock_entry()).now_or_never().is_none());
-    assert!(matches!(engine.claim(&second).await.unwrap(), Answer::Granted(_)));
-    let renewed = engine.renew(&[second.lock_entry()]).await;
+    assert!(matches!(engine.acquire(&second).await.unwrap(), Answer::Granted(_)));
+    let renewed = engine.renew(&RenewRequest::new(&[second.lock_entry()])).await;
     assert!(matches!(renewed[..], [Renewed::Kept(_)]), "{renewed:?}");
 }
 
@@ -303,11 +303,11 @@ async fn a_lock_keeps_its_session_when_the_engine_is_dropped() {
     let server = server();
     let tenure = session_client_on_this_runtime(&server).await;
     let held = attempt(1);
-    assert!(matches!(tenure.engine().claim(&held).await.unwrap(), Answer::Granted(_)));
+    assert!(matches!(tenure.engine().acquire(&held).await.unwrap(), Answer::Granted(_)));
     drop(tenure);
     until("the hold's and the control session are left", HANG, async || sessions_left(&server) == 2).await;
     let operator = session_client_on_this_runtime(&server).await;
-    assert!(matches!(operator.engine().claim(&attempt(2)).await.unwrap(), Answer::Busy(_)));
+    assert!(matches!(operator.engine().acquire(&attempt(2)).await.unwrap(), Answer::Busy(_)));
     let _ = operator.engine().release(&held.lock_entry()).await.unwrap();
     drop(operator);
     until("all sessions are closed", HANG, async || sessions_left(&server) == 0).await;

@@ -37,9 +37,8 @@ async fn connect(harness: &RedlockHarness) -> Tenure {
 async fn bid(tenure: &Tenure, owner: u128) -> Busy {
     let key = Key::new(KEY).unwrap();
     let owner = Owner::from_id(owner);
-    let request =
-        AcquireRequest { key, owner, mode: Mode::Exclusive, term: HOUR, value: Vec::new(), join: true };
-    match tenure.engine().claim(&request).await.unwrap() {
+    let request = AcquireRequest::new(key, owner, Mode::Exclusive, HOUR).with_join(true);
+    match tenure.engine().acquire(&request).await.unwrap() {
         Answer::Busy(busy) => busy,
         Answer::Granted(_) => panic!("the key is held"),
     }
@@ -112,7 +111,7 @@ async fn a_user_without_the_permissions_polls() {
     pass_on(&one, &other).await;
     pass_on(&other, &one).await;
     // Before Redis 7.0, only a rejected request reveals the missing permission.
-    wait_for("polling", HANG, || (one.engine().promises().wakes == Wakes::Poll).then_some(()));
+    wait_for("polling", HANG, || (one.engine().guarantees().wakes == Wakes::Poll).then_some(()));
     assert!(!has_seen(&harness, "publish"));
 }
 

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use tenure::engine::redis::redlock::Redlock;
-use tenure::engine::{AcquireRequest, Engine, Mode, Renewed};
+use tenure::engine::{Engine, Mode, RenewRequest, Renewed};
 use tenure::{Background, Lease, Tenure};
 use tenure_lab::patience::{HANG, until};
 use tenure_lab::proxy::{Direction, Message, Opaque, Proxy, Resp};
@@ -72,7 +72,7 @@ async fn a_renewal_that_was_sent_before_the_end_of_a_quarantine_does_not_count()
     let options = Redlock::options(&format!("redlock://{}", hosts.join(","))).unwrap().request_limit(HANG);
     let redlock = options.connect(&Background::threads().unwrap()).await.unwrap();
     redlock.declare_new().await.unwrap();
-    let request = AcquireRequest { term: Duration::from_secs(30), ..attempt("k", 1, Mode::Exclusive) };
+    let request = attempt("k", 1, Mode::Exclusive).with_ttl(Duration::from_secs(30));
     redlock.granted(&request).await;
     redlock.kept(&request).await;
 
@@ -86,10 +86,12 @@ async fn a_renewal_that_was_sent_before_the_end_of_a_quarantine_does_not_count()
             stall.deliver().await;
         }
     };
-    let (renewed, ()) = tokio::join!(redlock.renew(&entries), ending_quarantines);
+    let renewal = RenewRequest::new(&entries);
+    let (renewed, ()) = tokio::join!(redlock.renew(&renewal), ending_quarantines);
     assert!(matches!(renewed[..], [Renewed::Unknown(_)]), "{renewed:?}");
     // A slow reply dates the end of the quarantine later, so the next renewal may not count either.
-    let is_kept = async || matches!(redlock.renew(&entries).await[..], [Renewed::Kept(_)]);
+    let is_kept =
+        async || matches!(redlock.renew(&RenewRequest::new(&entries)).await[..], [Renewed::Kept(_)]);
     until("a later renewal counts", HANG, is_kept).await;
 }
 
@@ -103,7 +105,7 @@ async fn a_bid_whose_votes_do_not_count_leaves_the_next_one_its_whole_timeout() 
     let options = Redlock::options(&format!("redlock://{}", hosts.join(","))).unwrap().request_limit(timeout);
     let redlock = options.connect(&Background::threads().unwrap()).await.unwrap();
     redlock.declare_new().await.unwrap();
-    let request = |key, owner| AcquireRequest { term: timeout * 3, ..attempt(key, owner, Mode::Exclusive) };
+    let request = |key, owner| attempt(key, owner, Mode::Exclusive).with_ttl(timeout * 3);
     redlock.granted(&request("first", 1)).await;
 
     // Each bid takes more than half of the timeout, and the first one spans the end of the quarantine.

@@ -3,7 +3,9 @@
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use tenure::engine::{AcquireRequest, Busy, Engine, Grant, Mode, Owner, Released, Renewed, Woken};
+use tenure::engine::{
+    AcquireRequest, Busy, Engine, Grant, Mode, Owner, Released, RenewRequest, Renewed, Woken,
+};
 use tenure::{Error, Key};
 
 use crate::support::{busy_of, grant_of, in_time};
@@ -17,46 +19,39 @@ pub(crate) fn key(name: &str) -> Key {
 
 /// Returns an acquire request that joins the queue.
 pub(crate) fn acquire_request(name: &str, owner: u128, mode: Mode) -> AcquireRequest {
-    AcquireRequest {
-        key: key(name),
-        owner: Owner::from_id(owner),
-        mode,
-        term: TTL,
-        value: b"v".to_vec(),
-        join: true,
-    }
+    AcquireRequest::new(key(name), Owner::from_id(owner), mode, TTL).with_value("v").with_join(true)
 }
 
 /// Returns an acquire request that does not wait.
 pub(crate) fn attempt(name: &str, owner: u128, mode: Mode) -> AcquireRequest {
-    AcquireRequest { join: false, ..acquire_request(name, owner, mode) }
+    acquire_request(name, owner, mode).with_join(false)
 }
 
 /// Each request panics unless it has the outcome that its name says.
 pub(crate) trait Requests: Engine {
     async fn granted(&self, request: &AcquireRequest) -> Grant {
-        grant_of(self.claim(request).await)
+        grant_of(self.acquire(request).await)
     }
 
     /// Keep the result: a waiter that cannot be notified is skipped.
     async fn busy(&self, request: &AcquireRequest) -> Busy {
-        busy_of(self.claim(request).await)
+        busy_of(self.acquire(request).await)
     }
 
     async fn fails(&self, request: &AcquireRequest) -> Error {
-        self.claim(request).await.unwrap_err()
+        self.acquire(request).await.unwrap_err()
     }
 
     /// Returns the remaining TTL.
     async fn kept(&self, request: &AcquireRequest) -> Duration {
-        match self.renew(&[request.lock_entry()]).await.remove(0) {
+        match self.renew(&RenewRequest::new(&[request.lock_entry()])).await.remove(0) {
             Renewed::Kept(ttl) => ttl,
             other => panic!("{} should hold: {other:?}", request.owner),
         }
     }
 
     async fn waiting(&self, request: &AcquireRequest) -> Busy {
-        match self.renew(&[request.lock_entry()]).await.remove(0) {
+        match self.renew(&RenewRequest::new(&[request.lock_entry()])).await.remove(0) {
             Renewed::Waiting(busy) => busy,
             other => panic!("{} should wait: {other:?}", request.owner),
         }
@@ -64,7 +59,7 @@ pub(crate) trait Requests: Engine {
 
     /// Asserts that neither a renewal nor a release finds the lock entry.
     async fn gone(&self, request: &AcquireRequest) {
-        let renewed = self.renew(&[request.lock_entry()]).await;
+        let renewed = self.renew(&RenewRequest::new(&[request.lock_entry()])).await;
         assert!(matches!(renewed[..], [Renewed::Lost]), "{} should be gone: {renewed:?}", request.owner);
         assert_eq!(self.release(&request.lock_entry()).await.unwrap(), Released::WasLost);
     }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use sqlx::{Connection as _, Executor as _, MySqlConnection, PgConnection};
-use tenure::engine::{AcquireRequest, LockEntry, Mode, Owner, Renewed};
+use tenure::engine::{AcquireRequest, LockEntry, Mode, Owner, RenewRequest, Renewed};
 use tenure::{ErrorKind, Key, Outage, Policy};
 use tenure_lab::patience::{HANG, check_bound, until};
 use tenure_testkit::harness::{Harness, MysqlHarness, PostgresHarness};
@@ -160,15 +160,13 @@ async fn a_renewal_waits_for_its_row(url: String, lock: &'static str, is_row_awa
     let tenure = connect(&url).await;
     let engine = tenure.engine();
     let acquire = async |key: String, id: u128| {
-        let request = AcquireRequest {
-            key: Key::new(&key).unwrap(),
-            owner: Owner::from_id(id),
-            mode: Mode::Permits { take: 1, of: 200 },
-            term: HOUR,
-            value: Vec::new(),
-            join: false,
-        };
-        LockEntry { raw: Some(grant_of(engine.claim(&request).await).raw), ..request.lock_entry() }
+        let request = AcquireRequest::new(
+            Key::new(&key).unwrap(),
+            Owner::from_id(id),
+            Mode::Permits { take: 1, of: 200 },
+            HOUR,
+        );
+        LockEntry { raw: Some(grant_of(engine.acquire(&request).await).raw), ..request.lock_entry() }
     };
     let blocked = join_all((1..=200).map(|id| acquire("blocked".to_owned(), id))).await;
     // These are more keys than a client remembers as blocked.
@@ -178,18 +176,27 @@ async fn a_renewal_waits_for_its_row(url: String, lock: &'static str, is_row_awa
     other.execute(lock).await;
 
     let began = Instant::now();
-    let replies = engine.renew(&[&blocked[..], std::slice::from_ref(&free)].concat()).await;
+    let replies =
+        engine.renew(&RenewRequest::new(&[&blocked[..], std::slice::from_ref(&free)].concat())).await;
     check_bound(began.elapsed(), Duration::from_secs(1));
     assert!(matches!(&replies[199..], [Renewed::Unknown(error), Renewed::Kept(_)] if error.is_contended()));
     assert_ne!(engine.renewal_group(&blocked[0]), engine.renewal_group(&free));
 
     let renewed = join_all(also_blocked.chunks(1).chain([&blocked[..]]).map(async |entries| {
-        while !engine.renew(entries).await.iter().all(|reply| matches!(reply, Renewed::Kept(_))) {}
+        while !engine
+            .renew(&RenewRequest::new(entries))
+            .await
+            .iter()
+            .all(|reply| matches!(reply, Renewed::Kept(_)))
+        {}
     }));
     let unblocked = async {
         until("the renewal waits for its row", HANG, async || is_row_awaited()).await;
         let began = Instant::now();
-        assert!(matches!(engine.renew(std::slice::from_ref(&free)).await[..], [Renewed::Kept(_)]));
+        assert!(matches!(
+            engine.renew(&RenewRequest::new(std::slice::from_ref(&free))).await[..],
+            [Renewed::Kept(_)]
+        ));
         check_bound(began.elapsed(), Duration::from_millis(700));
         other.execute("commit").await;
     };
@@ -233,19 +240,17 @@ async fn a_refresh_waits_for_its_row(
     let engine = tenure.engine();
     let proxy = h.faults().unwrap().line();
     let mut connections_opened_by_a_refresh = async |id: u128| {
-        let request = AcquireRequest {
-            key: Key::new("blocked").unwrap(),
-            owner: Owner::from_id(id),
-            mode: Mode::Exclusive,
-            term: HOUR,
-            value: Vec::new(),
-            join: true,
-        };
-        let _queued = busy_of(engine.claim(&request).await);
+        let request =
+            AcquireRequest::new(Key::new("blocked").unwrap(), Owner::from_id(id), Mode::Exclusive, HOUR)
+                .with_join(true);
+        let _queued = busy_of(engine.acquire(&request).await);
         let before = proxy.connections();
         other.execute(lock).await;
         let refreshed = async {
-            while matches!(engine.renew(&[request.lock_entry()]).await[..], [Renewed::Unknown(_)]) {}
+            while matches!(
+                engine.renew(&RenewRequest::new(&[request.lock_entry()])).await[..],
+                [Renewed::Unknown(_)]
+            ) {}
         };
         let unblocked = async {
             until("the refresh waits for its row", HANG, async || is_row_awaited()).await;
@@ -300,7 +305,7 @@ async fn a_retried_renewal_that_times_out_on_postgres_is_no_outage() {
     other.execute("begin; select from tenure.keys for update").await;
     // On a busy machine, the batch can time out too.
     let times_out_as_contention = async || {
-        let replies = impatient.engine().renew(std::slice::from_ref(&entry)).await;
+        let replies = impatient.engine().renew(&RenewRequest::new(std::slice::from_ref(&entry))).await;
         matches!(&replies[..], [Renewed::Unknown(error)] if error.may_have_taken_effect() && error.is_contended())
     };
     until("the retry times out", HANG, times_out_as_contention).await;

@@ -71,7 +71,7 @@ impl Stage<'_> {
     async fn play(&self) {
         let begun = Instant::now();
         for attempt in 1.. {
-            let ttl = MIN_TTL.max(self.harness.promises().shortest_term) * attempt;
+            let ttl = MIN_TTL.max(self.harness.guarantees().shortest_term) * attempt;
             let key = Key::new(format!("handoff-{attempt}")).unwrap();
             let holder = self.rival.mutex(&key).ttl(HOUR).acquire().await.unwrap();
             let mut scene = Scene::start(self, key, ttl).await;

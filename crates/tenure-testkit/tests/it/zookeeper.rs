@@ -39,14 +39,13 @@ async fn engine(address: SocketAddr) -> (Arc<dyn Engine>, impl Fn(&str) -> Acqui
 }
 
 fn new_request(background: &Background, key: &str) -> AcquireRequest {
-    AcquireRequest {
-        key: Key::new(key).unwrap(),
-        owner: background.owner(),
-        mode: Mode::Exclusive,
-        term: Duration::from_secs(3600),
-        value: Vec::new(),
-        join: true,
-    }
+    AcquireRequest::new(
+        Key::new(key).unwrap(),
+        background.owner(),
+        Mode::Exclusive,
+        Duration::from_secs(3600),
+    )
+    .with_join(true)
 }
 
 /// Returns a proxy for losing replies about the key `a`. The key's directory is created here, because the server would

@@ -33,7 +33,7 @@ async fn leases_and_waiters_survive_a_killed_leader() {
         let lease = holder.mutex("a").ttl(ttl).acquire().await.unwrap();
         grows(&mut last, &lease);
         let waiting = acquiring(waiter.mutex("a").ttl(ttl));
-        let waits = async || !holder.engine().look(lease.key()).await.unwrap().waiters.is_empty();
+        let waits = async || !holder.engine().inspect(lease.key()).await.unwrap().waiters.is_empty();
         until("it waits", Duration::from_secs(10), waits).await;
         let leader = &servers[leader(&servers)];
         leader.kill();

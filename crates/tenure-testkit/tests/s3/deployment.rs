@@ -52,7 +52,7 @@ impl CasDeployment for Minio {
         "s3"
     }
 
-    fn promises(&self) -> Guarantees {
+    fn guarantees(&self) -> Guarantees {
         known().into_iter().map(|known| known.promises).find(|promises| promises.engine == "s3").unwrap()
     }
 

@@ -110,9 +110,9 @@ tests! {
             until("each read has its own connection", HANG, async || proxy.open() >= 8).await;
             proxy.hold(Direction::Reply, false);
         };
-        tokio::join!(futures_util::future::join_all((0..8).map(|_| engine.look(&key))), release_replies);
+        tokio::join!(futures_util::future::join_all((0..8).map(|_| engine.inspect(&key))), release_replies);
         proxy.half_open();
-        assert_eq!(engine.look(&key).await.unwrap_err().kind(), ErrorKind::Unavailable);
-        engine.look(&key).await.unwrap();
+        assert_eq!(engine.inspect(&key).await.unwrap_err().kind(), ErrorKind::Unavailable);
+        engine.inspect(&key).await.unwrap();
     }
 }

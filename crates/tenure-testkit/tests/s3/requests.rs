@@ -61,7 +61,7 @@ tests! {
         let background = tenure::Background::threads().unwrap();
         let engine = minio.open()(&crate::patient(&minio.url(front.address)), &background).await.unwrap();
         front.take_methods();
-        let error = engine.look(&tenure::Key::new("key").unwrap()).await.unwrap_err();
+        let error = engine.inspect(&tenure::Key::new("key").unwrap()).await.unwrap_err();
         assert_eq!((error.kind(), front.take_methods().len()), (ErrorKind::Unavailable, 1));
     }
 }

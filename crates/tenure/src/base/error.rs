@@ -453,9 +453,8 @@ pub(crate) fn closed() -> Error {
     Error::new(ErrorKind::Closed, "the client was closed")
 }
 
-/// Returns the error for an acquire request that was not sent, because all its callers have left. It is neither a reply
-/// of the store nor an outage.
-#[cfg(any(feature = "cas", feature = "etcd", feature = "mysql", feature = "postgres"))]
+/// Returns the error for a request that was not sent, because its callers have left. It is neither a reply of the store
+/// nor an outage.
 pub(crate) fn discarded() -> Error {
     let error =
         Error::new(ErrorKind::Unavailable, "the request was not sent, because no caller waits for it");

@@ -1,5 +1,6 @@
 //! The guarantees and capabilities of an engine, as data.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 /// How an engine wakes a waiter when the lock becomes free.
@@ -42,6 +43,7 @@ pub enum Ends {
 /// ```
 #[doc(alias = "Capabilities")]
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Guarantees {
     /// The engine's name, such as `redis`.
     pub engine: &'static str,
@@ -55,8 +57,10 @@ pub struct Guarantees {
     pub fifo: bool,
     /// How waiters are woken.
     pub wakes: Wakes,
-    /// Whether the engine can store a run record with a key ([`Engine::note`](crate::engine::Engine::note)).
+    /// Whether the engine can store a run record with a key ([`Engine::write_record`](crate::engine::Engine::write_record)).
     pub notes: bool,
+    /// Whether the engine supports [rate limits](crate::RateLimit).
+    pub rate_limits: bool,
     /// What ends a lock that is not released.
     pub ends: Ends,
     /// The assumptions under which fencing tokens increase, in prose and separated by semicolons.
@@ -69,4 +73,28 @@ pub struct Guarantees {
     pub longest_term: Duration,
     /// The maximum number of waiters in the queue of one key.
     pub longest_queue: usize,
+}
+
+impl Guarantees {
+    /// Describes an engine that has only exclusive locks, which expire with their TTL and whose waiters poll. An engine
+    /// sets the other fields to what it supports.
+    #[must_use]
+    pub fn new(engine: &'static str, ttls: RangeInclusive<Duration>) -> Guarantees {
+        Guarantees {
+            engine,
+            shared: false,
+            permits: false,
+            converts: false,
+            fifo: false,
+            wakes: Wakes::Poll,
+            notes: false,
+            rate_limits: false,
+            ends: Ends::Term,
+            token: "",
+            exclusion: "",
+            shortest_term: *ttls.start(),
+            longest_term: *ttls.end(),
+            longest_queue: 0,
+        }
+    }
 }

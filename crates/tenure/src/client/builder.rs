@@ -344,7 +344,7 @@ impl Builder {
             }
             opened => opened?,
         };
-        let guarantees = engine.promises();
+        let guarantees = engine.guarantees();
         let advice = if settings.default_ttl.is_some() {
             "change Builder::default_ttl"
         } else {

@@ -54,7 +54,7 @@ impl Tenure {
         let with_context = |error: Error| self.with_context("inspect", error);
         let key = Key::new(key).map_err(with_context)?;
         self.core().check_open().map_err(with_context)?;
-        self.core().engine.look(&key).await.map_err(|error| with_context(error).key(&key))
+        self.core().engine.inspect(&key).await.map_err(|error| with_context(error).key(&key))
     }
 
     /// Like [`inspect`](Tenure::inspect), but may omit the waiters.

@@ -17,8 +17,8 @@ use crate::base::key::Key;
 use crate::base::time::check_ttl;
 use crate::base::unpoisoned::Mutex;
 use crate::contract::{
-    AcquireRequest, Answer, Cursor, Engine, Grant, LockEntry, LossHints, Page, PrunePage, RateReply,
-    RateRequest, Record, RecordPage, Released, Renewed, View,
+    AcquireRequest, Answer, Cursor, Engine, EventListener, Grant, LockEntry, Page, PrunePage, RateReply,
+    RateRequest, Record, RecordPage, Released, RenewRequest, Renewed, View,
 };
 use crate::engine_common::settings::Settings;
 use crate::registry;
@@ -31,8 +31,8 @@ const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(1);
 pub(crate) struct Lazy {
     guarantees: Guarantees,
     opened: watch::Receiver<Result<Arc<dyn Engine>>>,
-    /// Passes the renewer's loss-hint callback to the connecting task.
-    hints: Mutex<Option<oneshot::Sender<LossHints>>>,
+    /// Passes the core's listener to the connecting task.
+    listener: Mutex<Option<oneshot::Sender<EventListener>>>,
 }
 
 impl Lazy {
@@ -45,12 +45,12 @@ impl Lazy {
     ) -> Result<Arc<dyn Engine>> {
         let guarantees = (registry::find(url)?.guarantees)();
         let (opened_sender, opened) = watch::channel(Err(error));
-        let (hints_sender, hints) = oneshot::channel::<LossHints>();
+        let (listener_sender, listener) = oneshot::channel::<EventListener>();
         let url = url.to_owned();
         let task_background = background.clone();
         background.requests().spawn(async move {
-            // The renewer calls `on_doubt` before any request is sent.
-            let Ok(hints) = hints.await else { return };
+            // The core subscribes before any request is sent.
+            let Ok(listener) = listener.await else { return };
             while !opened_sender.is_closed() {
                 task_background
                     .sleep_until(
@@ -60,7 +60,7 @@ impl Lazy {
                     .await;
                 let engine = registry::open(&url, &settings, &task_background).await;
                 if let Ok(engine) = &engine {
-                    engine.on_doubt(hints.clone());
+                    engine.subscribe(listener.clone());
                 }
                 let is_open = engine.is_ok();
                 let _ = opened_sender.send_replace(engine);
@@ -69,7 +69,7 @@ impl Lazy {
                 }
             }
         });
-        Ok(Arc::new(Lazy { guarantees, opened, hints: Mutex::new(Some(hints_sender)) }))
+        Ok(Arc::new(Lazy { guarantees, opened, listener: Mutex::new(Some(listener_sender)) }))
     }
 
     fn engine(&self) -> Result<Arc<dyn Engine>> {
@@ -80,32 +80,25 @@ impl Lazy {
 
 #[async_trait]
 impl Engine for Lazy {
-    fn promises(&self) -> Guarantees {
+    fn guarantees(&self) -> Guarantees {
         self.guarantees.clone()
     }
 
-    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
+    async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
         let engine = self.engine()?;
         // This server may have tighter bounds than the engine's general guarantees.
-        check_ttl(request.term, &engine.promises())?;
-        engine.claim(request).await
+        check_ttl(request.term, &engine.guarantees())?;
+        engine.acquire(request).await
     }
 
     async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
         self.engine()?.update_lock(entry, value).await
     }
 
-    async fn renew(&self, entries: &[LockEntry]) -> Vec<Renewed> {
+    async fn renew(&self, request: &RenewRequest) -> Vec<Renewed> {
         match self.engine() {
-            Ok(engine) => engine.renew(entries).await,
-            Err(error) => entries.iter().map(|_| Renewed::Unknown(error.clone())).collect(),
-        }
-    }
-
-    async fn renew_once(&self, entries: &[LockEntry]) -> Vec<Renewed> {
-        match self.engine() {
-            Ok(engine) => engine.renew_once(entries).await,
-            Err(error) => entries.iter().map(|_| Renewed::Unknown(error.clone())).collect(),
+            Ok(engine) => engine.renew(request).await,
+            Err(error) => request.unknown(&error),
         }
     }
 
@@ -117,12 +110,12 @@ impl Engine for Lazy {
         self.engine()?.release(entry).await
     }
 
-    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
-        self.engine()?.note(entry, record).await
+    async fn write_record(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+        self.engine()?.write_record(entry, record).await
     }
 
-    async fn look(&self, key: &Key) -> Result<View> {
-        self.engine()?.look(key).await
+    async fn inspect(&self, key: &Key) -> Result<View> {
+        self.engine()?.inspect(key).await
     }
 
     async fn inspect_holders(&self, key: &Key) -> Result<View> {
@@ -161,9 +154,9 @@ impl Engine for Lazy {
         self.engine().map_or(Some(Duration::ZERO), |engine| engine.takeover_delay())
     }
 
-    fn on_doubt(&self, hints: LossHints) {
-        if let Some(sender) = self.hints.lock().take() {
-            let _ = sender.send(hints);
+    fn subscribe(&self, listener: EventListener) {
+        if let Some(sender) = self.listener.lock().take() {
+            let _ = sender.send(listener);
         }
     }
 }

@@ -95,7 +95,7 @@ impl Tenure {
     /// Creates the client. Without a `configured_ttl`, the default TTL is `DEFAULT_TTL`, clamped to the engine's
     /// bounds.
     fn assemble(engine: Arc<dyn Engine>, background: Background, configured_ttl: Option<Duration>) -> Tenure {
-        let Guarantees { shortest_term: min_ttl, longest_term: max_ttl, .. } = engine.promises();
+        let Guarantees { shortest_term: min_ttl, longest_term: max_ttl, .. } = engine.guarantees();
         let default_ttl = configured_ttl.unwrap_or(DEFAULT_TTL.min(max_ttl).max(min_ttl));
         let core = Core::new(engine, background, default_ttl);
         Tenure(Arc::new(Handle { core, withdrawn_runs: WithdrawnRuns::default() }))
@@ -136,7 +136,7 @@ impl Tenure {
         reason = "programs may downcast the engine, so it must not be wrapped"
     )]
     pub fn engine(&self) -> &Arc<dyn Engine> {
-        &self.core().plain_engine
+        &self.core().engine.plain
     }
 
     /// Returns the engine's guarantees and capabilities.
@@ -215,6 +215,6 @@ impl Tenure {
 
 impl fmt::Debug for Tenure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Tenure").field("engine", &self.core().engine).finish_non_exhaustive()
+        f.debug_struct("Tenure").field("engine", self.engine()).finish_non_exhaustive()
     }
 }

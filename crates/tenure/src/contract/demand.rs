@@ -1,14 +1,11 @@
 //! Connects an acquire request, or the request of a rate limit, with its callers while an engine queues it.
 //!
 //! The core cannot cancel a request by dropping it, because it does not know whether the request has been sent. It
-//! would then miss grants, reservations and timeouts. Like an [`Interest`](super::interest::Interest), the demand is a
-//! task-local value, so that it passes through the wrappers that programs put around an engine.
+//! would then miss grants, reservations and timeouts.
 
 use std::sync::{Arc, Weak};
 
-tokio::task_local! {
-    static CURRENT: Demand;
-}
+use crate::base::error::{Result, discarded};
 
 /// The callers of one request. An engine may hold its own locks while it calls these methods.
 pub(crate) trait Callers: Send + Sync {
@@ -20,31 +17,37 @@ pub(crate) trait Callers: Send + Sync {
     fn passed_over(&self) {}
 }
 
-/// A request that a program gives directly to an engine has no callers, and is always sent.
-#[derive(Clone, Default)]
-pub(crate) struct Demand(Option<Weak<dyn Callers>>);
+/// Tells an engine that queues requests whether a caller still waits for this one.
+///
+/// An engine that sends every request immediately can ignore it. The default has no callers, and is always confirmed.
+#[derive(Clone, Debug, Default)]
+pub struct Demand(Option<Weak<dyn Callers>>);
 
 impl Demand {
-    pub(crate) fn current() -> Demand {
-        CURRENT.try_get().unwrap_or_default()
-    }
-
-    pub(crate) fn scope<F: Future>(
-        callers: Weak<dyn Callers>,
-        request: F,
-    ) -> impl Future<Output = F::Output> {
-        CURRENT.scope(Demand(Some(callers)), request)
+    pub(crate) fn of(callers: Weak<dyn Callers>) -> Demand {
+        Demand(Some(callers))
     }
 
     fn callers(&self) -> Option<Arc<dyn Callers>> {
         self.0.as_ref()?.upgrade()
     }
 
-    pub(crate) fn confirm(&self) -> bool {
+    /// Asks whether the request may be sent now. Call this at the request's turn, and only while it has had no effect.
+    ///
+    /// # Errors
+    /// If a caller has left, the engine must return this error instead of sending the request.
+    pub fn confirm(&self) -> Result<()> {
+        if self.is_confirmed() { Ok(()) } else { Err(discarded()) }
+    }
+
+    /// Like [`confirm`](Demand::confirm), but builds no error.
+    pub(crate) fn is_confirmed(&self) -> bool {
         self.callers().is_none_or(|callers| callers.confirm())
     }
 
-    pub(crate) fn passed_over(&self) {
+    /// Reports that the request still waits for its turn although the store answers others. Callers whose deadline has
+    /// passed then leave.
+    pub fn passed_over(&self) {
         if let Some(callers) = self.callers() {
             callers.passed_over();
         }

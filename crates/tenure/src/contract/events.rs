@@ -1,20 +1,23 @@
-//! What a built-in engine tells the core about its store, apart from the replies to requests.
+//! What an engine tells the core about its store, apart from the replies to requests.
 
-use std::pin::pin;
+use std::fmt;
 use std::sync::Arc;
 
-use super::LossHints;
 use crate::base::error::Error;
 use crate::base::key::Owner;
-use crate::base::unpoisoned::Mutex;
 
 /// Something that an engine has noticed about its store.
-pub(crate) enum StoreEvent {
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum StoreEvent {
+    /// This owner's lock or queue entry may be gone, for example because its session has expired or its key was
+    /// deleted. Tenure renews the entry immediately to find out.
+    LossHint(Owner),
+    /// The server has changed or has closed a connection, so every lease must be checked immediately.
+    LocksMayBeLost,
     /// Requests now reach a restarted or different server, which may lack the locks of the previous one. The engine
     /// reports this before it delivers any reply of that server.
     ServerChanged,
-    /// The server has changed or has closed a connection, so every lease must be checked immediately.
-    LocksMayBeLost,
     /// An attempt to connect has failed, and acquire requests wait for the next attempt instead of failing.
     ConnectionFailed(Error),
     /// Acquire requests have a connection again.
@@ -23,54 +26,51 @@ pub(crate) enum StoreEvent {
     StepAnswered(Owner),
 }
 
-/// Passes events and loss hints from an engine's connections to the core. They are discarded until the core has
-/// registered.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct EventSender(Arc<Mutex<Option<LossHints>>>);
+/// Receives the events of an engine. [`Engine::subscribe`](super::Engine::subscribe) provides it.
+///
+/// It is cheap to clone, can be called from any thread, and never blocks.
+#[derive(Clone)]
+pub struct EventListener {
+    on_event: Arc<dyn Fn(StoreEvent) + Send + Sync>,
+    has_leases: Arc<dyn Fn() -> bool + Send + Sync>,
+}
 
-impl EventSender {
-    pub(crate) fn register(&self, callbacks: LossHints) {
-        *self.0.lock() = Some(callbacks);
+impl EventListener {
+    /// Creates a listener that passes each event to `on_event`, and whose client has no leases.
+    #[must_use]
+    pub fn new(on_event: impl Fn(StoreEvent) + Send + Sync + 'static) -> EventListener {
+        EventListener { on_event: Arc::new(on_event), has_leases: Arc::new(|| false) }
     }
 
-    pub(crate) fn send(&self, event: StoreEvent) {
-        let callbacks = self.0.lock().clone();
-        if let Some(callbacks) = callbacks {
-            (callbacks.on_event)(event);
-        }
+    pub(crate) fn with_leases(self, has_leases: impl Fn() -> bool + Send + Sync + 'static) -> EventListener {
+        EventListener { has_leases: Arc::new(has_leases), ..self }
     }
 
-    /// Returns whether the client holds any lock.
-    pub(crate) fn has_leases(&self) -> bool {
-        let callbacks = self.0.lock().clone();
-        callbacks.is_some_and(|callbacks| (callbacks.has_leases)())
+    /// Returns a listener that first shows each event to `observer`. It is meant for an engine that wraps another.
+    #[must_use]
+    pub fn with_observer(self, observer: impl Fn(&StoreEvent) + Send + Sync + 'static) -> EventListener {
+        let EventListener { on_event, has_leases } = self;
+        let on_event = move |event| {
+            observer(&event);
+            on_event(event);
+        };
+        EventListener { on_event: Arc::new(on_event), has_leases }
     }
 
-    /// Tells the renewer that an owner's entry may be gone, so that it checks immediately.
-    pub(crate) fn send_loss_hint(&self, owner: Owner) {
-        let callbacks = self.0.lock().clone();
-        if let Some(callbacks) = callbacks {
-            callbacks.tell(owner);
-        }
+    /// Reports an event.
+    pub fn send(&self, event: StoreEvent) {
+        (self.on_event)(event);
     }
 
-    /// Runs a step of an acquire request whose result may be cached. Reports it if it had to wait for the store.
-    pub(crate) async fn step<T, E>(
-        &self,
-        owner: Owner,
-        step: impl Future<Output = Result<T, E>>,
-    ) -> Result<T, E> {
-        let mut step = pin!(step);
-        let mut has_waited = false;
-        let result = std::future::poll_fn(|context| {
-            let poll = step.as_mut().poll(context);
-            has_waited |= poll.is_pending();
-            poll
-        })
-        .await;
-        if has_waited && result.is_ok() {
-            self.send(StoreEvent::StepAnswered(owner));
-        }
-        result
+    /// Returns whether the client holds any lock. If it holds none, the engine need not watch the store for losses.
+    #[must_use]
+    pub fn has_leases(&self) -> bool {
+        (self.has_leases)()
+    }
+}
+
+impl fmt::Debug for EventListener {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("EventListener")
     }
 }

@@ -1,11 +1,6 @@
 //! Keeps a renewal from timing out while a lease still waits for its reply (slow stores, R22 in `DESIGN.md`).
 //!
-//! The renewer keeps an [`InterestGuard`] for each attempt, and drops it when the reply can no longer help. An engine
-//! gives up a request only when both its timeout and the [`Interest`] have ended. Any other request has no interest, so
-//! its timeout alone decides.
-//!
-//! The interest is a task-local value, so that it also passes through the wrappers that programs put around an engine.
-//! An engine must read it before it hands the request to another task.
+//! The renewer keeps an [`InterestGuard`] for each attempt, and drops it when the reply can no longer help.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,15 +9,13 @@ use tokio::sync::Semaphore;
 
 use crate::base::error::{Error, ErrorKind};
 
-tokio::task_local! {
-    static CURRENT: Interest;
-}
-
 /// How an attempt relates to the other attempts for its lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum AttemptKind {
+#[non_exhaustive]
+pub enum AttemptKind {
+    /// No earlier attempt is overdue.
     First,
-    /// The first attempt is overdue, so its connection may be hung.
+    /// The first attempt is overdue, so its connection may be hung. This one should use another.
     Second,
 }
 
@@ -48,9 +41,13 @@ impl Drop for InterestGuard {
     }
 }
 
-/// The interest of some leases in the reply to one request. The default has ended already.
+/// Tells an engine for how long some leases wait for the reply to a renewal.
+///
+/// An engine should give up a renewal only when both its request timeout and the interest have ended, as
+/// [`timeout`](Interest::timeout) does. Leases then survive a store whose replies are slow. The default has ended
+/// already, so the request timeout alone decides.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Interest(Option<Arc<Leases>>);
+pub struct Interest(Option<Arc<Leases>>);
 
 #[derive(Debug)]
 struct Leases {
@@ -60,11 +57,6 @@ struct Leases {
 }
 
 impl Interest {
-    /// Returns the interest in the requests of the current task.
-    pub(crate) fn current() -> Interest {
-        CURRENT.try_get().unwrap_or_default()
-    }
-
     /// Returns an interest that lasts as long as any of the parts, which must be of one kind.
     pub(crate) fn union<'a>(parts: impl Iterator<Item = &'a Interest> + Clone) -> Interest {
         let kind = parts.clone().find_map(Interest::kind);
@@ -72,13 +64,9 @@ impl Interest {
         Interest(kind.map(|kind| Arc::new(Leases { kind, signals })))
     }
 
-    /// Makes this the current interest while `requests` runs.
-    pub(crate) fn scope<F: Future>(self, requests: F) -> impl Future<Output = F::Output> {
-        CURRENT.scope(self, requests)
-    }
-
-    /// Returns `None` for a request that is not an automatic renewal.
-    pub(crate) fn kind(&self) -> Option<AttemptKind> {
+    /// Returns the kind of attempt, or `None` for a request that is not an automatic renewal.
+    #[must_use]
+    pub fn kind(&self) -> Option<AttemptKind> {
         self.0.as_ref().map(|leases| leases.kind)
     }
 
@@ -87,7 +75,8 @@ impl Interest {
     }
 
     /// Returns whether a lease still waits for the reply.
-    pub(crate) fn is_active(&self) -> bool {
+    #[must_use]
+    pub fn is_active(&self) -> bool {
         self.signals().iter().any(|signal| !signal.is_closed())
     }
 
@@ -104,8 +93,8 @@ impl Interest {
         }
     }
 
-    /// Runs `work`. Returns `None` if both the timeout and the interest end first.
-    pub(crate) async fn timeout<T>(&self, timeout: Duration, work: impl Future<Output = T>) -> Option<T> {
+    /// Runs `work`. Returns `None` if both the timeout and the interest end first. It needs a Tokio timer.
+    pub async fn timeout<T>(&self, timeout: Duration, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
             done = work => Some(done),

@@ -1,14 +1,14 @@
 //! The contract between the core and the engines: the [`Engine`] trait, and the types of its requests and replies.
 
 pub(crate) mod demand;
-pub(crate) mod events;
-mod hints;
+mod events;
 pub(crate) mod interest;
 pub(crate) mod permits;
 mod rate;
 mod requests;
 pub(crate) mod update;
 mod views;
+mod wake;
 
 use std::any::Any;
 use std::fmt;
@@ -16,12 +16,17 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-pub use self::hints::{LossHints, Wake, Woken};
+pub use self::demand::Demand;
+pub use self::events::{EventListener, StoreEvent};
+pub use self::interest::{AttemptKind, Interest};
 pub(crate) use self::rate::no_rate_limits;
 pub use self::rate::{RateReply, RateRequest, RateTake};
 pub(crate) use self::requests::check_permits;
-pub use self::requests::{AcquireRequest, Answer, Busy, Grant, LockEntry, Mode, Released, Renewed};
+pub use self::requests::{
+    AcquireRequest, Answer, Busy, Grant, LockEntry, Mode, Released, RenewRequest, Renewed,
+};
 pub use self::views::{Cursor, Holder, Page, PrunePage, Record, RecordPage, View};
+pub use self::wake::{Wake, Woken};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::Guarantees;
 use crate::base::key::Key;
@@ -40,9 +45,9 @@ pub const MAX_LEADER_VALUE_BYTES: usize = 65_536;
 ///
 /// # Contract
 ///
-/// - Every request has a timeout that the engine enforces. The built-in engines also wait beyond it for an automatic
-///   renewal, for as long as its lease is valid. An engine in another crate cannot learn how long that is, so its
-///   leases do not survive a store whose replies take longer than its timeout.
+/// - Every request has a timeout that the engine enforces. A renewal waits beyond it while its [`Interest`] lasts.
+/// - Tenure passes only TTLs and modes that the [guarantees](Engine::guarantees) allow, and only valid permit counts and
+///   rates. It adds the operation, the key and the engine's name to the errors.
 /// - Every error says whether the request [may have taken effect](Error::may_have_taken_effect).
 /// - Dropping a returned future must not cancel a request that was already sent.
 /// - The store's clock decides when a lock expires. An engine replies with durations, and Tenure counts them from
@@ -51,8 +56,7 @@ pub const MAX_LEADER_VALUE_BYTES: usize = 65_536;
 ///   if it can no longer report that lock as granted. It never repeats an acquire request that may have taken effect.
 /// - An engine that wraps another should forward every method, including those that have a default.
 ///
-/// [`Memory`](crate::engine::memory::Memory) implements this trait, and so does the engine type in each other
-/// submodule.
+/// [`Memory`](crate::engine::memory::Memory) is the simplest implementation.
 ///
 /// The trait extends `Any`, so that a caller can downcast an engine to its concrete type.
 ///
@@ -62,7 +66,7 @@ pub const MAX_LEADER_VALUE_BYTES: usize = 65_536;
 /// let tenure = tenure::connect("memory:").await?;
 /// let _lease = tenure.mutex("reports").acquire().await?;
 ///
-/// let view = tenure.engine().look(&tenure::Key::new("reports")?).await?;
+/// let view = tenure.engine().inspect(&tenure::Key::new("reports")?).await?;
 /// assert_eq!(view.holders.len(), 1);
 /// # Ok(()) }
 /// ```
@@ -70,8 +74,8 @@ pub const MAX_LEADER_VALUE_BYTES: usize = 65_536;
 #[async_trait]
 pub trait Engine: fmt::Debug + Any + Send + Sync {
     /// Returns this engine's guarantees.
-    #[doc(alias = "guarantees", alias = "capabilities")]
-    fn promises(&self) -> Guarantees;
+    #[doc(alias = "capabilities")]
+    fn guarantees(&self) -> Guarantees;
 
     /// Tries to acquire a key. This takes one round trip if nothing blocks the request.
     ///
@@ -83,8 +87,8 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
     ///
     /// # Errors
     /// After an error that may have taken effect, the caller must undo the request with [`release`](Engine::release).
-    #[doc(alias = "acquire", alias = "lock")]
-    async fn claim(&self, request: &AcquireRequest) -> Result<Answer>;
+    #[doc(alias = "lock")]
+    async fn acquire(&self, request: &AcquireRequest) -> Result<Answer>;
 
     /// Gives a lock that the entry's owner already holds the entry's mode and a new value, and returns its token.
     ///
@@ -92,7 +96,7 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
     /// and to downgrade. It never changes the TTL, and **never creates a lock**: a holder that has lost its lock must
     /// find that out, even if the reply is lost.
     ///
-    /// The default calls [`claim`](Engine::claim), which may create a lock. It therefore fails with `Lost` unless the
+    /// The default calls [`acquire`](Engine::acquire), which may create a lock. It therefore fails with `Lost` unless the
     /// reply shows the existing lock, or the request has certainly had no effect.
     ///
     /// # Errors
@@ -105,20 +109,11 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
 
     /// Renews locks and refreshes queue entries. Returns one reply per entry, in order.
     ///
-    /// The caller passes at most [`MOST_RENEWED`] entries. A renewal never creates a lock and never shortens a TTL. If
-    /// a key is free and has a queue, refreshing any of its entries hands the key to the first waiter. A waiter that
-    /// turns out to hold the key, because its wakeup was lost, gets [`Renewed::Kept`].
+    /// A renewal never creates a lock and never shortens a TTL. If a key is free and has a queue, refreshing any of its
+    /// entries hands the key to the first waiter. A waiter that turns out to hold the key, because its wakeup was lost,
+    /// gets [`Renewed::Kept`].
     #[doc(alias = "extend", alias = "keepalive")]
-    async fn renew(&self, entries: &[LockEntry]) -> Vec<Renewed>;
-
-    /// Like [`renew`](Engine::renew), but for locks without automatic renewal, which must expire one TTL after the
-    /// request.
-    ///
-    /// The default calls `renew`. Only an engine whose renewals outlast the TTL
-    /// ([`Ends::Process`](crate::engine::Ends::Process)) needs to override it.
-    async fn renew_once(&self, entries: &[LockEntry]) -> Vec<Renewed> {
-        self.renew(entries).await
-    }
+    async fn renew(&self, request: &RenewRequest) -> Vec<Renewed>;
 
     /// Returns the same number for all entries whose renewals are answered together. Tenure renews each group in a
     /// separate call, so that a slow reply delays no other group. The default puts all entries into one group.
@@ -138,31 +133,33 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
     /// If the record [is older than](Record::is_older_than) the stored one, the call must succeed and change nothing.
     ///
     /// # Errors
-    /// `Lost` if the entry does not hold the key.
-    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()>;
+    /// `Lost` if the entry does not hold the key. The default implementation returns `Unsupported`.
+    async fn write_record(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+        let _ = (entry, record);
+        Err(Error::new(ErrorKind::Unsupported, "this engine does not support run records"))
+    }
 
     /// Returns the holders, the waiters and the run record of a key.
-    #[doc(alias = "inspect")]
-    async fn look(&self, key: &Key) -> Result<View>;
+    async fn inspect(&self, key: &Key) -> Result<View>;
 
-    /// Like [`look`](Engine::look), but may omit the waiters. Waiters and observers repeat this request, so its cost
-    /// should not grow with the queue. The default calls `look`.
+    /// Like [`inspect`](Engine::inspect), but may omit the waiters. Waiters and observers repeat this request, so its cost
+    /// should not grow with the queue. The default calls `inspect`.
     async fn inspect_holders(&self, key: &Key) -> Result<View> {
-        self.look(key).await
+        self.inspect(key).await
     }
 
     /// Returns one page of the held keys that start with a prefix. It may scan the store, so it is not meant for hot
     /// paths.
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page>;
 
-    /// Like [`list`](Engine::list), for run records. They must be as current as those of [`look`](Engine::look), and
+    /// Like [`list`](Engine::list), for run records. They must be as current as those of [`inspect`](Engine::inspect), and
     /// may have expired.
     ///
     /// # Errors
     /// The default implementation returns `Unsupported`.
     async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<RecordPage> {
         let _ = (starts_with, after);
-        Err(cannot_list_records().operation("list").engine(self.promises().engine))
+        Err(cannot_list_records())
     }
 
     /// Returns the time since the Unix epoch, by the clock that timestamps this key's run records.
@@ -170,8 +167,8 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
     /// # Errors
     /// The default implementation returns `Unsupported`. Such an engine cannot run daily jobs.
     async fn time(&self, key: &Key) -> Result<Duration> {
-        let error = Error::new(ErrorKind::Unsupported, "this engine cannot report the time of day");
-        Err(error.operation("time").key(key).engine(self.promises().engine))
+        let _ = key;
+        Err(Error::new(ErrorKind::Unsupported, "this engine cannot report the time of day"))
     }
 
     /// Returns whether the store may have no clock. If it has none, [`time`](Engine::time) fails and the age of a run
@@ -201,8 +198,7 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
     /// The default implementation returns `Unsupported`.
     async fn prune(&self, idle: Duration, after: Option<Cursor>) -> Result<PrunePage> {
         let _ = (idle, after);
-        let error = Error::new(ErrorKind::Unsupported, "this engine does not support pruning");
-        Err(error.operation("prune").engine(self.promises().engine))
+        Err(Error::new(ErrorKind::Unsupported, "this engine does not support pruning"))
     }
 
     /// Takes units of a rate limit, or resets it. Returns one reply per take, in order.
@@ -213,7 +209,8 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
     /// # Errors
     /// The default implementation returns `Unsupported`.
     async fn rate_limit(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
-        Err(no_rate_limits().operation("rate_limit").key(&request.name).engine(self.promises().engine))
+        let _ = request;
+        Err(no_rate_limits())
     }
 
     /// Returns how long a dead holder's lock can outlast its TTL for a client that has not been waiting for it.
@@ -224,12 +221,12 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
         Some(Duration::ZERO)
     }
 
-    /// Registers the callback for loss hints.
+    /// Registers the listener for what the engine notices about its store. Tenure calls this once, before any request.
     ///
-    /// The engine calls it when a lock or a queue entry may be gone, for example because a connection closed, a
-    /// session expired or a key was deleted. Tenure then renews that entry immediately to find out. An engine that
-    /// detects losses only through renewals ignores the callback.
-    fn on_doubt(&self, hints: LossHints);
+    /// The default ignores the listener, which suits an engine that detects losses only through renewals.
+    fn subscribe(&self, listener: EventListener) {
+        let _ = listener;
+    }
 }
 
 pub(crate) fn cannot_list_records() -> Error {

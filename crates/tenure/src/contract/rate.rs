@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use super::Demand;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 
 /// What a client asks of one rate limit, in one atomic step.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct RateRequest {
     /// The name of the limit. It does not collide with a lock of the same key.
@@ -15,13 +16,15 @@ pub struct RateRequest {
     pub reset: bool,
     /// The takes, which are decided in this order and at the same time of the store.
     pub takes: Vec<RateTake>,
+    /// Whether the callers still wait for this request.
+    pub demand: Demand,
 }
 
 impl RateRequest {
     /// Creates a request that does not reset the limit.
     #[must_use]
     pub fn new(name: Key, takes: Vec<RateTake>) -> RateRequest {
-        RateRequest { name, reset: false, takes }
+        RateRequest { name, reset: false, takes, demand: Demand::default() }
     }
 }
 

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::Wake;
+use super::{Demand, Interest, Wake};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::{Key, Owner};
 
@@ -47,6 +47,7 @@ pub(crate) fn check_permits(mode: Mode) -> Result<()> {
 
 /// A request to acquire a key.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct AcquireRequest {
     /// The key to acquire.
     pub key: Key,
@@ -61,9 +62,49 @@ pub struct AcquireRequest {
     pub value: Vec<u8>,
     /// Whether to join the queue if the key is busy.
     pub join: bool,
+    /// Whether a caller still waits for this request.
+    pub demand: Demand,
 }
 
 impl AcquireRequest {
+    /// Creates a request without a value, which does not join the queue.
+    #[must_use]
+    pub fn new(key: Key, owner: Owner, mode: Mode, ttl: Duration) -> AcquireRequest {
+        AcquireRequest {
+            key,
+            owner,
+            mode,
+            term: ttl,
+            value: Vec::new(),
+            join: false,
+            demand: Demand::default(),
+        }
+    }
+
+    /// Sets the [`mode`](AcquireRequest::mode).
+    #[must_use]
+    pub fn with_mode(self, mode: Mode) -> AcquireRequest {
+        AcquireRequest { mode, ..self }
+    }
+
+    /// Sets the TTL.
+    #[must_use]
+    pub fn with_ttl(self, ttl: Duration) -> AcquireRequest {
+        AcquireRequest { term: ttl, ..self }
+    }
+
+    /// Sets the [`value`](AcquireRequest::value).
+    #[must_use]
+    pub fn with_value(self, value: impl Into<Vec<u8>>) -> AcquireRequest {
+        AcquireRequest { value: value.into(), ..self }
+    }
+
+    /// Sets whether the request [joins](AcquireRequest::join) the queue.
+    #[must_use]
+    pub fn with_join(self, join: bool) -> AcquireRequest {
+        AcquireRequest { join, ..self }
+    }
+
     /// Returns the entry that this request creates, which has no token yet.
     #[must_use]
     pub fn lock_entry(&self) -> LockEntry {
@@ -82,6 +123,7 @@ pub enum Answer {
 
 /// A lock that was granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Grant {
     /// The store's fencing token. It is below 2^53, and greater than that of every earlier grant of the key.
     #[doc(alias = "token", alias = "fencing_token")]
@@ -94,8 +136,23 @@ pub struct Grant {
     pub made: bool,
 }
 
+impl Grant {
+    /// Describes a lock that this request has created.
+    #[must_use]
+    pub fn new(raw: u64, ttl: Duration) -> Grant {
+        Grant { raw, term: ttl, made: true }
+    }
+
+    /// Describes a lock that was handed off, or that the owner already held.
+    #[must_use]
+    pub fn found(raw: u64, ttl: Duration) -> Grant {
+        Grant { raw, term: ttl, made: false }
+    }
+}
+
 /// The reply to an acquire request that another owner blocks.
 #[derive(Debug)]
+#[non_exhaustive]
 pub struct Busy {
     /// How many waiters are ahead of this owner, or `None` if the owner is not queued.
     pub ahead: Option<usize>,
@@ -105,6 +162,14 @@ pub struct Busy {
     pub ask_within: Duration,
     /// The holder, for display, if the engine knows it.
     pub holder: Option<String>,
+}
+
+impl Busy {
+    /// Creates the reply for an owner that is not queued, and that is not told the holder.
+    #[must_use]
+    pub fn new(wake: Wake, ask_within: Duration) -> Busy {
+        Busy { ahead: None, wake, ask_within, holder: None }
+    }
 }
 
 /// What one acquisition has in a store: a held lock or a queue entry.
@@ -121,6 +186,34 @@ pub struct LockEntry {
     pub term: Duration,
     /// The store's fencing token, once the lock is granted.
     pub raw: Option<u64>,
+}
+
+/// A request to renew locks and to refresh queue entries.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct RenewRequest {
+    /// The entries, of which there are at most [`MOST_RENEWED`](super::MOST_RENEWED).
+    pub entries: Vec<LockEntry>,
+    /// Whether the locks are renewed for as long as they are held. An engine that detects a dead client
+    /// ([`Ends::Process`](crate::engine::Ends::Process)) may then keep them beyond their TTL. Otherwise they must expire
+    /// one TTL after the request.
+    pub is_repeated: bool,
+    /// For how long the reply can still save a lease.
+    pub interest: Interest,
+}
+
+impl RenewRequest {
+    /// Creates a request for locks that are renewed repeatedly. Only the request timeout limits it.
+    #[must_use]
+    pub fn new(entries: &[LockEntry]) -> RenewRequest {
+        RenewRequest { entries: entries.to_vec(), is_repeated: true, interest: Interest::default() }
+    }
+
+    /// Returns the replies for a request that has failed as a whole.
+    #[must_use]
+    pub fn unknown(&self, error: &Error) -> Vec<Renewed> {
+        self.entries.iter().map(|_| Renewed::Unknown(error.clone())).collect()
+    }
 }
 
 /// The reply to the renewal of one entry.

@@ -6,7 +6,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 /// Returns the acquire request that describes an update. It does not join the queue.
 pub(crate) fn as_request(entry: &LockEntry, value: &[u8]) -> AcquireRequest {
     let LockEntry { key, owner, mode, term: ttl, .. } = entry.clone();
-    AcquireRequest { key, owner, mode, term: ttl, value: value.to_vec(), join: false }
+    AcquireRequest::new(key, owner, mode, ttl).with_value(value)
 }
 
 /// Interprets the reply to an acquire request of an owner that is known to hold the key.
@@ -23,14 +23,14 @@ pub(crate) async fn by_acquire(
     entry: &LockEntry,
     value: &[u8],
 ) -> Result<Grant> {
-    match engine.claim(&as_request(entry, value)).await {
+    match engine.acquire(&as_request(entry, value)).await {
         // The old lock was gone, so another client may have held the key in between.
         Ok(Answer::Granted(grant)) if grant.made => {
             // The caller releases the owner too, so a failure here only frees the key later.
             let _ = engine.release(&LockEntry { raw: Some(grant.raw), ..entry.clone() }).await;
             Err(not_held())
         }
-        // Another crate's engine may report contention as a busy key, so the owner may still have the lock.
+        // An engine may report contention as a busy key, so the owner may still have the lock.
         Ok(Answer::Busy(busy)) if busy.holder.is_none() => Err(unconfirmed("the key is busy")),
         Ok(answer) => grant_of(answer),
         // If the request has created a lock, every later renewal would succeed and hide the loss of the old one.

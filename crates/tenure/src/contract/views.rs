@@ -11,10 +11,8 @@ use crate::base::key::{Key, Owner};
 pub struct Record(pub Vec<u8>);
 
 /// The state of a key, as an engine reports it.
-///
-/// An engine also sets two fields that programs do not need. `physical` lists the key's names in the store, with the
-/// lock's own name first. `wake` is a [`Wake`] that resolves when inspecting the key again may be worthwhile.
 #[derive(Debug)]
+#[non_exhaustive]
 pub struct View {
     /// The holders. It is empty if the key is free.
     pub holders: Vec<Holder>,
@@ -24,15 +22,22 @@ pub struct View {
     pub note: Option<(Record, Duration)>,
     /// Every name under which the store may keep data for this key, whether or not it exists now. The lock's own name
     /// comes first.
-    #[doc(hidden)]
     pub physical: Vec<String>,
     /// Resolves when inspecting the key again may be worthwhile.
-    #[doc(hidden)]
     pub wake: Wake,
+}
+
+impl View {
+    /// Creates the view of a key without waiters or a run record.
+    #[must_use]
+    pub fn new(holders: Vec<Holder>, wake: Wake) -> View {
+        View { holders, waiters: Vec::new(), note: None, physical: Vec::new(), wake }
+    }
 }
 
 /// One holder of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Holder {
     /// The owner, or `None` if the holder is not a Tenure client.
     pub owner: Option<Owner>,
@@ -51,12 +56,21 @@ pub struct Holder {
     pub value: Vec<u8>,
 }
 
+impl Holder {
+    /// Creates a holder about which nothing else is known.
+    #[must_use]
+    pub fn new(owner: Option<Owner>, mode: Mode, remaining: Duration) -> Holder {
+        Holder { owner, mode, remaining, raw: None, host: None, since_unix_ms: None, value: Vec::new() }
+    }
+}
+
 /// The position at which a listing continues. Only the engine that created it can interpret it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cursor(pub String);
 
-/// A page of a listing.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// A page of a listing. The default is empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Page {
     /// The keys, in no particular order.
     pub keys: Vec<Key>,
@@ -64,7 +78,7 @@ pub struct Page {
     pub next: Option<Cursor>,
 }
 
-/// A page of run records. An engine outside this crate sets the fields of the default page, which is empty.
+/// A page of run records. The default is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RecordPage {

@@ -207,7 +207,7 @@ impl<W: Waiters> Acquisition<'_, W> {
         let may_meet_leftover = !acquire.join && self.core.undos.has_any(&acquire.key);
         let sent = self.now();
         self.waiters.report(Report::Sent(acquire.owner, sent));
-        let request = Demand::scope(self.callers.clone(), self.core.engine.claim(&acquire));
+        let request = self.core.engine.acquire(&acquire);
         // Only a policy draws conclusions from an outage, so other locks save the timer.
         let (answer, was_paused) = match &self.settings.policy_state {
             Some(_) => Box::pin(watch_for_pause(&self.core.background, request)).await,
@@ -281,6 +281,7 @@ impl<W: Waiters> Acquisition<'_, W> {
             term: self.settings.ttl,
             value: self.settings.value.to_vec(),
             join: self.wait_mode == WaitMode::Wait,
+            demand: Demand::of(self.callers.clone()),
         }
     }
 

@@ -132,11 +132,11 @@ impl Handoff<'_> {
     async fn attempt(&self, kind: AttemptKind) -> Option<(Moment, Renewed)> {
         let waiting = InterestGuard::new(kind);
         let engine = self.core.engine.clone();
-        let entries = [self.hold.lock_entry()];
-        let renewal = Renewal::of(&self.hold.settings);
+        let request =
+            Renewal::of(&self.hold.settings).request(vec![self.hold.lock_entry()], waiting.interest());
         let sent = self.core.background.now();
-        let request = waiting.interest().scope(async move { renewal.send(&*engine, &entries).await.pop() });
-        Some((sent, self.core.background.renewals().spawn(request).await.ok()??))
+        let reply = self.core.background.renewals().spawn(async move { engine.renew(&request).await.pop() });
+        Some((sent, reply.await.ok()??))
     }
 }
 

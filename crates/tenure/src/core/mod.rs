@@ -10,13 +10,14 @@
 //! [`operations`] completes requests whose caller has gone away, [`releases`] tracks the releases in flight, and
 //! [`undo`] retries those that failed. [`release_limit`] keeps a mass of releases from flooding the engine.
 //! [`queue_entry`] connects a waiting acquisition to the renewer. [`work`] keeps a lock until the work under it has
-//! ended, and [`store_events`] remembers failed connections and changes of server. [`runtime_bound`] ends the requests
-//! of a client whose runtime has shut down. [`rate`] serves rate limits, which hold no lock.
+//! ended, and [`store_events`] remembers failed connections and changes of server. Every request passes through
+//! [`engine`]. [`rate`] serves rate limits, which hold no lock.
 //!
 //! Labels such as R3 refer to the rules in `DESIGN.md`.
 
 pub(crate) mod acquire;
 mod arrivals;
+mod engine;
 mod handoff;
 pub(crate) mod hold;
 pub(crate) mod local_queue;
@@ -27,7 +28,6 @@ pub(crate) mod rate;
 mod release_limit;
 mod releases;
 pub(crate) mod renewer;
-mod runtime_bound;
 mod store_events;
 mod undo;
 mod waiters;
@@ -40,6 +40,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
+use self::engine::EngineHandle;
 use self::hold::LossCause;
 use self::local_queue::LocalQueues;
 use self::rate::RateLimits;
@@ -57,8 +58,7 @@ use crate::base::request_slots::RequestSlots;
 use crate::base::shutdown::runtime_shut_down;
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
-use crate::contract::events::StoreEvent;
-use crate::contract::{Engine, LossHints};
+use crate::contract::{Engine, EventListener, StoreEvent};
 use crate::policy::PolicyStates;
 
 /// A map for the path of every acquire and release, where the default hasher took a tenth of all instructions. Each map
@@ -70,10 +70,7 @@ const MAX_CONCURRENT_LISTINGS: usize = 2;
 
 /// The state that all handles of a client share.
 pub(crate) struct Core {
-    /// The engine through which the client sends its requests.
-    pub(crate) engine: Arc<dyn Engine>,
-    /// The same engine without any wrapper, so that programs can downcast it.
-    pub(crate) plain_engine: Arc<dyn Engine>,
+    pub(crate) engine: Arc<EngineHandle>,
     pub(crate) background: Background,
     pub(crate) renewer: Arc<Renewer>,
     pub(crate) guarantees: Guarantees,
@@ -104,10 +101,11 @@ pub(crate) struct Core {
 
 impl Core {
     pub(crate) fn new(engine: Arc<dyn Engine>, background: Background, default_ttl: Duration) -> Arc<Core> {
-        let guarantees = engine.promises();
+        let guarantees = engine.guarantees();
+        let engine = Arc::new(EngineHandle::new(engine, &background));
         let renewer = Renewer::start(engine.clone(), &background);
         let store_events = Arc::default();
-        engine.on_doubt(callbacks(&renewer, &store_events, &background));
+        engine.plain.subscribe(listener(&renewer, &store_events, &background));
         Arc::new(Core {
             renewer,
             store_events,
@@ -118,8 +116,7 @@ impl Core {
             pruning: RequestSlots::new(1, &background),
             rate_limits: RateLimits::new(),
             default_meters: Arc::new(ClassMeters::new(guarantees.engine, DEFAULT_CLASS)),
-            engine: runtime_bound::bind(engine.clone(), &background),
-            plain_engine: engine,
+            engine,
             background,
             guarantees,
             default_ttl,
@@ -204,27 +201,24 @@ impl Core {
     }
 }
 
-/// Returns the callbacks through which an engine reaches the core. The engine owns them, so they must not keep the
-/// renewer alive, which owns the engine.
-fn callbacks(renewer: &Arc<Renewer>, store_events: &Arc<StoreEvents>, background: &Background) -> LossHints {
+/// Returns the listener through which an engine reaches the core. The engine owns it, so it must not keep the renewer
+/// alive, which owns the engine.
+fn listener(
+    renewer: &Arc<Renewer>,
+    store_events: &Arc<StoreEvents>,
+    background: &Background,
+) -> EventListener {
     let renewer = Arc::downgrade(renewer);
     let store_events = store_events.clone();
     let background = background.clone();
-    let on_hint = {
-        let renewer = renewer.clone();
-        move |owner| {
-            if let Some(renewer) = renewer.upgrade() {
-                renewer.handle_loss_hint(owner);
-            }
-        }
-    };
     let on_event = {
         let renewer = renewer.clone();
         move |event| match (event, renewer.upgrade()) {
+            (StoreEvent::LossHint(owner), Some(renewer)) => renewer.handle_loss_hint(owner),
             (StoreEvent::LocksMayBeLost, Some(renewer)) => renewer.recheck_all(),
             (event, _) => store_events.record(event, background.now()),
         }
     };
     let has_leases = move || renewer.upgrade().is_some_and(|renewer| renewer.has_holds());
-    LossHints::new(on_hint).with_events(on_event).with_leases(has_leases)
+    EventListener::new(on_event).with_leases(has_leases)
 }

@@ -68,7 +68,7 @@ mod tests {
 
     use super::*;
     use crate::contract::{
-        AcquireRequest, Answer, Cursor, Engine, LockEntry, LossHints, Page, Record, Renewed, View,
+        AcquireRequest, Answer, Cursor, Engine, EventListener, LockEntry, Page, Record, Renewed, View,
     };
     use crate::engine::memory::Memory;
     use crate::{Error, ErrorKind, Guarantees, Key, Lease, Tenure};
@@ -105,17 +105,17 @@ mod tests {
 
     #[async_trait]
     impl Engine for Narrow {
-        fn promises(&self) -> Guarantees {
-            self.store.promises()
+        fn guarantees(&self) -> Guarantees {
+            self.store.guarantees()
         }
 
-        async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
+        async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
             self.admit()?;
-            self.store.claim(request).await
+            self.store.acquire(request).await
         }
 
-        async fn renew(&self, entries: &[LockEntry]) -> Vec<Renewed> {
-            self.store.renew(entries).await
+        async fn renew(&self, request: &RenewRequest) -> Vec<Renewed> {
+            self.store.renew(request).await
         }
 
         async fn release(&self, entry: &LockEntry) -> Result<Released> {
@@ -131,20 +131,20 @@ mod tests {
             Ok(outcome)
         }
 
-        async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
-            self.store.note(entry, record).await
+        async fn write_record(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+            self.store.write_record(entry, record).await
         }
 
-        async fn look(&self, key: &Key) -> Result<View> {
-            self.store.look(key).await
+        async fn inspect(&self, key: &Key) -> Result<View> {
+            self.store.inspect(key).await
         }
 
         async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
             self.store.list(starts_with, after).await
         }
 
-        fn on_doubt(&self, hints: LossHints) {
-            self.store.on_doubt(hints);
+        fn subscribe(&self, listener: EventListener) {
+            self.store.subscribe(listener);
         }
     }
 

@@ -63,7 +63,8 @@ use crate::base::observe::RenewalMeters;
 use crate::base::time::{Moment, refresh_interval};
 use crate::base::unpoisoned::Mutex;
 use crate::contract::interest::{AttemptKind, Interest};
-use crate::contract::{Engine, LockEntry, MOST_RENEWED, Renewed};
+use crate::contract::{LockEntry, MOST_RENEWED, RenewRequest, Renewed};
+use crate::core::engine::EngineHandle;
 
 /// Called when a hold is lost, after the hold itself was marked.
 type OnLoss = Box<dyn Fn(ReleaseTime) + Send + Sync>;
@@ -72,7 +73,7 @@ type OnLoss = Box<dyn Fn(ReleaseTime) + Send + Sync>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Ticket(u64);
 
-/// Which request renews a lock, or refreshes the queue entry that may already have become the lock.
+/// How a request renews a lock, or refreshes the queue entry that may already have become the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Renewal {
     /// The lock is renewed for as long as it is held, so the store may grant more than the TTL.
@@ -86,16 +87,13 @@ impl Renewal {
         if settings.renewal { Renewal::Repeated } else { Renewal::Single }
     }
 
-    pub(crate) async fn send(self, engine: &dyn Engine, lock_entries: &[LockEntry]) -> Vec<Renewed> {
-        match self {
-            Renewal::Repeated => engine.renew(lock_entries).await,
-            Renewal::Single => engine.renew_once(lock_entries).await,
-        }
+    pub(crate) fn request(self, entries: Vec<LockEntry>, interest: Interest) -> RenewRequest {
+        RenewRequest { entries, is_repeated: self == Renewal::Repeated, interest }
     }
 }
 
 pub(crate) struct Renewer {
-    engine: Arc<dyn Engine>,
+    engine: Arc<EngineHandle>,
     background: Background,
     meters: RenewalMeters,
     schedule: Mutex<Schedule>,
@@ -115,9 +113,9 @@ impl Drop for Wakeup<'_> {
 }
 
 impl Renewer {
-    pub(crate) fn start(engine: Arc<dyn Engine>, background: &Background) -> Arc<Renewer> {
+    pub(crate) fn start(engine: Arc<EngineHandle>, background: &Background) -> Arc<Renewer> {
         let renewer = Arc::new(Renewer {
-            meters: RenewalMeters::new(engine.promises().engine),
+            meters: RenewalMeters::new(engine.plain.guarantees().engine),
             engine,
             background: background.clone(),
             schedule: Mutex::default(),
@@ -317,7 +315,7 @@ impl Renewer {
     fn start_batches(self: &Arc<Self>, requests: Vec<Request>) {
         let mut batches = BTreeMap::<_, Vec<Request>>::new();
         for request in requests {
-            let group = self.engine.renewal_group(&request.lock_entry);
+            let group = self.engine.plain.renewal_group(&request.lock_entry);
             batches.entry((request.renewal, request.interest.kind(), group)).or_default().push(request);
         }
         for ((renewal, ..), batch) in batches {
@@ -332,8 +330,8 @@ impl Renewer {
             requests.iter().map(|request| request.lock_entry.clone()).collect();
         let interest = Interest::union(requests.iter().map(|request| &request.interest));
         let is_first_attempt = interest.kind() == Some(AttemptKind::First);
-        let call = interest.scope(renewal.send(&*self.engine, &lock_entries));
-        let (answers, was_paused) = watch_for_pause(&self.background, call).await;
+        let request = renewal.request(lock_entries, interest);
+        let (answers, was_paused) = watch_for_pause(&self.background, self.engine.renew(&request)).await;
         if is_first_attempt && answers.iter().any(|answer| matches!(answer, Renewed::Kept(_))) {
             self.lock().latency = self.background.now().since(sent);
         }

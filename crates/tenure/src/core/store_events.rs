@@ -9,7 +9,7 @@ use crate::base::error::Error;
 use crate::base::key::Owner;
 use crate::base::time::{DEFAULT_TIMEOUT, Moment};
 use crate::base::unpoisoned::Mutex;
-use crate::contract::events::StoreEvent;
+use crate::contract::StoreEvent;
 
 /// The latest event of each kind, with its time.
 #[derive(Default)]
@@ -34,7 +34,7 @@ impl StoreEvents {
         let mut latest = self.lock();
         match event {
             StoreEvent::ServerChanged => latest.server_change = Some(now),
-            StoreEvent::LocksMayBeLost => {}
+            StoreEvent::LossHint(_) | StoreEvent::LocksMayBeLost => {}
             StoreEvent::ConnectionFailed(error) => latest.connection_failure = Some((now, error)),
             StoreEvent::Connected => latest.connection_failure = None,
             StoreEvent::StepAnswered(owner) => {

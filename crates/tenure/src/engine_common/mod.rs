@@ -10,7 +10,7 @@ pub mod certificate_files;
 pub(crate) mod credentials;
 #[cfg(feature = "_servers")]
 pub(crate) mod dial;
-pub(crate) mod driver;
+pub(crate) mod events;
 #[cfg(feature = "_servers")]
 pub(crate) mod host_errors;
 pub(crate) mod local_wakeup;
@@ -40,10 +40,12 @@ pub(crate) mod queue_limit;
 pub(crate) mod rate;
 #[cfg(any(feature = "mysql", feature = "postgres", feature = "redis-plain", feature = "sqlite"))]
 pub(crate) mod rate_queue;
+pub(crate) mod renewal;
 #[cfg(any(feature = "mysql", feature = "postgres", feature = "redis-plain"))]
 pub(crate) mod renewal_check;
 #[cfg(any(feature = "etcd", feature = "redis-plain"))]
 pub(crate) mod renewal_connections;
+pub(crate) mod requests;
 pub(crate) mod settings;
 #[cfg(any(feature = "postgres", feature = "redis-plain"))]
 #[doc(hidden)]

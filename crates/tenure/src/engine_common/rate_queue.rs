@@ -10,7 +10,7 @@
 //!
 //! # Threads, locks and cancellation
 //!
-//! The module has no task and no timer. Its mutex comes before that of the [`Demand`], and is never held across an
+//! The module has no task and no timer. Its mutex comes before that of the [`Demand`](crate::contract::Demand), and is never held across an
 //! `await`. Dropping a future frees its slot, and fails the requests that share its call. The core drops none.
 
 use std::collections::VecDeque;
@@ -25,7 +25,6 @@ use crate::base::shared_outage::Replies;
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
 use crate::contract::RateRequest;
-use crate::contract::demand::Demand;
 
 /// The calls in flight on a pipelined connection. More would only delay the locks that share it.
 const MAX_PIPELINED_CALLS: usize = 256;
@@ -54,7 +53,6 @@ struct State<T> {
 
 struct Entry<T> {
     request: RateRequest,
-    demand: Demand,
     queued: Moment,
     is_passed_over: bool,
     outcome: oneshot::Sender<Outcome<T>>,
@@ -79,7 +77,7 @@ impl<T> State<T> {
         let is_for_oldest = self.turns.is_multiple_of(TURNS_PER_ROUND);
         loop {
             let entry = if is_for_oldest { self.waiting.pop_front() } else { self.waiting.pop_back() }?;
-            if !entry.outcome.is_closed() && entry.demand.confirm() {
+            if !entry.outcome.is_closed() && entry.request.demand.is_confirmed() {
                 self.turns += 1;
                 return Some(entry);
             }
@@ -105,7 +103,7 @@ impl<T> State<T> {
             .take_while(|entry| self.replies.last().since(entry.queued) >= MIN_BACKLOG_TIME)
         {
             entry.is_passed_over = true;
-            entry.demand.passed_over();
+            entry.request.demand.passed_over();
         }
     }
 }
@@ -178,10 +176,9 @@ impl<T> RateQueue<T> {
 
     /// Returns `None` if the request has got a slot.
     fn enter(&self, request: &RateRequest) -> Result<Option<Waiting<'_, T>>> {
-        let demand = Demand::current();
         let mut state = self.state.lock();
         if state.free_slots > 0 {
-            if !demand.confirm() {
+            if !request.demand.is_confirmed() {
                 return Err(cancelled());
             }
             state.free_slots -= 1;
@@ -192,13 +189,7 @@ impl<T> RateQueue<T> {
         }
         let (outcome, receiver) = oneshot::channel();
         let queued = self.background.now();
-        state.waiting.push_back(Entry {
-            request: request.clone(),
-            demand,
-            queued,
-            is_passed_over: false,
-            outcome,
-        });
+        state.waiting.push_back(Entry { request: request.clone(), queued, is_passed_over: false, outcome });
         Ok(Some(Waiting { queue: self, outcome: receiver }))
     }
 

@@ -8,9 +8,6 @@ use std::io;
 
 use tokio::io::DuplexStream;
 
-use crate::contract::LossHints;
-use crate::contract::events::StoreEvent;
-
 /// Opens a stream to the host of this name.
 type Dial = Box<dyn Fn(&str) -> io::Result<DuplexStream>>;
 
@@ -21,21 +18,6 @@ thread_local! {
 /// Makes the Redis and PostgreSQL engines on this thread connect with `dial`. `None` restores sockets.
 pub fn simulate_network(dial: Option<Dial>) {
     DIAL.set(dial);
-}
-
-/// Returns callbacks that also call `observer` when the engine notices a restarted or different server. The messages on
-/// the network do not show when that happens, because a client may discard a reply.
-pub fn observe_server_changes(
-    callbacks: LossHints,
-    observer: impl Fn() + Send + Sync + 'static,
-) -> LossHints {
-    let on_event = callbacks.on_event.clone();
-    callbacks.with_events(move |event| {
-        if matches!(event, StoreEvent::ServerChanged) {
-            observer();
-        }
-        on_event(event);
-    })
 }
 
 /// Opens a stream, or returns `None` if this thread uses sockets.

@@ -34,7 +34,7 @@ static REGISTERED: Mutex<Vec<&'static Row>> = Mutex::new(Vec::new());
 ///
 /// engine::register(
 ///     &["scratch:"],
-///     || Memory::new(&tenure::Background::on_this_runtime(1)).promises(),
+///     || Memory::new(&tenure::Background::on_this_runtime(1)).guarantees(),
 ///     |_url, background| Box::pin(async { Ok(Arc::new(Memory::new(background)) as Arc<dyn Engine>) }),
 /// )?;
 /// let tenure = tenure::connect("scratch:").await?;

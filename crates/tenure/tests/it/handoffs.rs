@@ -53,7 +53,7 @@ impl Scene {
     /// Releases the holder's lock, and returns the owner that has got it.
     async fn hand_off(&mut self) -> Owner {
         let _ = self.holder.take().unwrap().release().await.unwrap();
-        self.memory.look(&Key::new("k").unwrap()).await.unwrap().holders[0].owner.unwrap()
+        self.memory.inspect(&Key::new("k").unwrap()).await.unwrap().holders[0].owner.unwrap()
     }
 }
 

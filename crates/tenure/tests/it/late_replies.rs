@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use tenure::engine::{AcquireRequest, Engine as _, Mode};
+use tenure::engine::{AcquireRequest, Engine as _, Mode, StoreEvent};
 use tenure::{ErrorKind, Key, LossCause, Outage, Policy, Released};
 use tokio::time::sleep;
 
@@ -188,15 +188,8 @@ async fn a_proclamation_that_arrives_after_the_resignation_leaves_no_lock() {
     assert!(leadership.proclaim("b").await.unwrap_err().is_lost());
     let _ = leadership.resign().await.unwrap();
     sleep(SECOND).await;
-    let late = AcquireRequest {
-        key,
-        owner,
-        mode: Mode::Exclusive,
-        term: 30 * SECOND,
-        value: Vec::new(),
-        join: false,
-    };
-    memory.claim(&late).await.unwrap();
+    let late = AcquireRequest::new(key, owner, Mode::Exclusive, 30 * SECOND);
+    memory.acquire(&late).await.unwrap();
     sleep(4 * SECOND).await;
     assert_eq!(holders(&memory, "k").await, 0);
 }
@@ -216,8 +209,8 @@ async fn an_acquire_that_arrives_long_after_its_undo_leaves_no_lock() {
         sleep(delay * SECOND).await;
         let key = Key::new("k").unwrap();
         let term = 600 * SECOND;
-        let late = AcquireRequest { key, owner, mode: Mode::Exclusive, term, value: Vec::new(), join: false };
-        memory.claim(&late).await.unwrap();
+        let late = AcquireRequest::new(key, owner, Mode::Exclusive, term);
+        memory.acquire(&late).await.unwrap();
         sleep(11 * SECOND).await;
         assert_eq!(holders(&memory, "k").await, 0, "after {delay} s");
     }
@@ -341,7 +334,7 @@ async fn a_loss_hint_during_the_extension_of_a_handoff_is_not_forgotten() {
     sleep(ms(100)).await;
     let owner = other.inspect("k").await.unwrap().holders[0].owner.unwrap();
     force_release(&other, "k").await;
-    engine.loss_hints.get().unwrap().tell(owner);
+    engine.listener.get().unwrap().send(StoreEvent::LossHint(owner));
     drop(reply);
     let lease = second.await.unwrap().unwrap();
     sleep(ms(10)).await;

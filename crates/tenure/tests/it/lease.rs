@@ -151,7 +151,7 @@ fn dropping_the_last_handle_waits_for_the_release_even_without_a_runtime() {
     drop(lease);
     let look = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let begun = std::time::Instant::now();
-    while !look.block_on(memory.look(&Key::new("k").unwrap())).unwrap().holders.is_empty() {
+    while !look.block_on(memory.inspect(&Key::new("k").unwrap())).unwrap().holders.is_empty() {
         assert!(begun.elapsed() < ms(60_000), "it is still renewed");
         std::thread::sleep(ms(20));
     }

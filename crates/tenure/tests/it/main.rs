@@ -19,6 +19,7 @@ mod mutex;
 mod naming;
 mod nesting;
 mod once;
+mod outside_engine;
 mod policy;
 mod rate_limit;
 mod retry;

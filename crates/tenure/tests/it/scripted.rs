@@ -8,8 +8,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tenure::engine::memory::Memory;
 use tenure::engine::{
-    AcquireRequest, Answer, Busy, Cursor, Engine, LockEntry, LossHints, Page, RateReply, RateRequest, Record,
-    Released, Renewed, View, Wake, Woken,
+    AcquireRequest, Answer, Cursor, Engine, EventListener, LockEntry, Page, RateReply, RateRequest, Record,
+    Released, RenewRequest, Renewed, View, Wake, Woken,
 };
 use tenure::{Background, Error, ErrorKind, Guarantees, Key, Result, Tenure};
 use tokio::sync::oneshot;
@@ -42,7 +42,7 @@ pub(crate) struct Scripted {
     faults: Mutex<HashMap<Call, VecDeque<Fault>>>,
     counts: Mutex<HashMap<Call, usize>>,
     next_wakeup: Mutex<Option<oneshot::Receiver<()>>>,
-    pub(crate) loss_hints: OnceLock<LossHints>,
+    pub(crate) listener: OnceLock<EventListener>,
 }
 
 impl Scripted {
@@ -52,7 +52,7 @@ impl Scripted {
             faults: Mutex::default(),
             counts: Mutex::default(),
             next_wakeup: Mutex::default(),
-            loss_hints: OnceLock::new(),
+            listener: OnceLock::new(),
         })
     }
 
@@ -117,39 +117,39 @@ impl Scripted {
 
 #[async_trait]
 impl Engine for Scripted {
-    fn promises(&self) -> Guarantees {
-        self.store.promises()
+    fn guarantees(&self) -> Guarantees {
+        self.store.guarantees()
     }
 
-    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
-        let answer = self.send(Call::Acquire, self.store.claim(request)).await?;
+    async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
+        let answer = self.send(Call::Acquire, self.store.acquire(request)).await?;
         Ok(match (answer, self.next_wakeup.lock().unwrap().take()) {
-            (Answer::Busy(busy), Some(triggered)) => {
-                let wake = Wake::new(async move {
+            (Answer::Busy(mut busy), Some(triggered)) => {
+                busy.wake = Wake::new(async move {
                     let _ = triggered.await;
                     Woken::Ask
                 });
-                Answer::Busy(Busy { wake, ..busy })
+                Answer::Busy(busy)
             }
             (answer, _) => answer,
         })
     }
 
-    async fn renew(&self, entries: &[LockEntry]) -> Vec<Renewed> {
-        let replies = self.send(Call::Renew, async { Ok(self.store.renew(entries).await) }).await;
-        replies.unwrap_or_else(|error| entries.iter().map(|_| Renewed::Unknown(error.clone())).collect())
+    async fn renew(&self, request: &RenewRequest) -> Vec<Renewed> {
+        let replies = self.send(Call::Renew, async { Ok(self.store.renew(request).await) }).await;
+        replies.unwrap_or_else(|error| request.unknown(&error))
     }
 
     async fn release(&self, entry: &LockEntry) -> Result<Released> {
         self.send(Call::Release, self.store.release(entry)).await
     }
 
-    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
-        self.store.note(entry, record).await
+    async fn write_record(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+        self.store.write_record(entry, record).await
     }
 
-    async fn look(&self, key: &Key) -> Result<View> {
-        self.store.look(key).await
+    async fn inspect(&self, key: &Key) -> Result<View> {
+        self.store.inspect(key).await
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
@@ -160,7 +160,7 @@ impl Engine for Scripted {
         self.send(Call::RateLimit, self.store.rate_limit(request)).await
     }
 
-    fn on_doubt(&self, hints: LossHints) {
-        self.loss_hints.set(hints).unwrap();
+    fn subscribe(&self, listener: EventListener) {
+        self.listener.set(listener).unwrap();
     }
 }

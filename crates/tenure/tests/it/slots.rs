@@ -22,8 +22,8 @@ fn number(leases: &LeaseSet) -> u32 {
 async fn add_dead_holder(memory: &Memory, key: &str, mode: Mode, ttl: Duration) {
     let key = Key::new(key).unwrap();
     let owner = Owner::from_id(7);
-    let request = AcquireRequest { key, owner, mode, term: ttl, value: Vec::new(), join: false };
-    assert!(matches!(memory.claim(&request).await, Ok(Answer::Granted(_))));
+    let request = AcquireRequest::new(key, owner, mode, ttl);
+    assert!(matches!(memory.acquire(&request).await, Ok(Answer::Granted(_))));
 }
 
 #[tokio::test(start_paused = true)]

@@ -9,8 +9,8 @@ use futures_util::FutureExt as _;
 use metrics_util::debugging::{DebuggingRecorder, Snapshotter};
 use tenure::engine::memory::Memory;
 use tenure::engine::{
-    AcquireRequest, Answer, Cursor, Engine, LockEntry, LossHints, Owner, Page, Record, Released, Renewed,
-    View,
+    AcquireRequest, Answer, Cursor, Engine, EventListener, LockEntry, Owner, Page, Record, Released,
+    RenewRequest, Renewed, StoreEvent, View,
 };
 use tenure::{Background, Error, ErrorKind, Guarantees, Key, Lease, Lock, Result, Tenure};
 use tokio::task::JoinHandle;
@@ -56,11 +56,11 @@ pub(crate) fn pause_process(duration: Duration) {
 }
 
 pub(crate) async fn holders(engine: &dyn Engine, key: &str) -> usize {
-    engine.look(&Key::new(key).unwrap()).await.unwrap().holders.len()
+    engine.inspect(&Key::new(key).unwrap()).await.unwrap().holders.len()
 }
 
 pub(crate) async fn waiters(engine: &dyn Engine, key: &str) -> usize {
-    engine.look(&Key::new(key).unwrap()).await.unwrap().waiters.len()
+    engine.inspect(&Key::new(key).unwrap()).await.unwrap().waiters.len()
 }
 
 /// Asserts that none of the keys has a holder or a waiter.
@@ -112,7 +112,7 @@ pub(crate) struct Lossy {
     dead: AtomicBool,
     full: AtomicBool,
     claims: AtomicU32,
-    hints: OnceLock<LossHints>,
+    listener: OnceLock<EventListener>,
 }
 
 /// The request timeout.
@@ -129,7 +129,7 @@ impl Lossy {
             dead: AtomicBool::new(false),
             full: AtomicBool::new(false),
             claims: AtomicU32::new(0),
-            hints: OnceLock::new(),
+            listener: OnceLock::new(),
         });
         (Tenure::with_background(connection.clone(), background), connection)
     }
@@ -153,7 +153,7 @@ impl Lossy {
 
     /// Sends a loss hint, as an engine does when its session has ended.
     pub(crate) fn hints(&self, owner: Owner) {
-        self.hints.get().unwrap().tell(owner);
+        self.listener.get().unwrap().send(StoreEvent::LossHint(owner));
     }
 
     /// Returns the number of acquire requests that were sent since the last call.
@@ -172,14 +172,14 @@ impl Lossy {
 
 #[async_trait]
 impl Engine for Lossy {
-    fn promises(&self) -> Guarantees {
-        self.store.promises()
+    fn guarantees(&self) -> Guarantees {
+        self.store.guarantees()
     }
 
-    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
+    async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
         self.claims.fetch_add(1, Ordering::SeqCst);
         self.check_delivery().await?;
-        let answer = self.store.claim(request).await;
+        let answer = self.store.acquire(request).await;
         let delay = ms(self.reply_delay_ms.swap(0, Ordering::SeqCst));
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;
@@ -190,10 +190,10 @@ impl Engine for Lossy {
         answer
     }
 
-    async fn renew(&self, entries: &[LockEntry]) -> Vec<Renewed> {
+    async fn renew(&self, request: &RenewRequest) -> Vec<Renewed> {
         match self.check_delivery().await {
-            Ok(()) => self.store.renew(entries).await,
-            Err(error) => entries.iter().map(|_| Renewed::Unknown(error.clone())).collect(),
+            Ok(()) => self.store.renew(request).await,
+            Err(error) => request.unknown(&error),
         }
     }
 
@@ -202,16 +202,16 @@ impl Engine for Lossy {
         self.store.release(entry).await
     }
 
-    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+    async fn write_record(&self, entry: &LockEntry, record: &Record) -> Result<()> {
         if self.full.load(Ordering::SeqCst) {
             return Err(Error::new(ErrorKind::Unavailable, "the store is out of memory"));
         }
-        self.store.note(entry, record).await
+        self.store.write_record(entry, record).await
     }
 
-    async fn look(&self, key: &Key) -> Result<View> {
+    async fn inspect(&self, key: &Key) -> Result<View> {
         self.check_delivery().await?;
-        self.store.look(key).await
+        self.store.inspect(key).await
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
@@ -222,7 +222,7 @@ impl Engine for Lossy {
         self.store.time(key).await
     }
 
-    fn on_doubt(&self, hints: LossHints) {
-        self.hints.set(hints).unwrap();
+    fn subscribe(&self, listener: EventListener) {
+        self.listener.set(listener).unwrap();
     }
 }

@@ -122,31 +122,20 @@ pub(super) mod tests {
 
     /// A view with one Tenure client and one other client as holders.
     pub(in crate::commands::who) fn view() -> View {
-        let ours = Holder {
-            owner: Some(Owner::from_id(0xab)),
-            mode: Mode::Permits { take: 1, of: 3 },
-            remaining: Duration::from_millis(27_500),
-            raw: Some(1_764_500_000_000_000),
-            host: Some("42@db-1".to_owned()),
-            since_unix_ms: Some(1_764_556_205_007),
-            value: b"build 7".to_vec(),
-        };
-        let foreign = Holder {
-            owner: None,
-            mode: Mode::Exclusive,
-            raw: None,
-            host: None,
-            since_unix_ms: None,
-            value: vec![0xff],
-            ..ours.clone()
-        };
-        View {
-            holders: vec![ours, foreign],
-            waiters: vec![Owner::from_id(1)],
-            note: Some((Record(b"run1 done 5000 42@db-1 7".to_vec()), Duration::from_secs(60))),
-            physical: vec!["p:jobs/1".to_owned()],
-            wake: Wake::never(),
-        }
+        let remaining = Duration::from_millis(27_500);
+        let mut ours = Holder::new(Some(Owner::from_id(0xab)), Mode::Permits { take: 1, of: 3 }, remaining);
+        ours.raw = Some(1_764_500_000_000_000);
+        ours.host = Some("42@db-1".to_owned());
+        ours.since_unix_ms = Some(1_764_556_205_007);
+        ours.value = b"build 7".to_vec();
+        let mut foreign = Holder::new(None, Mode::Exclusive, remaining);
+        foreign.value = vec![0xff];
+
+        let mut view = View::new(vec![ours, foreign], Wake::never());
+        view.waiters = vec![Owner::from_id(1)];
+        view.note = Some((Record(b"run1 done 5000 42@db-1 7".to_vec()), Duration::from_secs(60)));
+        view.physical = vec!["p:jobs/1".to_owned()];
+        view
     }
 
     #[test]

@@ -362,21 +362,20 @@ impl Voter for Node {
 
     async fn look(&self, key: &Key) -> Result<Option<Holder>> {
         let state = self.begin_request()?;
-        Ok(state.lock_of(key).map(|lock| Holder {
-            owner: Some(lock.owner),
-            mode: Mode::Exclusive,
-            remaining: Duration::from_micros(lock.expires_at - state.now),
-            raw: Some(lock.ballot),
-            host: None,
-            since_unix_ms: None,
-            value: Vec::new(),
+        Ok(state.lock_of(key).map(|lock| {
+            let remaining = Duration::from_micros(lock.expires_at - state.now);
+            let mut holder = Holder::new(Some(lock.owner), Mode::Exclusive, remaining);
+            holder.raw = Some(lock.ballot);
+            holder
         }))
     }
 
     async fn list(&self, starts_with: &str, _: Option<&str>) -> Result<Page> {
         let state = self.begin_request()?;
         let keys = state.data.locks.keys().filter(|key| key.as_str().starts_with(starts_with));
-        Ok(Page { keys: keys.cloned().collect(), next: None })
+        let mut page = Page::default();
+        page.keys.extend(keys.cloned());
+        Ok(page)
     }
 }
 

@@ -202,7 +202,7 @@ impl Actor {
 
     async fn cancel_in_burst(&self) -> Result<()> {
         let key = Key::new(TRIED_KEY).expect("the key is valid");
-        let reads = (0..BURST_READS).map(|_| self.process.tenure.engine().look(&key));
+        let reads = (0..BURST_READS).map(|_| self.process.tenure.engine().inspect(&key));
         tokio::join!(biased; join_all(reads), self.cancel()).1
     }
 

@@ -12,7 +12,7 @@ use async_trait::async_trait;
 use serde_json::{Value, json};
 use tenure::engine::cas::{CasEngine, CellStore, Options, Profile, Reading, Write, Written};
 use tenure::engine::{
-    AcquireRequest, Answer, Cursor, Engine, Grant, LockEntry, Owner, Released, Renewed, View,
+    AcquireRequest, Answer, Cursor, Engine, LockEntry, Owner, Released, RenewRequest, Renewed, View,
 };
 use tenure::unpoisoned::Mutex;
 use tenure::{Background, Key, Result};
@@ -225,7 +225,7 @@ impl BrokenEngine {
         if was_unanswered && self.has_recent_heartbeat(lock_entry).await {
             return Renewed::Kept(lock_entry.term);
         }
-        let renewed = self.inner.renew(std::slice::from_ref(lock_entry)).await.remove(0);
+        let renewed = self.inner.renew(&RenewRequest::new(std::slice::from_ref(lock_entry))).await.remove(0);
         if matches!(renewed, Renewed::Unknown(_)) {
             self.store.memory().unanswered.insert(lock_entry.owner);
         }
@@ -246,20 +246,22 @@ impl BrokenEngine {
 #[async_trait]
 // `update_lock` and `inspect_holders` keep their defaults, so that the mistakes in `claim` and `look` affect them too.
 impl Engine for BrokenEngine {
-    forward_to_inner!(promises, renewal_group, may_lack_clock, takeover_delay, on_doubt);
+    forward_to_inner!(guarantees, renewal_group, may_lack_clock, takeover_delay, subscribe);
     forward_to_inner!(records_complete_since);
-    forward_to_inner!(note, list, list_records, time, prune, rate_limit);
+    forward_to_inner!(write_record, list, list_records, time, prune, rate_limit);
 
-    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
-        Ok(match self.inner.claim(request).await? {
-            Answer::Granted(grant) => Answer::Granted(Grant { raw: self.token(grant.raw), ..grant }),
-            busy @ Answer::Busy(_) => busy,
-        })
+    async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
+        let mut answer = self.inner.acquire(request).await?;
+        if let Answer::Granted(grant) = &mut answer {
+            grant.raw = self.token(grant.raw);
+        }
+        Ok(answer)
     }
 
-    async fn renew(&self, lock_entries: &[LockEntry]) -> Vec<Renewed> {
+    async fn renew(&self, request: &RenewRequest) -> Vec<Renewed> {
+        let lock_entries = &request.entries;
         if self.store.mistake != Mistake::EarlierHeartbeatCounts {
-            return self.inner.renew(lock_entries).await;
+            return self.inner.renew(request).await;
         }
         futures_util::future::join_all(
             lock_entries.iter().map(|lock_entry| self.renew_or_find_earlier(lock_entry)),
@@ -271,11 +273,11 @@ impl Engine for BrokenEngine {
         self.inner.release(lock_entry).await
     }
 
-    async fn look(&self, key: &Key) -> Result<View> {
+    async fn inspect(&self, key: &Key) -> Result<View> {
         if self.store.mistake == Mistake::ReadsGoBack {
             // A new engine knows nothing with which it could compare the read.
-            return cas_engine(self.store.clone(), Options::default(), &self.background).look(key).await;
+            return cas_engine(self.store.clone(), Options::default(), &self.background).inspect(key).await;
         }
-        self.inner.look(key).await
+        self.inner.inspect(key).await
     }
 }

@@ -53,7 +53,7 @@ impl Sweep {
     ) -> PairReport {
         let route: Route = Box::new(route);
         let stage = Arc::new(Stage::real(harness, Some((route, open)), TIMEOUT).await);
-        let promises = stage.promises();
+        let promises = stage.guarantees();
         let test_arguments = self.test_arguments.unwrap_or_else(|| stage.test_arguments() + "_pairs");
         let mut cases = Case::shuffled(&promises, self.seed).into_iter().enumerate();
         if let Some(name) = &self.only {

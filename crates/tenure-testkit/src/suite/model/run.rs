@@ -69,7 +69,7 @@ pub(super) struct Run<'a> {
 impl<'a> Run<'a> {
     pub(super) fn new(clients: &'a [Arc<dyn Engine>], seed: u64) -> Run<'a> {
         let mut models = Vec::new();
-        for (name, permits) in [("one", false), ("two", clients[0].promises().permits), ("three", false)] {
+        for (name, permits) in [("one", false), ("two", clients[0].guarantees().permits), ("three", false)] {
             models.push(KeyModel {
                 key: key(name),
                 permits,
@@ -107,7 +107,7 @@ impl<'a> Run<'a> {
     }
 
     fn mode(&mut self, index: usize) -> Mode {
-        let shared = self.clients[0].promises().shared;
+        let shared = self.clients[0].guarantees().shared;
         if self.models[index].permits {
             Mode::Permits { take: self.random.random_range(1..=TOTAL_PERMITS), of: TOTAL_PERMITS }
         } else if shared && self.random.random_bool(0.65) {
@@ -127,19 +127,18 @@ impl<'a> Run<'a> {
         let model = &mut self.models[index];
         // An engine that binds locks to connections takes a lock for its waiter as soon as that is free. A waiter
         // therefore cannot play dead behind a participant that expires just before it.
-        let is_kept_alive = self.clients[client].promises().ends == Ends::Connection
+        let is_kept_alive = self.clients[client].guarantees().ends == Ends::Connection
             && model.participants().any(|participant| participant.expiry.is_some());
         let dies = dies && !is_kept_alive;
         let ttl = if dies { SHORT_TTL } else { LONG_TTL };
-        let request =
-            AcquireRequest { key: model.key.clone(), owner, mode, term: ttl, value: Vec::new(), join };
+        let request = AcquireRequest::new(model.key.clone(), owner, mode, ttl).with_join(join);
         let expects_grant = model.grants_immediately(mode);
         let waiting = model.waiting.len();
         // Expired queue entries may still be counted.
         let is_position =
             |ahead: Option<usize>| ahead.is_some() == join && ahead.is_none_or(|ahead| ahead >= waiting);
         self.requests.push((client, request.lock_entry()));
-        let reply = self.clients[client].claim(&request).await;
+        let reply = self.clients[client].acquire(&request).await;
         self.log.push(format!("{index}: acquire {owner} {mode:?} dies: {dies} join: {join} -> {reply:?}"));
         let expiry = dies.then(|| (start + SHORT_TTL, Instant::now() + SHORT_TTL));
         let participant = Participant {
@@ -200,7 +199,7 @@ impl<'a> Run<'a> {
     /// Requests another mode for a holder, which must either get it without a gap or keep its current mode.
     async fn convert(&mut self, index: usize) -> StepResult {
         let mode = self.mode(index);
-        let guarantees = self.clients[0].promises();
+        let guarantees = self.clients[0].guarantees();
         let model = &mut self.models[index];
         if model.permits || model.holders.is_empty() {
             return Ok(());
@@ -211,10 +210,9 @@ impl<'a> Run<'a> {
         let others = model.holders.iter().filter(|other| other.lock_entry.owner != owner);
         let expects_grant = fits(mode, others.map(|other| other.lock_entry.mode));
         let participant = &mut model.holders[holder];
-        let request =
-            AcquireRequest { key, owner, mode, term: LONG_TTL, value: b"converted".to_vec(), join: false };
+        let request = AcquireRequest::new(key, owner, mode, LONG_TTL).with_value("converted");
         let Ok(reply) =
-            tokio::time::timeout(GRANT_TIMEOUT, self.clients[participant.client].claim(&request)).await
+            tokio::time::timeout(GRANT_TIMEOUT, self.clients[participant.client].acquire(&request)).await
         else {
             return self.mismatch("a holder waits for another mode");
         };
@@ -241,7 +239,7 @@ impl<'a> Run<'a> {
         if model.holders.is_empty() && model.waiting.is_empty() {
             return Ok(());
         }
-        let guarantees = self.clients[0].promises();
+        let guarantees = self.clients[0].guarantees();
         let other_total = Mode::Permits { take: 1, of: TOTAL_PERMITS + 1 };
         let conflicting = [
             other_total,
@@ -252,15 +250,8 @@ impl<'a> Run<'a> {
             return Ok(());
         }
         let owner = Owner::from_id(self.random.random());
-        let request = AcquireRequest {
-            key: model.key.clone(),
-            owner,
-            mode,
-            term: LONG_TTL,
-            value: Vec::new(),
-            join: true,
-        };
-        let reply = self.clients[0].claim(&request).await;
+        let request = AcquireRequest::new(model.key.clone(), owner, mode, LONG_TTL).with_join(true);
+        let reply = self.clients[0].acquire(&request).await;
         self.log.push(format!("{index}: acquire {owner} {mode:?}, conflicting -> {reply:?}"));
         let is_rejection = |error: &tenure::Error| {
             matches!(error.kind(), ErrorKind::Invalid | ErrorKind::NotALock) && !error.may_have_taken_effect()
@@ -401,7 +392,7 @@ impl<'a> Run<'a> {
     }
 
     async fn check_no_spurious_wakeup(&mut self, index: usize) -> StepResult {
-        let polls = self.clients[0].promises().wakes == Wakes::Poll;
+        let polls = self.clients[0].guarantees().wakes == Wakes::Poll;
         for participant in &mut self.models[index].waiting {
             let Some(busy) = &mut participant.busy else { continue };
             let Poll::Ready(woken) = poll_fn(|cx| Poll::Ready(busy.wake.poll_unpin(cx))).await else {
@@ -430,7 +421,7 @@ impl<'a> Run<'a> {
     async fn compare(&mut self, index: usize) -> StepResult {
         let key = self.models[index].key.clone();
         let client = self.random.random_range(0..self.clients.len());
-        let Ok(view) = self.clients[client].look(&key).await else {
+        let Ok(view) = self.clients[client].inspect(&key).await else {
             return self.mismatch("the key cannot be inspected");
         };
         let model = &self.models[index];

@@ -16,7 +16,7 @@ pub(crate) const SHORT_TTL: Duration = Duration::from_secs(3);
 
 /// Returns [`SHORT_TTL`], or the engine's minimum TTL if that is longer.
 pub(crate) fn short_ttl(h: &dyn Harness) -> Duration {
-    at_least_min_ttl(&h.promises(), SHORT_TTL)
+    at_least_min_ttl(&h.guarantees(), SHORT_TTL)
 }
 
 /// Returns `ttl`, or the minimum TTL if that is longer.

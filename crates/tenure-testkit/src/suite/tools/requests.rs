@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use futures_util::{StreamExt, stream};
 use rand::RngExt;
 use tenure::engine::{
-    AcquireRequest, Busy, Engine, Grant, LockEntry, Mode, Owner, Released, Renewed, Wakes, Woken,
+    AcquireRequest, Busy, Engine, Grant, LockEntry, Mode, Owner, Released, RenewRequest, Renewed, Wakes,
+    Woken,
 };
 use tenure::{Guarantees, Key};
 use tenure_lab::patience::HANG;
@@ -21,25 +22,18 @@ const MAX_CONCURRENT_ACQUIRES: usize = 32;
 /// Returns an acquire request of a new owner, which joins the queue if the key is busy.
 pub(crate) fn waiting_request(key: &Key, ttl: Duration) -> AcquireRequest {
     let owner = Owner::from_id(rand::rng().random());
-    AcquireRequest {
-        key: key.clone(),
-        owner,
-        mode: Mode::Exclusive,
-        term: ttl,
-        value: Vec::new(),
-        join: true,
-    }
+    AcquireRequest::new(key.clone(), owner, Mode::Exclusive, ttl).with_join(true)
 }
 
 /// Returns an acquire request of a new owner, which does not wait.
 pub(crate) fn single_attempt(key: &Key, ttl: Duration) -> AcquireRequest {
-    AcquireRequest { join: false, ..waiting_request(key, ttl) }
+    waiting_request(key, ttl).with_join(false)
 }
 
 /// Acquires a key that must be free.
 pub(crate) async fn acquire_free(engine: &dyn Engine, key: &Key, ttl: Duration) -> LockEntry {
     let request = waiting_request(key, ttl);
-    let grant = grant_of(engine.claim(&request).await);
+    let grant = grant_of(engine.acquire(&request).await);
     LockEntry { raw: Some(grant.raw), ..request.lock_entry() }
 }
 
@@ -62,14 +56,14 @@ pub(crate) async fn acquire_and_die(
     ttl: Duration,
 ) -> Arc<dyn Engine> {
     let engine = h.engine().await;
-    grant_of(engine.claim(&AcquireRequest { mode, ..waiting_request(key, ttl) }).await);
+    grant_of(engine.acquire(&waiting_request(key, ttl).with_mode(mode)).await);
     engine
 }
 
 /// Joins the queue of a key that must be busy.
 pub(crate) async fn join_queue(engine: &dyn Engine, key: &Key, ttl: Duration) -> (LockEntry, Busy) {
     let request = waiting_request(key, ttl);
-    (request.lock_entry(), busy_of(engine.claim(&request).await))
+    (request.lock_entry(), busy_of(engine.acquire(&request).await))
 }
 
 /// Renews one lock entry.
@@ -77,10 +71,10 @@ pub(crate) async fn join_queue(engine: &dyn Engine, key: &Key, ttl: Duration) ->
 /// On ZooKeeper, a refresh moves a waiter to a shorter session in the background, and a renewal that overlaps the move
 /// has no answer. Such a renewal is repeated, as the core does.
 pub(crate) async fn renew(engine: &dyn Engine, entry: &LockEntry) -> Renewed {
-    let moves_entries = engine.promises().engine == "zookeeper";
+    let moves_entries = engine.guarantees().engine == "zookeeper";
     let start = Instant::now();
     loop {
-        let mut replies = engine.renew(std::slice::from_ref(entry)).await;
+        let mut replies = engine.renew(&RenewRequest::new(std::slice::from_ref(entry))).await;
         assert_eq!(replies.len(), 1, "{replies:?}");
         match replies.remove(0) {
             Renewed::Unknown(error) if moves_entries && error.is_contended() && start.elapsed() < HANG => {
@@ -124,9 +118,9 @@ pub(crate) async fn wait_for_expiry(h: &dyn Harness, engine: &dyn Engine, key: &
 
 /// Waits for the wakeup that announces a handoff. It polls instead if the store cannot notify waiters.
 pub(crate) async fn wait_for_handoff(engine: &dyn Engine, entry: &LockEntry, busy: Busy) -> Grant {
-    if engine.promises().wakes == Wakes::Poll {
+    if engine.guarantees().wakes == Wakes::Poll {
         // These engines poll inside their wakeups, whereas another engine's may never resolve.
-        if ["mysql", "postgres"].contains(&engine.promises().engine)
+        if ["mysql", "postgres"].contains(&engine.guarantees().engine)
             && let Woken::Granted(grant) = within(HANG, "the handoff", busy.wake).await
         {
             return grant;
@@ -149,9 +143,7 @@ pub(crate) async fn poll_for_grant(engine: &dyn Engine, entry: &LockEntry) -> Gr
         }
     }
     let LockEntry { key, owner, mode, term: ttl, .. } = entry.clone();
-    grant_of(
-        engine.claim(&AcquireRequest { key, owner, mode, term: ttl, value: Vec::new(), join: false }).await,
-    )
+    grant_of(engine.acquire(&AcquireRequest::new(key, owner, mode, ttl)).await)
 }
 
 /// Returns whether a grant's token is that of its queue entry. If so, a repeated acquire request issues no

@@ -41,7 +41,7 @@ async fn assert_waits_without_queue(h: &dyn Harness, tenure: &Tenure, key: &Key)
     let engine = h.engine().await;
     let other = h.tenure().await;
     let lease = tenure.mutex(key).ttl(LONG_TTL).acquire().await.expect("acquired");
-    assert_eq!(busy_of(engine.claim(&waiting_request(key, LONG_TTL)).await).ahead, None);
+    assert_eq!(busy_of(engine.acquire(&waiting_request(key, LONG_TTL)).await).ahead, None);
     let waiting = acquiring(other.mutex(key).ttl(LONG_TTL));
     settle().await;
     assert_eq!(tenure.inspect(key).await.expect("a view").waiters, []);

@@ -35,14 +35,7 @@ fn fill(server: &EtcdServer) {
 
 fn acquire_request(number: u128, ttl: Duration) -> AcquireRequest {
     let key = Key::new(format!("k{number}")).unwrap();
-    AcquireRequest {
-        key,
-        owner: Owner::from_id(number),
-        mode: Mode::Exclusive,
-        term: ttl,
-        value: Vec::new(),
-        join: true,
-    }
+    AcquireRequest::new(key, Owner::from_id(number), Mode::Exclusive, ttl).with_join(true)
 }
 
 /// Finds the only lock of the store and releases it by force, as `tenure who` and `tenure release --force` do.
@@ -73,14 +66,14 @@ async fn a_full_store_executes_releases_that_share_a_batch_with_acquires() {
     let engine = tenure.engine();
     let held: Vec<AcquireRequest> = (1..=20).map(|number| acquire_request(number, HOUR)).collect();
     for request in &held {
-        grant_of(engine.claim(request).await);
+        grant_of(engine.acquire(request).await);
     }
     fill(&server);
     let pairs = held.iter().zip(21..).map(async |(held, number)| {
         // The client has no etcd lease for this TTL yet.
         let new = acquire_request(number, HOUR * 2);
         let entry = held.lock_entry();
-        tokio::join!(engine.claim(&new), engine.release(&entry))
+        tokio::join!(engine.acquire(&new), engine.release(&entry))
     });
     for (acquired, released) in join_all(pairs).await {
         assert_error(
@@ -98,11 +91,11 @@ async fn a_full_store_tells_a_holder_its_token() {
     let Some(server) = small_server() else { return };
     let tenure = client(&server).await;
     let request = acquire_request(1, HOUR);
-    let first = grant_of(tenure.engine().claim(&request).await);
+    let first = grant_of(tenure.engine().acquire(&request).await);
     fill(&server);
-    assert_eq!(grant_of(tenure.engine().claim(&request).await).raw, first.raw);
-    let with_value = AcquireRequest { value: b"new".to_vec(), ..request };
-    let error = tenure.engine().claim(&with_value).await.expect_err("the value cannot be stored");
+    assert_eq!(grant_of(tenure.engine().acquire(&request).await).raw, first.raw);
+    let with_value = request.with_value("new");
+    let error = tenure.engine().acquire(&with_value).await.expect_err("the value cannot be stored");
     assert_error(&error, ErrorKind::Unavailable, "compact and defragment");
 }
 
@@ -152,12 +145,12 @@ async fn a_full_store_skips_a_job_that_has_run_and_starts_no_other() {
     let tenure = client(&server).await;
     assert!(runs(tenure.once("job").tick("1")).await);
     let running = acquire_request(1, HOUR);
-    grant_of(tenure.engine().claim(&running).await);
+    grant_of(tenure.engine().acquire(&running).await);
     fill(&server);
     assert!(!runs(client(&server).await.once("job").tick("1")).await);
     // The client has no etcd lease for this TTL yet.
     let begun = in_time(tenure.once("job").tick("2").ttl(HOUR * 2).begin()).await;
-    let written = tenure.engine().note(&running.lock_entry(), &Record(b"done".to_vec())).await;
+    let written = tenure.engine().write_record(&running.lock_entry(), &Record(b"done".to_vec())).await;
     for error in [begun.unwrap_err(), written.unwrap_err()] {
         assert_error(&error, ErrorKind::Unavailable, "compact and defragment");
     }

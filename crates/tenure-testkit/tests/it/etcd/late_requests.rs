@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tenure::engine::{AcquireRequest, Answer, Engine, LockEntry, Mode, Record, Renewed, Woken, etcd};
+use tenure::engine::{
+    AcquireRequest, Answer, Engine, LockEntry, Mode, Record, RenewRequest, Renewed, Woken, etcd,
+};
 use tenure::{Background, Key};
 use tenure_lab::patience::{HANG, until};
 use tenure_lab::server::etcd::text;
@@ -38,17 +40,17 @@ impl Scene {
     fn claim(&self) -> AcquireRequest {
         let key = Key::new("k").unwrap();
         let owner = self.background.owner();
-        AcquireRequest { key, owner, mode: Mode::Exclusive, term: TTL, value: Vec::new(), join: true }
+        AcquireRequest::new(key, owner, Mode::Exclusive, TTL).with_join(true)
     }
 
     async fn rival_acquires(&self) -> LockEntry {
         let request = self.claim();
-        grant_of(self.rival.claim(&request).await);
+        grant_of(self.rival.acquire(&request).await);
         request.lock_entry()
     }
 
     async fn renew(&self, lock_entry: &LockEntry) -> Renewed {
-        self.client.renew(std::slice::from_ref(lock_entry)).await.remove(0)
+        self.client.renew(&RenewRequest::new(std::slice::from_ref(lock_entry))).await.remove(0)
     }
 
     /// The name of the newest entry, encoded as the first field of a protobuf message.
@@ -77,9 +79,9 @@ impl Scene {
     /// The client acquires the free key, and must still hold it after the late request has arrived.
     async fn next_lock_survives(&self, late: LateRequest) {
         let next = self.claim();
-        grant_of(self.client.claim(&next).await);
+        grant_of(self.client.acquire(&next).await);
         late.deliver().await;
-        let answer = self.rival.claim(&AcquireRequest { join: false, ..self.claim() }).await.unwrap();
+        let answer = self.rival.acquire(&self.claim().with_join(false)).await.unwrap();
         assert!(matches!(answer, Answer::Busy(_)), "there are two holders");
         assert!(matches!(self.renew(&next.lock_entry()).await, Renewed::Kept(_)));
     }
@@ -90,7 +92,7 @@ async fn a_late_release_of_an_abandoned_wait_spares_the_next_lock() {
     let Some(scene) = Scene::start().await else { return };
     let held = scene.rival_acquires().await;
     let waiter = scene.claim();
-    let _busy = busy_of(scene.client.claim(&waiter).await);
+    let _busy = busy_of(scene.client.acquire(&waiter).await);
     // The refresh moves the entry away from the lease that it is named after.
     assert!(matches!(scene.renew(&waiter.lock_entry()).await, Renewed::Waiting(_)));
     let late = scene.release_late(&waiter.lock_entry()).await;
@@ -102,7 +104,7 @@ async fn a_late_release_of_an_abandoned_wait_spares_the_next_lock() {
 async fn a_late_release_of_an_extended_lock_spares_the_next_lock() {
     let Some(scene) = Scene::start().await else { return };
     let first = scene.claim();
-    grant_of(scene.client.claim(&first).await);
+    grant_of(scene.client.acquire(&first).await);
     let extended = LockEntry { term: TTL * 2, ..first.lock_entry() };
     assert!(matches!(scene.renew(&extended).await, Renewed::Kept(ttl) if ttl > TTL));
     let late = scene.release_late(&extended).await;
@@ -114,7 +116,7 @@ async fn a_late_release_of_a_handoff_spares_the_next_lock() {
     let Some(scene) = Scene::start().await else { return };
     let held = scene.rival_acquires().await;
     let waiter = scene.claim();
-    let busy = busy_of(scene.client.claim(&waiter).await);
+    let busy = busy_of(scene.client.acquire(&waiter).await);
     assert!(matches!(scene.renew(&waiter.lock_entry()).await, Renewed::Waiting(_)));
     let _ = scene.rival.release(&held).await.unwrap();
     assert!(matches!(in_time(busy.wake).await, Woken::Granted(_)));
@@ -127,7 +129,7 @@ async fn a_late_deletion_of_an_expired_entry_spares_the_next_lock() {
     let Some(scene) = Scene::start().await else { return };
     let held = scene.rival_acquires().await;
     let waiter = scene.claim();
-    let _busy = busy_of(scene.client.claim(&waiter).await);
+    let _busy = busy_of(scene.client.acquire(&waiter).await);
     let deletion = scene.deletion();
     // The client deletes a queue entry that is not refreshed again.
     let refresh = async { assert!(matches!(scene.renew(&waiter.lock_entry()).await, Renewed::Waiting(_))) };
@@ -146,7 +148,7 @@ async fn a_late_move_does_not_put_a_lock_on_the_short_lease_of_its_wait() {
     let held = scene.rival_acquires().await;
     let waiter = scene.claim();
     let lock_entry = waiter.lock_entry();
-    let busy = busy_of(scene.client.claim(&waiter).await);
+    let busy = busy_of(scene.client.acquire(&waiter).await);
     // In a put that keeps the value, the lease follows the name.
     let put = [scene.newest_name(), vec![0x18]].concat();
     let refresh = async { assert!(matches!(scene.renew(&lock_entry).await, Renewed::Unknown(_))) };
@@ -164,22 +166,22 @@ async fn a_late_move_does_not_put_a_lock_on_the_short_lease_of_its_wait() {
 async fn a_late_record_is_rejected_although_the_next_holder_has_the_same_name() {
     let Some(scene) = Scene::start().await else { return };
     let first = scene.claim();
-    grant_of(scene.client.claim(&first).await);
+    grant_of(scene.client.acquire(&first).await);
     let name = scene.newest_name();
     let write = async {
-        let written = scene.client.note(&first.lock_entry(), &Record(b"late".to_vec())).await;
+        let written = scene.client.write_record(&first.lock_entry(), &Record(b"late".to_vec())).await;
         assert!(written.unwrap_err().may_have_taken_effect());
     };
     let late = scene.relay.withhold(b"\nlate".to_vec(), write).await;
     let _ = scene.client.release(&first.lock_entry()).await.unwrap();
 
     let next = scene.claim();
-    grant_of(scene.client.claim(&next).await);
+    grant_of(scene.client.acquire(&next).await);
     assert_eq!(scene.newest_name(), name);
     let done = Record(b"done".to_vec());
-    scene.client.note(&next.lock_entry(), &done).await.unwrap();
+    scene.client.write_record(&next.lock_entry(), &done).await.unwrap();
     late.deliver().await;
-    assert_eq!(scene.rival.look(&next.key).await.unwrap().note.unwrap().0, done);
+    assert_eq!(scene.rival.inspect(&next.key).await.unwrap().note.unwrap().0, done);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -187,6 +189,13 @@ async fn a_waiter_cannot_write_a_record() {
     let Some(scene) = Scene::start().await else { return };
     scene.rival_acquires().await;
     let waiter = scene.claim();
-    let _busy = busy_of(scene.client.claim(&waiter).await);
-    assert!(scene.client.note(&waiter.lock_entry(), &Record(b"early".to_vec())).await.unwrap_err().is_lost());
+    let _busy = busy_of(scene.client.acquire(&waiter).await);
+    assert!(
+        scene
+            .client
+            .write_record(&waiter.lock_entry(), &Record(b"early".to_vec()))
+            .await
+            .unwrap_err()
+            .is_lost()
+    );
 }

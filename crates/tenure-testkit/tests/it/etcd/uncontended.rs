@@ -34,13 +34,13 @@ impl Scene {
     }
 
     fn requests(&self) -> Vec<AcquireRequest> {
-        let request = |number| AcquireRequest {
-            key: Key::new(format!("k{number}")).unwrap(),
-            owner: self.background.owner(),
-            mode: Mode::Exclusive,
-            term: Duration::from_secs(3600),
-            value: Vec::new(),
-            join: false,
+        let request = |number| {
+            AcquireRequest::new(
+                Key::new(format!("k{number}")).unwrap(),
+                self.background.owner(),
+                Mode::Exclusive,
+                Duration::from_secs(3600),
+            )
         };
         (0..KEYS).map(request).collect()
     }
@@ -51,7 +51,7 @@ impl Scene {
             Answer::Granted(grant) => Some(grant.raw),
             Answer::Busy(_) => None,
         };
-        join_all(requests.iter().map(|request| self.client.claim(request)))
+        join_all(requests.iter().map(|request| self.client.acquire(request)))
             .await
             .into_iter()
             .map(token)

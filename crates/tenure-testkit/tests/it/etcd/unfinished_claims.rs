@@ -18,7 +18,7 @@ const TTL: Duration = Duration::from_secs(4);
 fn acquire_request(key: &str, owner: u128) -> AcquireRequest {
     let key = Key::new(key).unwrap();
     let owner = Owner::from_id(owner);
-    AcquireRequest { key, owner, mode: Mode::Exclusive, term: TTL, value: Vec::new(), join: true }
+    AcquireRequest::new(key, owner, Mode::Exclusive, TTL).with_join(true)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -40,7 +40,7 @@ async fn an_acquire_that_times_out_after_writing_its_entry_says_so_and_the_entry
     });
     let queued = async |key: &'static str, owner| {
         settle().await;
-        let answer = client.engine().claim(&acquire_request(key, owner)).await;
+        let answer = client.engine().acquire(&acquire_request(key, owner)).await;
         let has_entry = leases(&server, key).len() > OLDER_ENTRIES;
         assert!(
             answer.as_ref().err().is_none_or(|error| error.may_have_taken_effect() || !has_entry),
@@ -48,7 +48,7 @@ async fn an_acquire_that_times_out_after_writing_its_entry_says_so_and_the_entry
         );
     };
     let ahead = acquire_request("ahead", 1);
-    let _ = tokio::join!(client.engine().claim(&ahead), queued("readers", 2), queued("orders", 3));
+    let _ = tokio::join!(client.engine().acquire(&ahead), queued("readers", 2), queued("orders", 3));
     proxy.clear_rule();
     for key in ["readers", "orders"] {
         until("the entry expires", HANG, async || leases(&server, key).len() == OLDER_ENTRIES).await;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use sqlx::mysql::{MySqlConnection, MySqlDatabaseError};
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _};
-use tenure::engine::{AcquireRequest, Mode, Owner, Record, Renewed};
+use tenure::engine::{AcquireRequest, Mode, Owner, Record, RenewRequest, Renewed};
 use tenure::{ErrorKind, Key, LossCause};
 
 use super::installation::{Procedures, log_position, superuser_url, with_binary_log};
@@ -15,14 +15,12 @@ use super::{ALONE, claim, client, release, send, tenure};
 use crate::support::{assert_refused, connect, grant_of, in_time};
 
 fn exclusive(key: &str, owner: u128) -> AcquireRequest {
-    AcquireRequest {
-        key: Key::new(key).unwrap(),
-        owner: Owner::from_id(owner),
-        mode: Mode::Exclusive,
-        term: Duration::from_secs(3600),
-        value: Vec::new(),
-        join: false,
-    }
+    AcquireRequest::new(
+        Key::new(key).unwrap(),
+        Owner::from_id(owner),
+        Mode::Exclusive,
+        Duration::from_secs(3600),
+    )
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -41,16 +39,16 @@ async fn a_client_neither_writes_to_a_demoted_primary_nor_reads_from_it() {
             // An older `init` can replace the procedures after the clients have checked them.
             procedures.install(&server);
             let engine = |index: usize| clients[index].engine();
-            grant_of(engine(0).claim(&held).await);
+            grant_of(engine(0).acquire(&held).await);
             server.sql("set global read_only = 1");
             let before = log_position(&server);
 
-            let renewed = engine(0).renew(&[held.lock_entry()]).await;
+            let renewed = engine(0).renew(&RenewRequest::new(&[held.lock_entry()])).await;
             let results = [
-                engine(1).claim(&wanted).await.map(drop),
-                engine(2).note(&held.lock_entry(), &Record(b"done".to_vec())).await,
+                engine(1).acquire(&wanted).await.map(drop),
+                engine(2).write_record(&held.lock_entry(), &Record(b"done".to_vec())).await,
                 engine(3).release(&held.lock_entry()).await.map(drop),
-                engine(4).look(&held.key).await.map(drop),
+                engine(4).inspect(&held.key).await.map(drop),
                 engine(5).list("", None).await.map(drop),
             ];
 

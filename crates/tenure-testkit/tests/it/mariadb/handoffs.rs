@@ -14,15 +14,9 @@ fn counter(server: &MariadbServer, name: &str) -> u64 {
 
 /// Joins the queue of the key `k` without the core, so that nothing refreshes the entry.
 async fn join_queue(server: &MariadbServer, tenure: &Tenure) -> Wake {
-    let request = AcquireRequest {
-        key: Key::new("k").unwrap(),
-        owner: Owner::from_id(2),
-        mode: Mode::Exclusive,
-        term: HOUR,
-        value: Vec::new(),
-        join: true,
-    };
-    let Answer::Busy(busy) = tenure.engine().claim(&request).await.unwrap() else {
+    let request =
+        AcquireRequest::new(Key::new("k").unwrap(), Owner::from_id(2), Mode::Exclusive, HOUR).with_join(true);
+    let Answer::Busy(busy) = tenure.engine().acquire(&request).await.unwrap() else {
         panic!("the key is free")
     };
     server.sql("update tenure_places set deadline_us = deadline_us + 3600000000");

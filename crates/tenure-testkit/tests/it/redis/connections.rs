@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use tenure::engine::redis::DEFAULT_REQUEST_LIMIT as LIMIT;
-use tenure::engine::{LockEntry, Released, Woken};
+use tenure::engine::{LockEntry, Released, RenewRequest, Woken};
 use tenure_lab::proxy::{Proxy, Resp, Verdict};
 use tenure_lab::server::Member;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
@@ -94,7 +94,7 @@ async fn no_mailbox_is_left_by_a_try_a_lost_entry_or_an_unread_notification() {
         assert_eq!(in_time(busy.wake).await, Woken::Ask);
     }
     run(&server, "DEL tenure:{b}:queue tenure:{b}:entries");
-    assert!(matches!(redis.renew(&[lost.lock_entry()]).await[..], [Renewed::Lost]));
+    assert!(matches!(redis.renew(&RenewRequest::new(&[lost.lock_entry()])).await[..], [Renewed::Lost]));
     redis.released(&held).await;
     redis.kept(&served).await;
     assert!(!redis.granted(&served).await.made);
@@ -136,10 +136,10 @@ async fn an_acquire_that_waits_for_a_socket_is_sent_unless_it_timed_out_or_was_d
     assert_eq!(redis.fails(&acquire_request("first", 1, ALONE)).await.kind(), ErrorKind::Unavailable);
     let late = acquire_request("late", 2, ALONE);
     assert_refused(&redis.fails(&late).await, ErrorKind::Unavailable, "could not be sent");
-    assert!(matches!(redis.renew(&[late.lock_entry()]).await[..], [Renewed::Unknown(_)]));
-    let _ = poll_once(&mut redis.claim(&acquire_request("dropped", 3, ALONE)));
+    assert!(matches!(redis.renew(&RenewRequest::new(&[late.lock_entry()])).await[..], [Renewed::Unknown(_)]));
+    let _ = poll_once(&mut redis.acquire(&acquire_request("dropped", 3, ALONE)));
     let stays = acquire_request("stays", 4, ALONE);
-    let mut queued = redis.claim(&stays);
+    let mut queued = redis.acquire(&stays);
     assert!(poll_once(&mut queued).is_pending());
     proxy.heal();
     grant_of(queued.await);
@@ -183,8 +183,11 @@ async fn r16_thousands_of_renewals_get_their_own_replies_even_if_the_script_must
         redis.granted(request).await;
     }
     run(&server, "SCRIPT FLUSH");
-    let renewed =
-        redis.renew(&requests.iter().map(AcquireRequest::lock_entry).collect::<Vec<LockEntry>>()).await;
+    let renewed = redis
+        .renew(&RenewRequest::new(
+            &requests.iter().map(AcquireRequest::lock_entry).collect::<Vec<LockEntry>>(),
+        ))
+        .await;
     assert_eq!(renewed.len(), 5000);
     for (n, renewed) in renewed.iter().enumerate() {
         let right =
@@ -252,7 +255,7 @@ async fn r6_tokens_grow_across_a_failover_behind_an_open_connection() {
     balancer.send_replace(second.address());
     // The server's identity is trusted for almost this long.
     tokio::time::sleep(Duration::from_secs(11)).await;
-    let again = requests.iter().map(async |request| match redis.claim(request).await {
+    let again = requests.iter().map(async |request| match redis.acquire(request).await {
         Ok(answer) => grant_of(Ok(answer)).raw,
         Err(error) => {
             assert!(error.may_have_taken_effect(), "{error}");
@@ -280,7 +283,7 @@ async fn r6_tokens_grow_across_a_new_replication_id_behind_an_open_connection() 
     tokio::time::sleep(Duration::from_secs(11)).await;
     // The test repeats the acquire request itself, because the core does so only within a second.
     let mine = acquire_request("a", 1, ALONE);
-    let after = match tenure.engine().claim(&mine).await {
+    let after = match tenure.engine().acquire(&mine).await {
         Err(error) if error.may_have_taken_effect() => tenure.engine().granted(&mine).await,
         answer => grant_of(answer),
     };
@@ -305,7 +308,7 @@ async fn the_client_leaves_a_demoted_server() {
     run(&old, &format!("REPLICAOF 127.0.0.1 {}", third.address().port()));
     assert_refused(&redis.fails(&acquire_request("b", 3, ALONE)).await, ErrorKind::Unavailable, "READONLY");
     assert!(redis.granted(&after).await.raw > first.raw);
-    let renewed = redis.renew(&[before.lock_entry(), after.lock_entry()]).await;
+    let renewed = redis.renew(&RenewRequest::new(&[before.lock_entry(), after.lock_entry()])).await;
     assert!(matches!(renewed[..], [Renewed::Lost, Renewed::Kept(_)]), "{renewed:?}");
     assert_eq!(text(&new, "CLIENT LIST").matches("name=tenure").count(), 2);
 }
@@ -337,8 +340,8 @@ async fn replicas_of_another_server_do_not_count() {
     assert_eq!(number(&new, "EXISTS a"), 1);
     // Run records wait for the replicas too.
     let record = Record(b"done".to_vec());
-    redis.note(&held.lock_entry(), &record).await.unwrap();
+    redis.write_record(&held.lock_entry(), &record).await.unwrap();
     drop(replica);
-    let error = redis.note(&held.lock_entry(), &record).await.unwrap_err();
+    let error = redis.write_record(&held.lock_entry(), &record).await.unwrap_err();
     assert!(error.kind() == ErrorKind::Unavailable && error.may_have_taken_effect(), "{error}");
 }

@@ -132,8 +132,8 @@ async fn a_full_server_stores_the_run_record_of_a_holder() {
         }
         deployment.use_up_memory();
         for holder in &holders {
-            engine.note(&holder.lock_entry(), &record).await.unwrap();
-            assert_eq!(engine.look(&holder.key).await.unwrap().note.unwrap().0, record);
+            engine.write_record(&holder.lock_entry(), &record).await.unwrap();
+            assert_eq!(engine.inspect(&holder.key).await.unwrap().note.unwrap().0, record);
         }
     }
 }

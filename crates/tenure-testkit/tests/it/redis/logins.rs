@@ -63,7 +63,7 @@ async fn the_documented_permissions_allow_records_and_listings_but_neither_other
     let redis = client(&format!("{url}?restart_wait=0")).await;
     let mine = acquire_request("orders/1", 1, ALONE);
     redis.granted(&mine).await;
-    redis.note(&mine.lock_entry(), &Record(b"x".to_vec())).await.unwrap();
+    redis.write_record(&mine.lock_entry(), &Record(b"x".to_vec())).await.unwrap();
     assert_eq!(redis.list("orders/", None).await.unwrap().keys, [mine.key]);
     assert_refused(&redis.fails(&acquire_request("secret/1", 2, ALONE)).await, ErrorKind::Denied, "");
     assert_error(&refused(&format!("{url}?min_replicas=1")).await, ErrorKind::Denied, "+wait");
@@ -75,7 +75,7 @@ async fn a_listing_of_records_needs_the_permission_for_their_locks() {
     let admin = client(&format!("redis://{}?restart_wait=0", server.address())).await;
     let foreign = acquire_request("billing/1", 1, ALONE);
     admin.granted(&foreign).await;
-    admin.note(&foreign.lock_entry(), &Record(b"x".to_vec())).await.unwrap();
+    admin.write_record(&foreign.lock_entry(), &Record(b"x".to_vec())).await.unwrap();
     admin.released(&foreign).await;
     let redis = client(&user(&server, documented_permissions())).await;
     assert_eq!(redis.list_records("", None).await.unwrap_err().kind(), ErrorKind::Denied);
@@ -241,6 +241,6 @@ async fn a_user_connects_through_the_socket_and_reconnects_after_a_restart() {
     assert_eq!(redis.fails(&acquire_request("b", 2, ALONE)).await.kind(), ErrorKind::Unavailable);
     server.restart(Data::Dropped).unwrap();
     // The delay between attempts to connect can use up half of a request's timeout.
-    until("the client has reconnected", HANG, async || redis.look(&key("b")).await.is_ok()).await;
+    until("the client has reconnected", HANG, async || redis.inspect(&key("b")).await.is_ok()).await;
     redis.granted(&acquire_request("b", 3, ALONE)).await;
 }

@@ -19,7 +19,7 @@ fn attempts(round: u128) -> Vec<AcquireRequest> {
 
 /// Returns the entry of each request that was granted.
 async fn acquire_all(redis: &Redis, requests: &[AcquireRequest]) -> Vec<LockEntry> {
-    let answers = join_all(requests.iter().map(|request| redis.claim(request))).await;
+    let answers = join_all(requests.iter().map(|request| redis.acquire(request))).await;
     let held = requests.iter().zip(answers).filter_map(|(request, answer)| match answer.unwrap() {
         Answer::Granted(grant) => Some(LockEntry { raw: Some(grant.raw), ..request.lock_entry() }),
         Answer::Busy(_) => None,
@@ -125,7 +125,7 @@ async fn a_forbidden_key_neither_fails_its_batch_nor_ends_merging() {
     let redis = batching_client(&format!("redis://bob:s3cret@{}?restart_wait=0", server.address())).await;
     let mut requests = attempts(1);
     requests.push(attempt("forbidden", 999, ALONE));
-    let mut answers = join_all(requests.iter().map(|request| redis.claim(request))).await;
+    let mut answers = join_all(requests.iter().map(|request| redis.acquire(request))).await;
     assert_eq!(answers.pop().unwrap().unwrap_err().kind(), ErrorKind::Denied);
     assert!(answers.iter().all(|answer| matches!(answer, Ok(Answer::Granted(_)))), "{answers:?}");
 
@@ -141,7 +141,7 @@ async fn a_lost_reply_makes_every_merged_acquire_unknown() {
     let redis = batching_client(&format!("redis://{}?restart_wait=0", proxy.address())).await;
     proxy.rule(|message| if message.answers("INCRBY") { Verdict::Cut } else { Verdict::Pass });
     let requests = attempts(1);
-    let answers = join_all(requests.iter().map(|request| redis.claim(request))).await;
+    let answers = join_all(requests.iter().map(|request| redis.acquire(request))).await;
     for answer in &answers[1..] {
         assert!(answer.as_ref().is_err_and(tenure::Error::may_have_taken_effect), "{answer:?}");
     }

@@ -1,5 +1,6 @@
 //! Locks in a cluster slot that takes longer to migrate than their TTL.
 
+use tenure::engine::RenewRequest;
 use tenure_lab::server::Member;
 
 use super::*;
@@ -37,9 +38,10 @@ async fn locks_are_renewed_before_and_after_their_keys_have_left_a_migrating_slo
     run(&source, &format!("CLUSTER SETSLOT {slot} MIGRATING {target_id}"));
     let are_renewed = async |ttl: Duration| {
         for holder in &holders {
-            assert_eq!(engine.kept(&AcquireRequest { term: ttl, ..holder.clone() }).await, ttl);
-            let stranger = AcquireRequest { owner: tenure::engine::Owner::from_id(9), ..holder.clone() };
-            let renewed = engine.renew(&[stranger.lock_entry()]).await.remove(0);
+            assert_eq!(engine.kept(&holder.clone().with_ttl(ttl)).await, ttl);
+            let mut stranger = holder.clone();
+            stranger.owner = tenure::engine::Owner::from_id(9);
+            let renewed = engine.renew(&RenewRequest::new(&[stranger.lock_entry()])).await.remove(0);
             let Renewed::Unknown(error) = renewed else { panic!("{renewed:?}") };
             assert!(
                 error.kind() == ErrorKind::Unavailable && !error.to_string().contains("connect with"),
@@ -63,7 +65,7 @@ async fn locks_are_renewed_before_and_after_their_keys_have_left_a_migrating_slo
         run(node, &format!("CLUSTER SETSLOT {slot} NODE {target_id}"));
     }
     for holder in &holders {
-        assert!(engine.look(&holder.key).await.unwrap().holders[0].remaining > TTL * 2);
+        assert!(engine.inspect(&holder.key).await.unwrap().holders[0].remaining > TTL * 2);
         engine.released(holder).await;
     }
 }

@@ -16,7 +16,7 @@ fn permits(owner: u32, take: u32) -> AcquireRequest {
 
 /// Asserts that exactly `taken` permits are in use.
 async fn assert_taken(redis: &Redis, taken: u32) {
-    redis.busy(&AcquireRequest { join: false, ..permits(9000, TOTAL - taken + 1) }).await;
+    redis.busy(&permits(9000, TOTAL - taken + 1).with_join(false)).await;
     let rest = permits(9001, TOTAL - taken);
     redis.granted(&rest).await;
     redis.released(&rest).await;

@@ -22,7 +22,7 @@ async fn an_unread_notification_does_not_release_a_later_lock() {
     assert!(redis.granted(&attempt("a", 2, ALONE)).await.made);
     drop(waiting);
     // This request follows any release on the same connection.
-    assert_eq!(redis.look(&second.key).await.unwrap().holders.len(), 1);
+    assert_eq!(redis.inspect(&second.key).await.unwrap().holders.len(), 1);
 }
 
 /// Queues a waiter whose client then closes, and waits until the server has noticed that.
@@ -46,7 +46,7 @@ async fn r7_waiters_whose_channel_has_no_subscriber_are_skipped() {
     queue_dead_waiter(&server, &acquire_request("a", 4, READER)).await;
     let second = redis.busy(&readers[1]).await;
     redis.released(&writer).await;
-    let view = redis.look(&writer.key).await.unwrap();
+    let view = redis.inspect(&writer.key).await.unwrap();
     let holders: Vec<_> = view.holders.iter().filter_map(|holder| holder.owner).collect();
     assert_eq!((holders, view.waiters), (readers.each_ref().map(|reader| reader.owner).to_vec(), Vec::new()));
     assert!(pushed(first).await.raw < pushed(second).await.raw);
@@ -78,14 +78,11 @@ async fn r7_the_first_waiter_refreshes_when_enough_locks_have_expired() {
             let begun = Instant::now();
             for (owner, &(mode, millis)) in (1..).zip(&holders) {
                 let _ = redis
-                    .claim(&AcquireRequest {
-                        term: Duration::from_millis(millis),
-                        ..acquire_request(&key, owner, mode)
-                    })
+                    .acquire(&acquire_request(&key, owner, mode).with_ttl(Duration::from_millis(millis)))
                     .await;
             }
-            let head = redis.claim(&acquire_request(&key, 4, mode)).await;
-            let next = redis.claim(&acquire_request(&key, 5, mode)).await;
+            let head = redis.acquire(&acquire_request(&key, 4, mode)).await;
+            let next = redis.acquire(&acquire_request(&key, 5, mode)).await;
             if begun.elapsed() < Duration::from_millis(holders[0].1) / 2 {
                 break (key, begun, busy_of(head), busy_of(next));
             }
@@ -112,7 +109,7 @@ async fn r8_behind_a_foreign_holder_only_the_first_waiter_polls_and_the_value_st
         assert!(often.contains(&head.ask_within) && next.ask_within == Duration::from_secs(1));
         assert!(often.contains(&redis.waiting(&first).await.ask_within));
         assert!(!head.holder.as_ref().unwrap().contains("secret"));
-        let holder = redis.look(&first.key).await.unwrap().holders.remove(0);
+        let holder = redis.inspect(&first.key).await.unwrap().holders.remove(0);
         assert_eq!((holder.owner, holder.value), (None, Vec::new()));
         run(&server, &format!("DEL {key}"));
         redis.waiting(&first).await;

@@ -1,5 +1,6 @@
 //! Servers that change their role while clients stay connected, and sentinels that are pointed at another server.
 
+use tenure::engine::RenewRequest;
 use tenure_lab::raw::redis::Raw;
 use tenure_lab::server::Sentinel;
 use tenure_testkit::harness::RedlockHarness;
@@ -48,7 +49,7 @@ async fn an_idle_client_acquires() {
     let missed = miss_a_primary(&server).await;
     tokio::time::sleep(TRUST_ENDS).await;
     let mine = acquire_request("a", 1, ALONE);
-    let raw = match redis.claim(&mine).await {
+    let raw = match redis.acquire(&mine).await {
         Err(error) if error.may_have_taken_effect() => redis.granted(&mine).await.raw,
         answer => grant_of(answer).raw,
     };
@@ -77,7 +78,7 @@ async fn a_holder_renews_on_a_writable_replica() {
     redis.granted(&mine).await;
     let _primary = demote(&server);
     tokio::time::sleep(TRUST_ENDS).await;
-    let renewed = redis.renew(&[mine.lock_entry()]).await;
+    let renewed = redis.renew(&RenewRequest::new(&[mine.lock_entry()])).await;
     assert!(matches!(renewed[..], [Renewed::Unknown(_)]), "{renewed:?}");
 }
 
@@ -139,7 +140,7 @@ async fn a_primary_is_left_when_a_majority_of_the_sentinels_is_pointed_at_anothe
     }
     until("the client uses the new server", HANG, async || {
         // A request that is in flight during the change fails.
-        let _ = redis.claim(&attempt("a", 2, ALONE)).await;
+        let _ = redis.acquire(&attempt("a", 2, ALONE)).await;
         number(&new, "EXISTS a") == 1
     })
     .await;

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use tenure::engine::Owner;
+use tenure::engine::{Owner, RenewRequest};
 use tenure_lab::proxy::{Proxy, Resp, Verdict};
 
 use super::*;
@@ -71,7 +71,7 @@ async fn inspecting_lists_shared_holders_in_token_order() {
     for owner in [3, 1, 2] {
         raws.push(redis.granted(&acquire_request("a", owner, three(1))).await.raw);
     }
-    let view = redis.look(&key("a")).await.unwrap();
+    let view = redis.inspect(&key("a")).await.unwrap();
     assert_eq!(view.holders.iter().map(|one| one.raw.unwrap()).collect::<Vec<_>>(), raws);
     let first = &view.holders[0];
     assert_eq!((first.owner, first.mode, &first.value[..]), (Some(Owner::from_id(3)), three(1), &b"v"[..]));
@@ -97,7 +97,7 @@ async fn the_marker_lasts_as_long_as_the_longest_shared_lock() {
     let left =
         |name: &str| Duration::from_millis(number(&server, &format!("PTTL {name}")).try_into().unwrap());
     let lasts = |ttl: Duration| (ttl - HANG..=ttl).contains(&left("a"));
-    let reader = |owner, ttl| AcquireRequest { term: ttl, ..acquire_request("a", owner, READER) };
+    let reader = |owner, ttl| acquire_request("a", owner, READER).with_ttl(ttl);
     for (owner, ttl) in [(1, TTL), (2, TTL * 10), (3, TTL)] {
         redis.granted(&reader(owner, ttl)).await;
     }
@@ -126,16 +126,21 @@ async fn r10_deleting_or_replacing_the_marker_ends_all_shared_locks() {
         run(&server, "DEL a");
         if foreign {
             run(&server, "SET a foreign NX PX 3600000");
-            assert!(matches!(redis.renew(&[one.lock_entry()]).await[..], [Renewed::Lost]));
-            assert_eq!(redis.look(&one.key).await.unwrap().holders[0].owner, None);
+            assert!(matches!(
+                redis.renew(&RenewRequest::new(&[one.lock_entry()])).await[..],
+                [Renewed::Lost]
+            ));
+            assert_eq!(redis.inspect(&one.key).await.unwrap().holders[0].owner, None);
             run(&server, "DEL a");
         }
         // This starts a new set, even though its first member belonged to the old one.
         redis.granted(&one).await;
-        assert_eq!(redis.look(&one.key).await.unwrap().holders.len(), 1);
-        assert!(redis.note(&two.lock_entry(), &Record(b"late".to_vec())).await.unwrap_err().is_lost());
+        assert_eq!(redis.inspect(&one.key).await.unwrap().holders.len(), 1);
+        assert!(
+            redis.write_record(&two.lock_entry(), &Record(b"late".to_vec())).await.unwrap_err().is_lost()
+        );
         redis.gone(&two).await;
-        redis.note(&one.lock_entry(), &Record(b"mine".to_vec())).await.unwrap();
+        redis.write_record(&one.lock_entry(), &Record(b"mine".to_vec())).await.unwrap();
         redis.released(&one).await;
         assert_eq!(number(&server, "EXISTS a tenure:{a}:holders tenure:{a}:holds"), 0);
     }
@@ -150,8 +155,8 @@ async fn a_marker_whose_set_is_lost_is_waited_for() {
     run(&server, "DEL tenure:{a}:holds");
     let waiting = redis.busy(&second).await;
     assert_eq!((waiting.ahead, waiting.holder.as_deref()), (Some(0), Some("shared holders")));
-    assert!(matches!(redis.renew(&[first.lock_entry()]).await[..], [Renewed::Lost]));
-    assert_eq!(redis.look(&first.key).await.unwrap().holders[0].mode, READER);
+    assert!(matches!(redis.renew(&RenewRequest::new(&[first.lock_entry()])).await[..], [Renewed::Lost]));
+    assert_eq!(redis.inspect(&first.key).await.unwrap().holders[0].mode, READER);
     assert_eq!(number(&server, "PEXPIRE a 0"), 1);
     redis.waiting(&second).await;
     redis.kept(&second).await;
@@ -186,7 +191,7 @@ async fn r14_at_most_4096_share_a_key() {
         redis.granted(&acquire_request("a", owner, READER)).await;
     }
     assert_refused(&redis.fails(&acquire_request("a", 5000, READER)).await, ErrorKind::Full, "");
-    assert_eq!(redis.look(&key("a")).await.unwrap().holders.len(), 4096);
+    assert_eq!(redis.inspect(&key("a")).await.unwrap().holders.len(), 4096);
     // A writer is admitted in one step when all of them have expired.
     let writer = acquire_request("a", 5001, ALONE);
     let waiting = redis.busy(&writer).await;

@@ -20,7 +20,7 @@ async fn a_lock_that_is_removed_before_its_token_is_taken_is_not_granted() {
         let stall = proxy.stall(Direction::Request, move |request| request.holds(command));
 
         let requests = [attempt("a", 1, ALONE), attempt("b", 2, ALONE), attempt("c", 3, ALONE)];
-        let acquiring = join_all(requests.iter().map(|request| delayed.claim(request)));
+        let acquiring = join_all(requests.iter().map(|request| delayed.acquire(request)));
         let overtaking = async {
             until("the lock is set", HANG, async || number(&server, &format!("DEL {key}")) == 1).await;
             successor.granted(&attempt(key, 4, ALONE)).await;

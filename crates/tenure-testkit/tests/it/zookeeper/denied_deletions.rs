@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure::engine::Renewed;
+use tenure::engine::{RenewRequest, Renewed};
 use tenure::{ErrorKind, Tenure};
 use tenure_lab::patience::{HANG, until};
 use tenure_lab::proxy::{Jute, Proxy, Verdict};
@@ -76,7 +76,7 @@ async fn an_owner_does_not_adopt_its_entry_on_a_closed_session() {
     request.term = LONG;
     let _waiting = engine.busy(&request).await;
     until("the server has expired the closed session", HANG, async || {
-        matches!(engine.renew(&[request.lock_entry()]).await[..], [Renewed::Kept(_)])
+        matches!(engine.renew(&RenewRequest::new(&[request.lock_entry()])).await[..], [Renewed::Kept(_)])
     })
     .await;
 }
@@ -94,6 +94,6 @@ async fn a_waiter_does_not_adopt_an_expired_entry_that_it_may_not_delete() {
     let _waiting = engine.busy(&waiter).await;
     // A queue entry expires 3 s after its last refresh.
     tokio::time::sleep(Duration::from_secs(4)).await;
-    assert!(matches!(engine.renew(&[waiter.lock_entry()]).await[..], [Renewed::Lost]));
+    assert!(matches!(engine.renew(&RenewRequest::new(&[waiter.lock_entry()])).await[..], [Renewed::Lost]));
     assert_eq!(engine.fails(&waiter).await.kind(), ErrorKind::Denied);
 }

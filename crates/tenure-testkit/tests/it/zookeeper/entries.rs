@@ -1,6 +1,6 @@
 //! The entries in a key's queue: their tokens, the entries of other programs, and expired sessions.
 
-use tenure::engine::{Clock, Moment};
+use tenure::engine::{Clock, Moment, RenewRequest};
 use tenure_lab::proxy::Kind;
 
 use super::ensemble::Ensemble;
@@ -31,14 +31,14 @@ async fn r6_no_two_entries_share_a_token() {
         ("a3", [Mode::Permits { take: 1, of: 1000 }, Mode::Permits { take: 2, of: 1000 }]),
     ] {
         let requests: Vec<AcquireRequest> = (0..100)
-            .map(|number| AcquireRequest {
-                mode: modes[number % 2],
-                term: Duration::from_secs(if number % 10 == 0 { 7200 } else { 3600 }),
-                ..new_request(&background, key)
+            .map(|number| {
+                new_request(&background, key)
+                    .with_mode(modes[number % 2])
+                    .with_ttl(Duration::from_secs(if number % 10 == 0 { 7200 } else { 3600 }))
             })
             .collect();
         let answers =
-            in_time(futures_util::future::join_all(requests.iter().map(|request| engine.claim(request))))
+            in_time(futures_util::future::join_all(requests.iter().map(|request| engine.acquire(request))))
                 .await;
         let granted = answers.iter().filter_map(|answer| match answer.as_ref().unwrap() {
             Answer::Granted(grant) => Some(grant.raw),
@@ -136,16 +136,16 @@ async fn r4_a_repeated_acquire_whose_entry_is_gone_creates_a_new_one() {
     for (key, value, is_taken) in [("a", "", false), ("b", "new", false), ("c", "", true), ("d", "new", true)]
     {
         let first = acquire_request(key);
-        grant_of(engine.claim(&first).await);
+        grant_of(engine.acquire(&first).await);
         let mut raw = server.raw().unwrap();
         let entry = raw.children(&format!("/locks/{key}")).unwrap().remove(0);
         assert!(raw.delete(&format!("/locks/{key}/{entry}")).unwrap());
         if is_taken {
-            grant_of(engine.claim(&acquire_request(key)).await);
+            grant_of(engine.acquire(&acquire_request(key)).await);
         }
-        let again = AcquireRequest { value: value.into(), ..first };
-        let answer = engine.claim(&again).await.unwrap();
-        let renewed = engine.renew(&[again.lock_entry()]).await.remove(0);
+        let again = first.with_value(value);
+        let answer = engine.acquire(&again).await.unwrap();
+        let renewed = engine.renew(&RenewRequest::new(&[again.lock_entry()])).await.remove(0);
         match (is_taken, &answer, &renewed) {
             (false, Answer::Granted(grant), Renewed::Kept(_)) => assert!(grant.made),
             (true, Answer::Busy(_), Renewed::Waiting(_)) => {}
@@ -162,19 +162,19 @@ async fn r3_an_acquire_that_is_repeated_after_a_lost_reply_has_one_entry() {
     let (engine, acquire_request) = engine(proxy.address()).await;
     // After this the client knows that the directory exists.
     let earlier = acquire_request("a");
-    grant_of(engine.claim(&earlier).await);
+    grant_of(engine.acquire(&earlier).await);
     let _ = engine.release(&earlier.lock_entry()).await.unwrap();
     for rival in [None, Some(acquire_request("a"))] {
         let repeated = acquire_request("a");
         lose_the_reply(&proxy, "-x-lock-");
-        assert!(engine.claim(&repeated).await.unwrap_err().may_have_taken_effect());
+        assert!(engine.acquire(&repeated).await.unwrap_err().may_have_taken_effect());
         assert_eq!(raw.children("/locks/a").unwrap().len(), 1);
         // The wakeup is kept, because the rival would otherwise leave the queue.
         let _waits = match &rival {
-            Some(rival) => Some(busy_of(engine.claim(rival).await)),
+            Some(rival) => Some(busy_of(engine.acquire(rival).await)),
             None => None,
         };
-        let answer = engine.claim(&repeated).await.unwrap();
+        let answer = engine.acquire(&repeated).await.unwrap();
         let entries = raw.children("/locks/a").unwrap();
         assert_eq!(entries.len(), 1 + usize::from(rival.is_some()), "{entries:?}");
         assert_eq!(matches!(answer, Answer::Granted(_)), rival.is_none(), "{answer:?}");
@@ -197,12 +197,12 @@ async fn r3_an_entry_whose_queue_was_not_read_is_undone() {
     let entries = || ensemble.leader.raw().unwrap().children("/locks/a").unwrap();
     let (engine, acquire_request) = engine(ensemble.observer.address()).await;
     // This opens the session and creates the directory, so the next acquire needs only one write.
-    grant_of(engine.claim(&acquire_request("a")).await);
+    grant_of(engine.acquire(&acquire_request("a")).await);
     let holders = entries();
 
     let request = acquire_request("a");
     ensemble.link.hold(Direction::Reply, true);
-    let (answer, ()) = tokio::join!(engine.claim(&request), async {
+    let (answer, ()) = tokio::join!(engine.acquire(&request), async {
         until("the entry is created", HANG, async || entries() != holders).await;
         tokio::time::sleep(max_wait + Duration::from_secs(2)).await;
         ensemble.link.hold(Direction::Reply, false);
@@ -222,8 +222,8 @@ async fn r3_an_entry_that_has_moved_unnoticed_expires() {
     let (proxy, mut raw) = lossy_proxy(&server);
     let (engine, acquire_request) = engine(proxy.address()).await;
     let long = acquire_request("a");
-    let short = AcquireRequest { term: Duration::from_secs(3), ..long.clone() };
-    let number = grant_of(engine.claim(&short).await).raw;
+    let short = long.clone().with_ttl(Duration::from_secs(3));
+    let number = grant_of(engine.acquire(&short).await).raw;
     let entry = format!("/locks/a/{}", raw.children("/locks/a").unwrap()[0]);
     let first = raw.node(&entry).unwrap().unwrap().session;
     // Only the new node contains the longer TTL.
@@ -234,7 +234,8 @@ async fn r3_an_entry_that_has_moved_unnoticed_expires() {
         proxy.cut();
     };
     let lock_entries = [LockEntry { raw: Some(number), ..long.lock_entry() }];
-    let (renewed, ()) = tokio::join!(engine.renew(&lock_entries), outage);
+    let renewal = RenewRequest::new(&lock_entries);
+    let (renewed, ()) = tokio::join!(engine.renew(&renewal), outage);
     assert!(matches!(renewed[..], [Renewed::Unknown(_)]), "{renewed:?}");
     // This outlasts the first session.
     tokio::time::sleep(short.term * 2).await;
@@ -314,7 +315,7 @@ async fn an_ancestor_that_vanishes_while_its_child_is_created_fails_no_acquire()
             caught.deliver().await;
         }
     };
-    let (answer, ()) = tokio::join!(engine.claim(&request), delete_ancestor);
+    let (answer, ()) = tokio::join!(engine.acquire(&request), delete_ancestor);
     grant_of(answer);
 }
 
@@ -326,12 +327,13 @@ async fn a_late_renewal_does_not_confirm_an_entry_that_has_expired_meanwhile() {
     let (proxy, mut raw) = lossy_proxy(&server);
     let (engine, acquire_request) = engine(proxy.address()).await;
     let ttl = Duration::from_secs(6);
-    let request = AcquireRequest { term: ttl, ..acquire_request("a") };
-    assert!(matches!(engine.claim(&request).await.unwrap(), Answer::Granted(_)));
+    let request = acquire_request("a").with_ttl(ttl);
+    assert!(matches!(engine.acquire(&request).await.unwrap(), Answer::Granted(_)));
     tokio::time::sleep(ttl - Duration::from_secs(1)).await;
     proxy.hold(Direction::Reply, true);
     let entries = [request.lock_entry()];
-    let (renewed, ()) = tokio::join!(engine.renew(&entries), async {
+    let renewal = RenewRequest::new(&entries);
+    let (renewed, ()) = tokio::join!(engine.renew(&renewal), async {
         // The deletion must still be unanswered when the renewal's reply arrives.
         tokio::time::sleep(Duration::from_millis(500)).await;
         proxy.hold(Direction::Request, true);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure::engine::{AcquireRequest, Mode, Renewed, zookeeper};
+use tenure::engine::{AcquireRequest, Mode, RenewRequest, Renewed, zookeeper};
 use tenure::{Background, Key};
 use tenure_lab::patience::{HANG, until};
 use tenure_lab::proxy::{Direction, Jute, Proxy};
@@ -20,20 +20,19 @@ async fn a_deletion_is_retried_after_the_renewal_that_began_it_has_returned() {
     let background = Background::beside_the_caller().unwrap();
     let engine =
         zookeeper::open(&format!("zk://{}/locks?timeout=8s", proxy.address()), &background).await.unwrap();
-    let waiter = AcquireRequest {
-        key: Key::new("k").unwrap(),
-        owner: background.owner(),
-        mode: Mode::Exclusive,
-        term: Duration::from_secs(3600),
-        value: Vec::new(),
-        join: true,
-    };
-    let _busy = busy_of(engine.claim(&waiter).await);
+    let waiter = AcquireRequest::new(
+        Key::new("k").unwrap(),
+        background.owner(),
+        Mode::Exclusive,
+        Duration::from_secs(3600),
+    )
+    .with_join(true);
+    let _busy = busy_of(engine.acquire(&waiter).await);
 
     // The queue entry expires while the expiry task cannot run, so the renewal finds it first.
     proxy.hold(Direction::Request, true);
     std::thread::sleep(Duration::from_millis(3200));
-    assert!(matches!(engine.renew(&[waiter.lock_entry()]).await[..], [Renewed::Lost]));
+    assert!(matches!(engine.renew(&RenewRequest::new(&[waiter.lock_entry()])).await[..], [Renewed::Lost]));
     proxy.cut();
     proxy.heal();
     until("the entry is deleted", HANG, async || holder.inspect("k").await.unwrap().waiters.is_empty()).await;

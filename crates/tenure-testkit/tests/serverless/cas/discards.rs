@@ -7,7 +7,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tenure::engine::cas::{CasEngine, Options};
 use tenure::engine::{
-    AcquireRequest, Answer, Cursor, Engine, LockEntry, LossHints, Page, Record, Released, Renewed, View,
+    AcquireRequest, Answer, Cursor, Engine, EventListener, LockEntry, Page, Record, Released, RenewRequest,
+    Renewed, View,
 };
 use tenure::{Background, Guarantees, Key, Lock, Policy, Result, Tenure};
 use tokio::time::{sleep, timeout};
@@ -30,40 +31,40 @@ struct LateErrors(Arc<dyn Engine>);
 
 #[async_trait]
 impl Engine for LateErrors {
-    fn promises(&self) -> Guarantees {
-        self.0.promises()
+    fn guarantees(&self) -> Guarantees {
+        self.0.guarantees()
     }
 
-    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
-        let answer = self.0.claim(request).await;
+    async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
+        let answer = self.0.acquire(request).await;
         if answer.is_err() {
             sleep(ERROR_DELAY).await;
         }
         answer
     }
 
-    async fn renew(&self, entries: &[LockEntry]) -> Vec<Renewed> {
-        self.0.renew(entries).await
+    async fn renew(&self, request: &RenewRequest) -> Vec<Renewed> {
+        self.0.renew(request).await
     }
 
     async fn release(&self, entry: &LockEntry) -> Result<Released> {
         self.0.release(entry).await
     }
 
-    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
-        self.0.note(entry, record).await
+    async fn write_record(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+        self.0.write_record(entry, record).await
     }
 
-    async fn look(&self, key: &Key) -> Result<View> {
-        self.0.look(key).await
+    async fn inspect(&self, key: &Key) -> Result<View> {
+        self.0.inspect(key).await
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
         self.0.list(starts_with, after).await
     }
 
-    fn on_doubt(&self, hints: LossHints) {
-        self.0.on_doubt(hints);
+    fn subscribe(&self, listener: EventListener) {
+        self.0.subscribe(listener);
     }
 }
 
@@ -86,7 +87,7 @@ async fn occupy_slots(client: &Client) {
     client.script.reads(repeat_n(ReadFault::Slow(SLOW_READ), SLOTS));
     for _ in 0..SLOTS {
         let engine = client.tenure.engine().clone();
-        tokio::spawn(async move { engine.look(&Key::new("other").unwrap()).await.map(drop) });
+        tokio::spawn(async move { engine.inspect(&Key::new("other").unwrap()).await.map(drop) });
     }
     sleep(Duration::from_millis(1)).await;
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure::engine::{AcquireRequest, Answer, Record, Renewed};
+use tenure::engine::{Answer, Record, RenewRequest, Renewed};
 use tokio::time::{Instant, sleep};
 
 use super::script::{ReadFault, WriteFault};
@@ -53,15 +53,15 @@ async fn the_heartbeat_of_an_earlier_call_is_no_renewal() {
     let holder = fixture.client();
     let engine = holder.tenure.engine();
     let entries = [acquire_request(1).lock_entry()];
-    engine.claim(&acquire_request(1)).await.unwrap();
+    engine.acquire(&acquire_request(1)).await.unwrap();
     // The second write names an outdated version, so the engine reads the first one's heartbeat before its third.
     holder.script.writes([WriteFault::Unanswered, WriteFault::Rejected(Duration::ZERO), WriteFault::Held]);
     for _ in 0..2 {
-        assert!(matches!(engine.renew(&entries).await[..], [Renewed::Unknown(_)]));
+        assert!(matches!(engine.renew(&RenewRequest::new(&entries)).await[..], [Renewed::Unknown(_)]));
     }
     let heartbeat = || fixture.body(KEY)["holders"][0]["heartbeat"].clone();
     let earlier = heartbeat();
-    assert!(matches!(engine.renew(&entries).await[..], [Renewed::Kept(TTL)]));
+    assert!(matches!(engine.renew(&RenewRequest::new(&entries)).await[..], [Renewed::Kept(TTL)]));
     assert_ne!(heartbeat(), earlier);
 }
 
@@ -70,13 +70,13 @@ async fn a_run_record_and_a_new_value_do_not_prolong_the_lock() {
     let fixture = Fixture::new();
     let holder = fixture.client();
     let engine = holder.tenure.engine();
-    engine.claim(&acquire_request(1)).await.unwrap();
+    engine.acquire(&acquire_request(1)).await.unwrap();
     let granted = Instant::now();
     let waiting = tokio::spawn(fixture.client().lock().acquire());
     sleep(TTL / 2).await;
-    engine.note(&acquire_request(1).lock_entry(), &Record(b"data".to_vec())).await.unwrap();
+    engine.write_record(&acquire_request(1).lock_entry(), &Record(b"data".to_vec())).await.unwrap();
     assert!(
-        matches!(engine.claim(&acquire_request(1)).await.unwrap(), Answer::Granted(grant) if !grant.made)
+        matches!(engine.acquire(&acquire_request(1)).await.unwrap(), Answer::Granted(grant) if !grant.made)
     );
     let _next = waiting.await.unwrap().unwrap();
     assert!((TTL..TTL + seconds(1)).contains(&granted.elapsed()), "{:?}", granted.elapsed());
@@ -137,9 +137,9 @@ async fn an_unused_cell_is_forgotten_and_a_held_one_is_not() {
         release(client.acquire().await).await;
         let without_record = fixture.cell();
         let engine = client.tenure.engine();
-        let lasting = AcquireRequest { term: HOUR * 3, ..acquire_request(1) };
-        engine.claim(&lasting).await.unwrap();
-        engine.note(&lasting.lock_entry(), &Record(b"data".to_vec())).await.unwrap();
+        let lasting = acquire_request(1).with_ttl(HOUR * 3);
+        engine.acquire(&lasting).await.unwrap();
+        engine.write_record(&lasting.lock_entry(), &Record(b"data".to_vec())).await.unwrap();
         if !is_held {
             let _ = engine.release(&lasting.lock_entry()).await.unwrap();
         }
@@ -147,6 +147,6 @@ async fn an_unused_cell_is_forgotten_and_a_held_one_is_not() {
         use_many_keys(&client).await;
         // Only a client that remembers the cell can tell that this read is stale.
         client.script.reads([ReadFault::Stale(Some(without_record))]);
-        assert_eq!(engine.look(&lasting.key).await.unwrap().note.is_some(), is_held);
+        assert_eq!(engine.inspect(&lasting.key).await.unwrap().note.is_some(), is_held);
     }
 }

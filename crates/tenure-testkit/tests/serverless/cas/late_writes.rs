@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure::engine::{Released, Renewed};
+use tenure::engine::{Released, RenewRequest, Renewed};
 use tokio::time::{sleep, timeout};
 
 use super::script::{ReadFault, WriteFault};
@@ -35,7 +35,7 @@ async fn an_acquire_that_lands_before_its_undo_is_removed_despite_stale_reads() 
     let vacant = fixture.cell();
     let engine = client.tenure.engine();
     client.script.writes([WriteFault::Held]);
-    assert!(engine.claim(&acquire_request(1)).await.unwrap_err().may_have_taken_effect());
+    assert!(engine.acquire(&acquire_request(1)).await.unwrap_err().may_have_taken_effect());
     assert!(client.script.deliver().await);
     client.script.reads(vec![ReadFault::Stale(Some(vacant)); 3]);
     assert_eq!(engine.release(&acquire_request(1).lock_entry()).await.unwrap(), Released::Released);
@@ -72,7 +72,7 @@ async fn an_undo_writes_nothing_once_another_client_has_changed_the_cell() {
     let client = fixture.client();
     let engine = client.tenure.engine();
     client.script.writes([WriteFault::Held]);
-    engine.claim(&acquire_request(1)).await.unwrap_err();
+    engine.acquire(&acquire_request(1)).await.unwrap_err();
     let lease = fixture.client().acquire().await;
     let version = fixture.cell().version;
     assert_eq!(engine.release(&acquire_request(1).lock_entry()).await.unwrap(), Released::WasLost);
@@ -86,9 +86,12 @@ async fn a_late_renewal_does_not_undo_a_release() {
     let fixture = Fixture::new();
     let client = fixture.client();
     let engine = client.tenure.engine();
-    engine.claim(&acquire_request(1)).await.unwrap();
+    engine.acquire(&acquire_request(1)).await.unwrap();
     client.script.writes([WriteFault::Held]);
-    assert!(matches!(engine.renew(&[acquire_request(1).lock_entry()]).await[..], [Renewed::Unknown(_)]));
+    assert!(matches!(
+        engine.renew(&RenewRequest::new(&[acquire_request(1).lock_entry()])).await[..],
+        [Renewed::Unknown(_)]
+    ));
     assert_eq!(engine.release(&acquire_request(1).lock_entry()).await.unwrap(), Released::Released);
     assert!(!client.script.deliver().await);
     assert_eq!(fixture.entries(), 0);
@@ -112,7 +115,7 @@ async fn a_body_never_repeats_so_its_hash_can_be_the_version() {
     let client = fixture.client();
     release(client.acquire().await).await;
     client.script.writes([WriteFault::Held]);
-    client.tenure.engine().claim(&acquire_request(1)).await.unwrap_err();
+    client.tenure.engine().acquire(&acquire_request(1)).await.unwrap_err();
     release(fixture.client().acquire().await).await;
     assert!(!client.script.deliver().await);
 }

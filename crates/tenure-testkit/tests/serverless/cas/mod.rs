@@ -126,14 +126,7 @@ impl Client {
 /// Returns an acquire request for tests at the engine interface.
 fn acquire_request(owner: u128) -> AcquireRequest {
     let key = Key::new(KEY).unwrap();
-    AcquireRequest {
-        key,
-        owner: Owner::from_id(owner),
-        mode: Mode::Exclusive,
-        term: TTL,
-        value: Vec::new(),
-        join: false,
-    }
+    AcquireRequest::new(key, Owner::from_id(owner), Mode::Exclusive, TTL)
 }
 
 async fn release(lease: Lease) {

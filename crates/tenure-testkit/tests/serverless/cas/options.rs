@@ -32,7 +32,7 @@ async fn a_registered_scheme_connects_and_is_listed() {
     let known: Vec<_> =
         engine::known().into_iter().filter(|known| known.promises.engine == "cells").collect();
     assert_eq!(known.len(), 1);
-    assert_eq!(known[0].promises, memory::profile().promises());
+    assert_eq!(known[0].promises, memory::profile().guarantees());
 
     let url = "cells://registered?prefix=app-&ttl=10m&max_ttl=1h&skew=off&timeout=60s";
     let tenure = tenure::connect(url).await.unwrap();
@@ -67,7 +67,7 @@ fn a_scheme_cannot_be_taken_from_another_engine() {
         |_, background| Box::pin(async { Ok(Arc::new(Memory::new(background)) as Arc<dyn Engine>) });
     let forms: [&[&str]; 5] = [&["redis://HOST"], &["cells:"], &["free:", "memory:"], &["no scheme"], &[]];
     for urls in forms {
-        let error = engine::register(urls, || memory::profile().promises(), connect).unwrap_err();
+        let error = engine::register(urls, || memory::profile().guarantees(), connect).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Invalid, "{urls:?}: {error}");
     }
 }

@@ -153,7 +153,7 @@ async fn no_job_runs_twice_if_old_and_new_reads_alternate() {
 async fn a_late_release_changes_nothing() {
     let fixture = Fixture::new();
     let late = fixture.client();
-    late.tenure.engine().claim(&acquire_request(1)).await.unwrap();
+    late.tenure.engine().acquire(&acquire_request(1)).await.unwrap();
     let successor = fixture.client().acquire().await;
     let version = fixture.cell().version;
     assert_eq!(

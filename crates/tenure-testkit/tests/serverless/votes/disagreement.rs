@@ -88,7 +88,7 @@ fn key() -> Key {
 }
 
 fn acquire_request(owner: Owner) -> AcquireRequest {
-    AcquireRequest { key: key(), owner, mode: Mode::Exclusive, term: TTL, value: Vec::new(), join: false }
+    AcquireRequest::new(key(), owner, Mode::Exclusive, TTL)
 }
 
 fn deployment(count: usize, has_hints: bool) -> (Vec<Arc<Server>>, Tenure) {
@@ -179,13 +179,13 @@ async fn a_repeated_bid_is_undone_only_if_the_lock_is_lost() {
         let (servers, tenure) = deployment(3, false);
         let owner = Owner::from_id(7);
         let request = acquire_request(owner);
-        assert!(matches!(tenure.engine().claim(&request).await.unwrap(), Answer::Granted(_)));
+        assert!(matches!(tenure.engine().acquire(&request).await.unwrap(), Answer::Granted(_)));
         sleep(Duration::from_secs(1)).await;
         for server in &servers[..lost_on] {
             let held = Held { key: key(), owner, ballot: None, term: TTL };
             server.inner.release(&[Return { held, last: 0 }]).await.unwrap();
         }
-        let answer = tenure.engine().claim(&request).await.unwrap();
+        let answer = tenure.engine().acquire(&request).await.unwrap();
         assert_eq!(matches!(answer, Answer::Granted(_)), keeps_lock);
         sleep(Duration::from_secs(1)).await;
         assert_eq!(servers[2].inner.look(&key()).await.unwrap().is_some(), keeps_lock);
@@ -197,7 +197,7 @@ async fn a_repeated_bid_is_undone_only_if_the_lock_is_lost() {
 async fn a_holder_can_update_a_lock_whose_renewal_it_has_not_seen() {
     let (servers, tenure) = deployment(3, false);
     let request = acquire_request(Owner::from_id(7));
-    assert!(matches!(tenure.engine().claim(&request).await.unwrap(), Answer::Granted(_)));
+    assert!(matches!(tenure.engine().acquire(&request).await.unwrap(), Answer::Granted(_)));
     sleep(TTL * 2 / 3).await;
     for server in &servers {
         let held = Held { key: key(), owner: request.owner, ballot: None, term: TTL };

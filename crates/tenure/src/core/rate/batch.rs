@@ -88,7 +88,7 @@ impl Batch {
             RateTake { max_delay: waiter.patience(now).min(max_delay), ..waiter.take }
         };
         let takes = self.tries.iter().map(|call| call.take).chain(self.waiters.iter().map(take_of));
-        RateRequest { name: name.clone(), reset: !self.resets.is_empty(), takes: takes.collect() }
+        RateRequest { reset: !self.resets.is_empty(), ..RateRequest::new(name.clone(), takes.collect()) }
     }
 
     pub(super) fn fail(self, error: &Error) {

@@ -66,9 +66,11 @@ impl Task {
         let mut may_retry = self.policy_state.is_some();
         loop {
             let sent = background.now();
-            let Some(request) = self.with_queue(|queue| queue.request(&self.id.0, sent)).flatten() else {
+            let Some(mut request) = self.with_queue(|queue| queue.request(&self.id.0, sent)).flatten() else {
                 return;
             };
+            let callers = Arc::downgrade(self);
+            request.demand = Demand::of(callers);
             let replies = match &self.policy_state {
                 // The box keeps the tasks of other limits small.
                 Some(policy_state) => Box::pin(self.execute_under(policy_state, &request)).await,
@@ -95,7 +97,7 @@ impl Task {
 
     /// Applies the circuit breaker to a request. A denial is a reply like any other.
     async fn execute_under(
-        self: &Arc<Self>,
+        &self,
         policy_state: &PolicyState,
         request: &RateRequest,
     ) -> Result<Vec<RateReply>> {
@@ -115,10 +117,9 @@ impl Task {
         }
     }
 
-    async fn execute(self: &Arc<Self>, request: &RateRequest) -> Result<Vec<RateReply>> {
+    async fn execute(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
         self.core.check_open()?;
-        let callers = Arc::downgrade(self);
-        let replies = Demand::scope(callers, self.core.engine.rate_limit(request)).await?;
+        let replies = self.core.engine.rate_limit(request).await?;
         if replies.len() != request.takes.len() {
             return Err(Error::new(ErrorKind::Internal, "the engine did not decide every take").maybe());
         }

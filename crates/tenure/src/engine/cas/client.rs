@@ -25,14 +25,15 @@ use super::renewals::RenewalSlots;
 use super::rules::{Rules, Step};
 use super::store::{CellStore, NativeHolder, Profile, Shown, Write, Written};
 use crate::base::background::Background;
-use crate::base::error::{Error, ErrorKind, Result, discarded};
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::{Key, Owner};
 use crate::base::request_slots::RequestSlots;
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
+use crate::contract::StoreEvent;
 use crate::contract::demand::Demand;
-use crate::contract::events::{EventSender, StoreEvent};
 use crate::contract::interest::{AttemptKind, Interest, not_needed};
+use crate::engine_common::events::EventSender;
 
 /// The maximum number of concurrent requests in [`Lane::Others`].
 const MAX_CONCURRENT_REQUESTS: usize = 64;
@@ -148,10 +149,7 @@ impl Client {
             Lane::Renewals if interest.is_withdrawn() => Err(not_needed()),
             Lane::Renewals => request.await,
             Lane::Others => self.other_slots.run(request).await,
-            Lane::Unwritten(demand) => {
-                let is_needed = || if demand.confirm() { Ok(()) } else { Err(discarded()) };
-                self.other_slots.run_if(is_needed, request).await
-            }
+            Lane::Unwritten(demand) => self.other_slots.run_if(|| demand.confirm(), request).await,
         }
     }
 

@@ -8,7 +8,6 @@ use super::knowledge::{Knowledge, Standing};
 use super::rules::{Acquired, Rules};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::process;
-use crate::contract::demand::Demand;
 use crate::contract::{AcquireRequest, Answer, Busy, Grant, LockEntry, Record, Released, Wake};
 
 /// The bounds of the random interval at which a waiter reads the cell.
@@ -19,12 +18,7 @@ const MAX_TAKEOVER_JITTER: Duration = Duration::from_millis(100);
 
 impl Client {
     /// Runs an acquire request that the caller has registered with the cell's knowledge.
-    pub(super) async fn acquire(
-        &self,
-        cell: &KnownCell,
-        request: &AcquireRequest,
-        demand: &Demand,
-    ) -> Result<Answer> {
+    pub(super) async fn acquire(&self, cell: &KnownCell, request: &AcquireRequest) -> Result<Answer> {
         let key = self.full_key(&request.key);
         let owner = request.owner;
         // It always reads first. A write over a remembered version would cost a third round trip whenever another
@@ -32,7 +26,7 @@ impl Client {
         let call = Call {
             cell,
             key: &key,
-            lane: Lane::Unwritten(demand),
+            lane: Lane::Unwritten(&request.demand),
             max_clock_age: Duration::ZERO,
             acquirer: Some(owner),
         };

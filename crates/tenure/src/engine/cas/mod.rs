@@ -37,6 +37,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use tokio::task::JoinHandle;
 
 use self::client::Client;
@@ -49,14 +50,14 @@ use crate::base::error::{Error, ErrorKind, Result, closed};
 use crate::base::guarantees::Guarantees;
 use crate::base::key::Key;
 use crate::base::url::parse::{checked_prefix, clamp_timeout, invalid};
-use crate::contract::demand::Demand;
 use crate::contract::interest::Interest;
 use crate::contract::update::not_held;
 use crate::contract::{
-    AcquireRequest, Answer, Cursor, Grant, LockEntry, LossHints, Mode, Page, PrunePage, Record, RecordPage,
-    Released, Renewed, View, update,
+    AcquireRequest, Answer, Cursor, Engine, EventListener, Grant, LockEntry, Mode, Page, PrunePage, Record,
+    RecordPage, Released, RenewRequest, Renewed, View, update,
 };
-use crate::engine_common::driver;
+use crate::engine_common::renewal;
+use crate::engine_common::requests::check_value;
 
 /// An [`Engine`](crate::contract::Engine) on a [`CellStore`].
 pub struct CasEngine(Arc<Client>);
@@ -124,20 +125,21 @@ impl fmt::Debug for CasEngine {
     }
 }
 
-impl driver::Driver for CasEngine {
+#[async_trait]
+impl Engine for CasEngine {
     fn guarantees(&self) -> Guarantees {
-        let guarantees = self.0.profile.promises();
+        let guarantees = self.0.profile.guarantees();
         let max_ttl = guarantees.longest_term.min(self.0.options.max_ttl.unwrap_or(Duration::MAX));
         Guarantees { longest_term: max_ttl, ..guarantees }
     }
 
-    fn on_loss_hint(&self, hints: LossHints) {
-        self.0.events.register(hints);
+    fn subscribe(&self, listener: EventListener) {
+        self.0.events.register(listener);
     }
 
     async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
         check_mode(request.mode)?;
-        driver::check_value(request)?;
+        check_value(request)?;
         let cell = self.0.cell_of(&request.key);
         // It is registered before its task starts, so that a release that follows can stop it.
         cell.knowledge().begin_acquire(
@@ -146,26 +148,28 @@ impl driver::Driver for CasEngine {
             request.term + self.0.options.timeout,
         );
         let request = request.clone();
-        let demand = Demand::current();
-        self.spawn(|client| async move { client.acquire(&cell, &request, &demand).await }).await?
+        self.spawn(|client| async move { client.acquire(&cell, &request).await }).await?
     }
 
     async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
         let request = update::as_request(entry, value);
         check_mode(request.mode)?;
-        driver::check_value(&request)?;
+        check_value(&request)?;
         let grant = self.spawn(|client| async move { client.update_lock(&request).await }).await??;
         grant.ok_or_else(not_held)
     }
 
-    async fn renew(&self, entries: &[LockEntry]) -> Result<Vec<Renewed>> {
-        let entries = entries.to_vec();
-        let interest = Interest::current();
-        self.spawn(|client| async move { client.renew_batch(entries, interest).await }).await
+    async fn renew(&self, request: &RenewRequest) -> Vec<Renewed> {
+        let renew = async {
+            let entries = request.entries.clone();
+            let interest = Interest::current();
+            self.spawn(|client| async move { client.renew_batch(entries, interest).await }).await
+        };
+        renewal::run(self, request, renew).await
     }
 
     fn renewal_group(&self, entry: &LockEntry) -> u64 {
-        driver::group_of(entry.key.as_str())
+        renewal::group_of(entry.key.as_str())
     }
 
     async fn release(&self, entry: &LockEntry) -> Result<Released> {

@@ -114,7 +114,7 @@ impl Profile {
 
     /// Returns the guarantees of an engine on this store.
     #[must_use]
-    pub fn promises(&self) -> Guarantees {
+    pub fn guarantees(&self) -> Guarantees {
         Guarantees {
             engine: self.name,
             shared: false,
@@ -123,6 +123,7 @@ impl Profile {
             fifo: false,
             wakes: Wakes::Poll,
             notes: true,
+            rate_limits: false,
             ends: Ends::Term,
             token: "the store's clocks agree to within 10 s; no record is deleted within a minute of its \
                     creation, or of Tenure's first write to it; no record is rolled back or restored within \

@@ -45,8 +45,8 @@ use crate::base::error::{Error, Result};
 use crate::base::guarantees::{Ends, Guarantees, Wakes};
 use crate::base::key::Key;
 use crate::contract::{
-    AcquireRequest, Answer, Cursor, Engine, Grant, LockEntry, LossHints, Page, PrunePage, Record, RecordPage,
-    Released, Renewed, View,
+    AcquireRequest, Answer, Cursor, Engine, EventListener, Grant, LockEntry, Page, PrunePage, Record,
+    RecordPage, Released, RenewRequest, Renewed, View,
 };
 use crate::engine_common::batch::Batched;
 pub use crate::engine_common::credentials::Credentials;
@@ -79,6 +79,7 @@ pub(crate) fn guarantees() -> Guarantees {
         fifo: true,
         wakes: Wakes::Watch,
         notes: true,
+        rate_limits: false,
         ends: Ends::Term,
         token: "the cluster keeps its data, or starts at a higher revision after it is restored from a backup or \
                 recreated",
@@ -127,32 +128,32 @@ fn with_connect_context(error: Error) -> Error {
 
 #[async_trait]
 impl Engine for Etcd {
-    fn promises(&self) -> Guarantees {
-        self.batched.promises()
+    fn guarantees(&self) -> Guarantees {
+        self.batched.guarantees()
     }
 
-    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
-        self.batched.claim(request).await
+    async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
+        self.batched.acquire(request).await
     }
 
     async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
         self.batched.update_lock(entry, value).await
     }
 
-    async fn renew(&self, entries: &[LockEntry]) -> Vec<Renewed> {
-        self.batched.renew(entries).await
+    async fn renew(&self, request: &RenewRequest) -> Vec<Renewed> {
+        self.batched.renew(request).await
     }
 
     async fn release(&self, entry: &LockEntry) -> Result<Released> {
         self.batched.release(entry).await
     }
 
-    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
-        self.batched.note(entry, record).await
+    async fn write_record(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+        self.batched.write_record(entry, record).await
     }
 
-    async fn look(&self, key: &Key) -> Result<View> {
-        self.batched.look(key).await
+    async fn inspect(&self, key: &Key) -> Result<View> {
+        self.batched.inspect(key).await
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
@@ -164,8 +165,7 @@ impl Engine for Etcd {
     }
 
     async fn time(&self, key: &Key) -> Result<Duration> {
-        let time = self.store.time_for_job(key).await;
-        time.map_err(|error| error.operation("time").key(key).within(ENGINE))
+        self.store.time_for_job(key).await
     }
 
     fn may_lack_clock(&self) -> bool {
@@ -176,7 +176,7 @@ impl Engine for Etcd {
         self.batched.prune(idle, after).await
     }
 
-    fn on_doubt(&self, hints: LossHints) {
-        self.batched.on_doubt(hints);
+    fn subscribe(&self, listener: EventListener) {
+        self.batched.subscribe(listener);
     }
 }

@@ -17,6 +17,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
+
 use self::queue::{Entry, Queue, live, queue_entry_expiry};
 use self::store::Store;
 use crate::base::background::Background;
@@ -27,10 +29,10 @@ use crate::base::time::{MAX_TTL, MIN_TTL};
 use crate::contract::update::not_held;
 use crate::contract::{
     AcquireRequest, Answer, Cursor, Engine, Grant, Holder, LockEntry, Page, PrunePage, RateReply,
-    RateRequest, Record, RecordPage, Released, Renewed, View, Wake, update,
+    RateRequest, Record, RecordPage, Released, RenewRequest, Renewed, View, Wake, update,
 };
-use crate::engine_common::driver::Waiters;
-use crate::engine_common::{admission, driver};
+use crate::engine_common::admission;
+use crate::engine_common::requests::Waiters;
 
 const NAME: &str = "memory";
 /// The maximum number of waiters for one key, and separately of its observers.
@@ -192,6 +194,7 @@ pub(crate) fn guarantees() -> Guarantees {
         fifo: true,
         wakes: Wakes::Push,
         notes: true,
+        rate_limits: true,
         ends: Ends::Term,
         token: "the store's clock does not step back; the store lasts only as long as the process",
         exclusion: "",
@@ -201,7 +204,8 @@ pub(crate) fn guarantees() -> Guarantees {
     }
 }
 
-impl driver::Driver for Memory {
+#[async_trait]
+impl Engine for Memory {
     fn guarantees(&self) -> Guarantees {
         guarantees()
     }
@@ -243,13 +247,10 @@ impl driver::Driver for Memory {
         })
     }
 
-    async fn renew(&self, lock_entries: &[LockEntry]) -> Result<Vec<Renewed>> {
-        Ok(lock_entries
-            .iter()
-            .map(|lock_entry| {
-                self.store.with_queue(&lock_entry.key, |queue, _, now| queue.renew(lock_entry, now))
-            })
-            .collect())
+    async fn renew(&self, request: &RenewRequest) -> Vec<Renewed> {
+        let renew =
+            |entry: &LockEntry| self.store.with_queue(&entry.key, |queue, _, now| queue.renew(entry, now));
+        request.entries.iter().map(renew).collect()
     }
 
     async fn release(&self, lock_entry: &LockEntry) -> Result<Released> {

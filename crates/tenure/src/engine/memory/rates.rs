@@ -19,7 +19,7 @@ pub(super) struct Rates {
 impl Rates {
     /// `now` is in microseconds.
     pub(super) fn execute(&mut self, request: &RateRequest, now: i64) -> Vec<RateReply> {
-        let RateRequest { name, reset, takes } = request;
+        let RateRequest { name, reset, takes, .. } = request;
         let stored = self.states.remove(name);
         if let Some(stored) = stored {
             self.by_expiry.remove(&(stored.empty, name.clone()));

@@ -16,11 +16,11 @@ fn engine() -> Memory {
 
 fn ask(owner: u128, mode: Mode) -> AcquireRequest {
     let key = Key::new("orders/42").unwrap();
-    AcquireRequest { key, owner: Owner::from_id(owner), mode, term: TTL, value: Vec::new(), join: true }
+    AcquireRequest::new(key, Owner::from_id(owner), mode, TTL).with_join(true)
 }
 
 async fn granted(engine: &Memory, request: &AcquireRequest) -> Grant {
-    match engine.claim(request).await.unwrap() {
+    match engine.acquire(request).await.unwrap() {
         Answer::Granted(grant) => grant,
         Answer::Busy(busy) => panic!("busy: {busy:?}"),
     }
@@ -34,14 +34,14 @@ async fn held_by(request: &AcquireRequest) -> Memory {
 }
 
 async fn busy(engine: &Memory, request: &AcquireRequest) -> Busy {
-    match engine.claim(request).await.unwrap() {
+    match engine.acquire(request).await.unwrap() {
         Answer::Busy(busy) => busy,
         Answer::Granted(grant) => panic!("granted: {grant:?}"),
     }
 }
 
 async fn renew(engine: &Memory, request: &AcquireRequest) -> Renewed {
-    engine.renew(&[request.lock_entry()]).await.remove(0)
+    engine.renew(&RenewRequest::new(&[request.lock_entry()])).await.remove(0)
 }
 
 async fn release(engine: &Memory, request: &AcquireRequest) -> Released {
@@ -103,7 +103,7 @@ async fn queue_entries_expire_unless_they_are_refreshed() {
 
 #[tokio::test(start_paused = true)]
 async fn the_head_retries_at_expiry_and_others_at_their_next_refresh() {
-    let engine = held_by(&AcquireRequest { term: Duration::from_millis(500), ..ask(1, EXCLUSIVE) }).await;
+    let engine = held_by(&ask(1, EXCLUSIVE).with_ttl(Duration::from_millis(500))).await;
     let head = busy(&engine, &ask(2, EXCLUSIVE)).await;
     let next = busy(&engine, &ask(3, EXCLUSIVE)).await;
     assert_eq!(head.ask_within, Duration::from_millis(502));
@@ -117,11 +117,11 @@ async fn a_repeated_acquire_changes_the_value_but_not_the_ttl() {
     let engine = engine();
     let first = granted(&engine, &ask(1, EXCLUSIVE)).await;
     advance(Duration::from_secs(10)).await;
-    let again = AcquireRequest { value: b"new".to_vec(), ..ask(1, EXCLUSIVE) };
+    let again = ask(1, EXCLUSIVE).with_value("new");
     let second = granted(&engine, &again).await;
     assert!(second.raw > first.raw && !second.made);
     assert_eq!(second.term, TTL - Duration::from_secs(10));
-    let view = engine.look(&again.key).await.unwrap();
+    let view = engine.inspect(&again.key).await.unwrap();
     assert_eq!((view.holders.len(), view.holders[0].value.as_slice()), (1, b"new".as_slice()));
     let mut waiting = busy(&engine, &ask(2, EXCLUSIVE)).await;
     let twice = busy(&engine, &ask(2, EXCLUSIVE)).await;
@@ -147,7 +147,7 @@ async fn a_queue_is_bounded() {
     for owner in 2..2 + MAX_QUEUE_LENGTH {
         waiters.push(busy(&engine, &ask(owner as u128, EXCLUSIVE)).await);
     }
-    let error = engine.claim(&ask(u128::MAX, EXCLUSIVE)).await.unwrap_err();
+    let error = engine.acquire(&ask(u128::MAX, EXCLUSIVE)).await.unwrap_err();
     assert_eq!((error.kind(), error.may_have_taken_effect()), (ErrorKind::Full, false));
 }
 
@@ -156,14 +156,14 @@ async fn a_run_record_needs_the_lock_and_outlives_it() {
     let engine = engine();
     let request = ask(1, EXCLUSIVE);
     let done = Record(b"done".to_vec());
-    assert!(engine.note(&request.lock_entry(), &done).await.unwrap_err().is_lost());
+    assert!(engine.write_record(&request.lock_entry(), &done).await.unwrap_err().is_lost());
     granted(&engine, &request).await;
-    let view = engine.look(&request.key).await.unwrap();
-    engine.note(&request.lock_entry(), &done).await.unwrap();
+    let view = engine.inspect(&request.key).await.unwrap();
+    engine.write_record(&request.lock_entry(), &done).await.unwrap();
     assert_eq!(view.wake.await, Woken::Ask);
     let _ = release(&engine, &request).await;
     advance(Duration::from_secs(60)).await;
-    let view = engine.look(&request.key).await.unwrap();
+    let view = engine.inspect(&request.key).await.unwrap();
     assert_eq!(view.note, Some((done, Duration::from_secs(60))));
     assert!(view.holders.is_empty());
 }

@@ -13,7 +13,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::Guarantees;
 use crate::base::key::Key;
 use crate::contract::{
-    AcquireRequest, Cursor, LockEntry, LossHints, Mode, Page, PrunePage, RateReply, RateRequest, Record,
+    AcquireRequest, Cursor, EventListener, LockEntry, Mode, Page, PrunePage, RateReply, RateRequest, Record,
     RecordPage,
 };
 use crate::engine_common::batch::{
@@ -270,8 +270,8 @@ impl Database for Tables {
         Ok(codec::duration(codec::single_number(&self.call(sql, Vec::new()).await?)?))
     }
 
-    fn on_loss_hint(&self, hints: LossHints) {
-        self.pools.requests.driver.server.events.register(hints);
+    fn subscribe(&self, listener: EventListener) {
+        self.pools.requests.driver.server.events.register(listener);
     }
 }
 

@@ -13,7 +13,7 @@ use crate::base::error::Result;
 use crate::base::guarantees::{Guarantees, Wakes};
 use crate::base::key::Key;
 use crate::contract::{
-    AcquireRequest, Cursor, LockEntry, LossHints, Mode, Page, PrunePage, RateReply, RateRequest, Record,
+    AcquireRequest, Cursor, EventListener, LockEntry, Mode, Page, PrunePage, RateReply, RateRequest, Record,
     RecordPage,
 };
 use crate::engine_common::batch::{ActiveOwners, Capacity, Database, RenewReply, Reply, Request, Snapshot};
@@ -182,8 +182,8 @@ impl Database for Tables {
         Ok(codec::duration(codec::single_number(&rows)?))
     }
 
-    fn on_loss_hint(&self, hints: LossHints) {
-        self.pools.requests.driver.server.events.register(hints);
+    fn subscribe(&self, listener: EventListener) {
+        self.pools.requests.driver.server.events.register(listener);
     }
 }
 

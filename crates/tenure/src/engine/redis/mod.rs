@@ -44,6 +44,7 @@ use std::fmt;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use futures_util::future::join_all;
 
 use self::connection::{Connection, ConnectionGroup, Request, Subscriber};
@@ -64,19 +65,20 @@ use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::{Ends, Guarantees, Wakes};
 use crate::base::key::{Key, Owner};
-use crate::contract::events::{EventSender, StoreEvent};
 use crate::contract::update::not_held;
 use crate::contract::{
-    AcquireRequest, Answer, Busy, Cursor, Engine, Grant, LockEntry, LossHints, Mode, Page, PrunePage,
-    RateReply, RateRequest, Record, RecordPage, Released, Renewed, View, Wake, update,
+    AcquireRequest, Answer, Busy, Cursor, Engine, EventListener, Grant, LockEntry, Mode, Page, PrunePage,
+    RateReply, RateRequest, Record, RecordPage, Released, RenewRequest, Renewed, StoreEvent, View, Wake,
+    update,
 };
 pub use crate::engine_common::credentials::Credentials;
-use crate::engine_common::driver::Waiters;
+use crate::engine_common::events::EventSender;
 use crate::engine_common::login::{MAX_TIMEOUTS, connect_within};
 use crate::engine_common::mailboxes::{self, Mailboxes};
 use crate::engine_common::rate_queue::RateQueue;
 use crate::engine_common::renewal_connections::RenewalConnections;
-use crate::engine_common::{admission, driver};
+use crate::engine_common::requests::Waiters;
+use crate::engine_common::{admission, renewal};
 
 const ENGINE: &str = "redis";
 /// The maximum number of clients that wait for one key. The scripts use the same limit.
@@ -370,6 +372,12 @@ impl Redis {
         let reply = self.commands.request(requests::inspect(names, waiters)).await?;
         parse_view(&reply, names, crate::engine_common::polling::poll_again(&self.background))
     }
+
+    async fn renew_entries(&self, entries: &[LockEntry]) -> Result<Vec<Renewed>> {
+        // On a cluster, a lock can move to a node from which this client has acquired nothing.
+        self.start_watch();
+        self.renewals.send(|connection| self.renew_on(connection, entries)).await
+    }
 }
 
 /// Parses the reply of a script that returns 0 if the owner did not have the key.
@@ -396,6 +404,7 @@ pub(crate) fn guarantees() -> Guarantees {
         fifo: true,
         wakes: Wakes::Push,
         notes: true,
+        rate_limits: true,
         ends: Ends::Term,
         token: "the server's clock does not step back across a loss of the token counter; the clock of a \
                 promoted, restored or replaced server is at most 10 s behind its predecessor's; the counter is \
@@ -417,7 +426,8 @@ pub(crate) fn guarantees() -> Guarantees {
     }
 }
 
-impl driver::Driver for Redis {
+#[async_trait]
+impl Engine for Redis {
     fn guarantees(&self) -> Guarantees {
         Guarantees { longest_term: self.options.max_ttl, ..guarantees() }
     }
@@ -459,10 +469,8 @@ impl driver::Driver for Redis {
         Ok(grant)
     }
 
-    async fn renew(&self, entries: &[LockEntry]) -> Result<Vec<Renewed>> {
-        // On a cluster, a lock can move to a node from which this client has acquired nothing.
-        self.start_watch();
-        self.renewals.send(|connection| self.renew_on(connection, entries)).await
+    async fn renew(&self, request: &RenewRequest) -> Vec<Renewed> {
+        renewal::run(self, request, self.renew_entries(&request.entries)).await
     }
 
     async fn release(&self, entry: &LockEntry) -> Result<Released> {
@@ -541,7 +549,7 @@ impl driver::Driver for Redis {
         self.group.restart_wait.records_complete_since()
     }
 
-    fn on_loss_hint(&self, hints: LossHints) {
-        self.group.events.register(hints);
+    fn subscribe(&self, listener: EventListener) {
+        self.group.events.register(listener);
     }
 }

@@ -52,7 +52,7 @@ impl Redis {
         let now = time.time()?;
         for (key, replies) in keys.into_iter().zip(values.chunks(2)) {
             let stored = if replies.iter().any(|reply| matches!(reply, Value::Error(_))) {
-                match engine.look(&key).await {
+                match engine.inspect(&key).await {
                     Err(error) if error.kind() == ErrorKind::NotALock => None,
                     view => view?.note,
                 }

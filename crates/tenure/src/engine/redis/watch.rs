@@ -14,8 +14,8 @@ use std::time::Duration;
 use super::connection::{Connection, Request};
 use crate::base::background::Background;
 use crate::base::error::Result;
-use crate::contract::events::EventSender;
 use crate::contract::interest::{AttemptKind, InterestGuard};
+use crate::engine_common::events::EventSender;
 use crate::engine_common::renewal_connections::RenewalConnections;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

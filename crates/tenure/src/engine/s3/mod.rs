@@ -67,7 +67,7 @@ const EXCLUSION: &str = "a lock's record is deleted, edited or rolled back while
                          as some MinIO releases do without a read quorum";
 
 pub(crate) fn guarantees() -> Guarantees {
-    PROFILE.promises()
+    PROFILE.guarantees()
 }
 
 /// Connects to the bucket that a URL names, and returns the engine. Most programs use [`connect`](crate::connect()).

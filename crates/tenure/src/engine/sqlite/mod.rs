@@ -29,6 +29,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -52,11 +53,11 @@ use crate::contract::interest::Interest;
 use crate::contract::update::not_held;
 use crate::contract::{
     AcquireRequest, Answer, Busy, Cursor, Engine, Grant, LockEntry, Page, PrunePage, RateReply, RateRequest,
-    Record, RecordPage, Released, Renewed, View, Wake, update,
+    Record, RecordPage, Released, RenewRequest, Renewed, View, Wake, update,
 };
-use crate::engine_common::driver;
-use crate::engine_common::driver::Waiters;
 use crate::engine_common::rate_queue::RateQueue;
+use crate::engine_common::renewal;
+use crate::engine_common::requests::Waiters;
 
 const ENGINE: &str = "sqlite";
 /// The maximum number of clients that can wait for one key.
@@ -313,6 +314,7 @@ pub(crate) fn guarantees() -> Guarantees {
         fifo: true,
         wakes: Wakes::Push,
         notes: true,
+        rate_limits: true,
         ends: Ends::Process,
         token: "the wall clock does not step back across a loss of data (the file is deleted or restored, or a \
                 power failure loses its latest writes)",
@@ -324,7 +326,8 @@ pub(crate) fn guarantees() -> Guarantees {
     }
 }
 
-impl driver::Driver for Sqlite {
+#[async_trait]
+impl Engine for Sqlite {
     fn guarantees(&self) -> Guarantees {
         Guarantees { longest_term: self.max_ttl, ..guarantees() }
     }
@@ -370,14 +373,12 @@ impl driver::Driver for Sqlite {
         grant.ok_or_else(not_held)
     }
 
-    async fn renew(&self, entries: &[LockEntry]) -> Result<Vec<Renewed>> {
+    async fn renew(&self, request: &RenewRequest) -> Vec<Renewed> {
         // The engine detects a client's death directly, so a renewed lock need not expire, and a suspended machine
         // keeps its locks. `max_ttl` does not apply here, because it limits only the TTL that a client may request.
-        self.renew_for(entries, |_| MAX_TTL).await
-    }
-
-    async fn renew_once(&self, entries: &[LockEntry]) -> Result<Vec<Renewed>> {
-        self.renew_for(entries, |entry| entry.term).await
+        let lifetime: fn(&LockEntry) -> Duration =
+            if request.is_repeated { |_| MAX_TTL } else { |entry| entry.term };
+        renewal::run(self, request, self.renew_for(&request.entries, lifetime)).await
     }
 
     async fn release(&self, entry: &LockEntry) -> Result<Released> {

@@ -88,7 +88,7 @@ impl Fixture {
     fn acquire(&self) -> AcquireRequest {
         let key = Key::new("a/key").unwrap();
         let owner = self.background.owner();
-        AcquireRequest { key, owner, mode: Mode::Exclusive, term: LONG, value: Vec::new(), join: false }
+        AcquireRequest::new(key, owner, Mode::Exclusive, LONG)
     }
 
     /// Deletes the database as a user's cleanup would.
@@ -100,14 +100,14 @@ impl Fixture {
 }
 
 async fn granted(engine: &Sqlite, request: &AcquireRequest) -> Grant {
-    match engine.claim(request).await {
+    match engine.acquire(request).await {
         Ok(Answer::Granted(grant)) => grant,
         other => panic!("{other:?}"),
     }
 }
 
 async fn is_busy(engine: &Sqlite, request: &AcquireRequest) -> bool {
-    matches!(engine.claim(request).await, Ok(Answer::Busy(_)))
+    matches!(engine.acquire(request).await, Ok(Answer::Busy(_)))
 }
 
 #[tokio::test]
@@ -136,10 +136,10 @@ async fn max_ttl_bounds_acquires_but_not_what_was_renewed() {
     let options = Options { max_ttl: LONG, ..Options::at(fixture.path()) };
     let engine = Sqlite::connect(options, &fixture.background).await.unwrap();
     let held = fixture.acquire();
-    let error = engine.claim(&AcquireRequest { term: LONG * 2, ..fixture.acquire() }).await.unwrap_err();
+    let error = engine.acquire(&fixture.acquire().with_ttl(LONG * 2)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
     granted(&engine, &held).await;
-    assert!(matches!(engine.renew(&[held.lock_entry()]).await[..], [Renewed::Kept(_)]));
+    assert!(matches!(engine.renew(&RenewRequest::new(&[held.lock_entry()])).await[..], [Renewed::Kept(_)]));
     fixture.clock.sleep(LONG * 2);
     assert!(is_busy(&engine, &fixture.acquire()).await, "a suspended machine lost its lock");
 }
@@ -212,7 +212,10 @@ async fn containers_with_boot_ids_of_their_own_share_a_file() {
         granted(&engine, &held).await;
         let other = fixture.open_in(&round.to_string()).await;
         assert!(is_busy(&other, &fixture.acquire()).await, "two hold in round {round}");
-        assert!(matches!(engine.renew(&[held.lock_entry()]).await[..], [Renewed::Kept(_)]));
+        assert!(matches!(
+            engine.renew(&RenewRequest::new(&[held.lock_entry()])).await[..],
+            [Renewed::Kept(_)]
+        ));
         assert_eq!(engine.release(&held.lock_entry()).await.unwrap(), Released::Released);
         engine = other;
     }
@@ -250,7 +253,7 @@ async fn a_deleted_file_is_reported_as_a_loss_and_recreated() {
     let held = fixture.acquire();
     let first = granted(&one, &held).await;
     fixture.delete();
-    assert!(matches!(one.renew(&[held.lock_entry()]).await[..], [Renewed::Lost]));
+    assert!(matches!(one.renew(&RenewRequest::new(&[held.lock_entry()])).await[..], [Renewed::Lost]));
     let next = fixture.acquire();
     assert!(granted(&two, &next).await.raw > first.raw);
     // Both clients see the same new file.
@@ -264,7 +267,7 @@ async fn requests_fail_until_the_file_can_be_recreated() {
     let engine = fixture.open().await;
     let away = fixture.folder.path().with_extension("away");
     std::fs::rename(fixture.folder.path(), &away).unwrap();
-    let error = engine.claim(&fixture.acquire()).await.unwrap_err();
+    let error = engine.acquire(&fixture.acquire()).await.unwrap_err();
     assert!(
         error.to_string().starts_with("claim \"a/key\" on sqlite: cannot access the directory"),
         "{error}"
@@ -291,7 +294,7 @@ async fn r16_a_renewal_passes_acquires_that_wait() {
         let request = AcquireRequest { key, ..fixture.acquire() };
         let answered = answered.clone();
         requests.push(tokio::spawn(async move {
-            let _ = engine.claim(&request).await;
+            let _ = engine.acquire(&request).await;
             answered.fetch_add(1, Ordering::Relaxed);
         }));
     }
@@ -299,7 +302,8 @@ async fn r16_a_renewal_passes_acquires_that_wait() {
     let renewal = tokio::spawn(async move {
         let entries = [held.lock_entry()];
         let go_on = async move { slow.execute_batch("ROLLBACK").unwrap() };
-        let (renewed, ()) = tokio::join!(biased; engine.renew(&entries), go_on);
+        let renewal = RenewRequest::new(&entries);
+        let (renewed, ()) = tokio::join!(biased; engine.renew(&renewal), go_on);
         assert!(matches!(renewed[..], [Renewed::Kept(_)]), "{renewed:?}");
         answered.load(Ordering::Relaxed)
     });
@@ -313,7 +317,7 @@ async fn r3_a_request_that_nobody_could_take_up_is_given_up_for_certain() {
     let engine = fixture.open().await;
     let slow = fixture.after("BEGIN IMMEDIATE");
     let request = fixture.acquire();
-    let error = engine.claim(&request).await.unwrap_err();
+    let error = engine.acquire(&request).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert!(!error.may_have_taken_effect() && error.to_string().contains("could not be written"), "{error}");
     slow.execute_batch("ROLLBACK").unwrap();
@@ -332,7 +336,7 @@ async fn r16_a_failed_batch_changes_nothing_and_its_requests_are_retried_alone()
     let asked = ["good", "bad", "well"].map(|key| {
         let engine = engine.clone();
         let request = AcquireRequest { key: Key::new(key).unwrap(), ..fixture.acquire() };
-        tokio::spawn(async move { engine.claim(&request).await })
+        tokio::spawn(async move { engine.acquire(&request).await })
     });
     tokio::time::sleep(Duration::from_millis(20)).await;
     slow.execute_batch("ROLLBACK").unwrap();
@@ -354,14 +358,14 @@ async fn without_the_clients_files_ttls_and_refreshes_decide() {
     let one = fixture.open().await;
     let two = fixture.open().await;
     let held = fixture.acquire();
-    let waits = AcquireRequest { join: true, ..fixture.acquire() };
+    let waits = fixture.acquire().with_join(true);
     granted(&one, &held).await;
-    let Ok(Answer::Busy(_busy)) = two.claim(&waits).await else { panic!("it is held") };
+    let Ok(Answer::Busy(_busy)) = two.acquire(&waits).await else { panic!("it is held") };
     std::fs::remove_dir_all(fixture.clients()).unwrap();
-    assert!(matches!(two.renew(&[waits.lock_entry()]).await[..], [Renewed::Waiting(_)]));
-    assert!(matches!(one.renew(&[held.lock_entry()]).await[..], [Renewed::Kept(_)]));
+    assert!(matches!(two.renew(&RenewRequest::new(&[waits.lock_entry()])).await[..], [Renewed::Waiting(_)]));
+    assert!(matches!(one.renew(&RenewRequest::new(&[held.lock_entry()])).await[..], [Renewed::Kept(_)]));
     assert_eq!(one.release(&held.lock_entry()).await.unwrap(), Released::Released);
-    assert!(matches!(two.renew(&[waits.lock_entry()]).await[..], [Renewed::Kept(_)]));
+    assert!(matches!(two.renew(&RenewRequest::new(&[waits.lock_entry()])).await[..], [Renewed::Kept(_)]));
     // A new client recreates the folder.
     assert!(is_busy(&fixture.open().await, &fixture.acquire()).await);
 }
@@ -370,26 +374,26 @@ async fn without_the_clients_files_ttls_and_refreshes_decide() {
 async fn the_first_wait_succeeds_after_the_client_directory_was_deleted() {
     let fixture = Fixture::without_time_limits();
     let engine = fixture.open().await;
-    let held = AcquireRequest { join: true, ..fixture.acquire() };
-    let waits = AcquireRequest { join: true, ..fixture.acquire() };
+    let held = fixture.acquire().with_join(true);
+    let waits = fixture.acquire().with_join(true);
     granted(&engine, &held).await;
     assert_eq!(std::fs::read_dir(fixture.clients()).unwrap().count(), 1, "a free lock needs no pipe");
     std::fs::remove_dir_all(fixture.clients()).unwrap();
-    let Ok(Answer::Busy(_busy)) = engine.claim(&waits).await else { panic!("it is held") };
+    let Ok(Answer::Busy(_busy)) = engine.acquire(&waits).await else { panic!("it is held") };
     assert_eq!(engine.release(&held.lock_entry()).await.unwrap(), Released::Released);
-    assert!(matches!(engine.renew(&[waits.lock_entry()]).await[..], [Renewed::Kept(_)]));
+    assert!(matches!(engine.renew(&RenewRequest::new(&[waits.lock_entry()])).await[..], [Renewed::Kept(_)]));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_client_with_nothing_left_removes_its_files_though_a_copy_of_its_liveness_is_open() {
     let fixture = Fixture::without_time_limits();
     let engine = fixture.open().await;
-    let request = AcquireRequest { join: true, ..fixture.acquire() };
+    let request = fixture.acquire().with_join(true);
     granted(&engine, &request).await;
-    assert!(is_busy(&engine, &AcquireRequest { join: true, ..fixture.acquire() }).await);
+    assert!(is_busy(&engine, &fixture.acquire().with_join(true)).await);
     let copy = engine.liveness().try_clone_to_owned().unwrap();
     assert_eq!(std::fs::read_dir(fixture.clients()).unwrap().count(), 2);
-    for owner in engine.look(&request.key).await.unwrap().waiters {
+    for owner in engine.inspect(&request.key).await.unwrap().waiters {
         let _ = engine.release(&AcquireRequest { owner, ..request.clone() }.lock_entry()).await.unwrap();
     }
     assert_eq!(engine.release(&request.lock_entry()).await.unwrap(), Released::Released);
@@ -413,7 +417,7 @@ async fn an_acquire_that_is_queued_when_the_client_ends_is_not_sent() {
     let slow = fixture.after("BEGIN IMMEDIATE");
     let claiming = engine.clone();
     let request = fixture.acquire();
-    let asked = tokio::spawn(async move { claiming.claim(&request).await });
+    let asked = tokio::spawn(async move { claiming.acquire(&request).await });
     tokio::time::sleep(Duration::from_millis(20)).await;
     asked.abort();
     assert!(asked.await.unwrap_err().is_cancelled());
@@ -435,7 +439,7 @@ async fn a_pipe_that_was_made_before_something_failed_is_taken_again() {
     let engine = fixture.open().await;
     drop(engine.shared.me.folder.create_pipe(engine.shared.me.id).unwrap());
     let held = fixture.acquire();
-    let waits = AcquireRequest { join: true, ..fixture.acquire() };
+    let waits = fixture.acquire().with_join(true);
     granted(&engine, &held).await;
     assert!(is_busy(&engine, &waits).await);
 }

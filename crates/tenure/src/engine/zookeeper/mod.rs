@@ -26,6 +26,8 @@ mod store;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
+
 pub use self::options::{Acl, DEFAULT_REQUEST_LIMIT, Layout, Options};
 use self::store::{Store, run_detached};
 use crate::base::background::Background;
@@ -34,11 +36,12 @@ use crate::base::guarantees::{Ends, Guarantees, Wakes};
 use crate::base::key::Key;
 use crate::base::time::{MAX_TTL, MIN_TTL};
 use crate::contract::{
-    AcquireRequest, Answer, Cursor, Engine, Grant, LockEntry, LossHints, Page, PrunePage, Record, RecordPage,
-    Released, Renewed, View, update,
+    AcquireRequest, Answer, Cursor, Engine, EventListener, Grant, LockEntry, Page, PrunePage, Record,
+    RecordPage, Released, RenewRequest, Renewed, View, update,
 };
 pub use crate::engine_common::credentials::Credentials;
-use crate::engine_common::driver::{self, Driver};
+use crate::engine_common::renewal;
+use crate::engine_common::requests::check_value;
 
 const ENGINE: &str = "zookeeper";
 /// The number of clients that may wait for one key. It is limited because waiters read the names of all entries.
@@ -69,6 +72,7 @@ pub(crate) fn guarantees() -> Guarantees {
         fifo: true,
         wakes: Wakes::Watch,
         notes: true,
+        rate_limits: false,
         ends: Ends::Term,
         token: "no backup is restored that is older than the last grant; after a total data loss, the server's \
                 clock is correct, and the lost ensemble averaged fewer than one election per 72 minutes; all \
@@ -107,25 +111,26 @@ impl Zookeeper {
     }
 }
 
-impl Driver for Zookeeper {
+#[async_trait]
+impl Engine for Zookeeper {
     fn guarantees(&self) -> Guarantees {
         self.0.guarantees()
     }
 
     async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
-        driver::check_value(request)?;
+        check_value(request)?;
         let (node, guard) = self.0.node_for(request);
         run_detached(self.0.background(), self.0.clone().acquire(request.clone(), node, guard)).await
     }
 
     async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
         let request = update::as_request(entry, value);
-        driver::check_value(&request)?;
+        check_value(&request)?;
         run_detached(self.0.background(), self.0.clone().update_lock(request)).await
     }
 
-    async fn renew(&self, entries: &[LockEntry]) -> Result<Vec<Renewed>> {
-        Ok(self.0.renew(entries).await)
+    async fn renew(&self, request: &RenewRequest) -> Vec<Renewed> {
+        renewal::run(self, request, async { Ok(self.0.renew(&request.entries).await) }).await
     }
 
     fn renewal_group(&self, entry: &LockEntry) -> u64 {
@@ -160,7 +165,7 @@ impl Driver for Zookeeper {
         run_detached(self.0.background(), self.0.clone().server_time()).await
     }
 
-    fn on_loss_hint(&self, hints: LossHints) {
-        self.0.set_loss_hints(hints);
+    fn subscribe(&self, listener: EventListener) {
+        self.0.subscribe(listener);
     }
 }

@@ -33,8 +33,8 @@ use super::sessions::{EndedSession, Outcome, Reservation, Session};
 use crate::base::key::{Key, Owner};
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
-use crate::contract::events::EventSender;
-use crate::contract::{AcquireRequest, Mode};
+use crate::contract::{AcquireRequest, Mode, StoreEvent};
+use crate::engine_common::events::EventSender;
 
 /// The record of one entry.
 #[derive(Debug)]
@@ -369,7 +369,7 @@ impl Nodes {
         }
         lost.iter().filter(|node| node.lock().pending_session.is_none()).for_each(|node| self.forget(node));
         for node in &lost {
-            self.events.send_loss_hint(node.owner);
+            self.events.send(StoreEvent::LossHint(node.owner));
         }
     }
 }

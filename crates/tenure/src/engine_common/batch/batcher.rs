@@ -15,8 +15,8 @@ use crate::base::error::{Error, ErrorKind, Result, discarded};
 use crate::base::key::{Key, Owner};
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
-use crate::contract::demand::Demand;
-use crate::contract::events::{EventSender, StoreEvent};
+use crate::contract::StoreEvent;
+use crate::engine_common::events::EventSender;
 
 /// The maximum number of requests that can wait for a batch.
 const MAX_QUEUED_REQUESTS: usize = 65_536;
@@ -62,8 +62,6 @@ struct State {
 /// A request that has not completed yet.
 struct Pending {
     request: Request,
-    /// The callers of an acquire request. A release has none, so it is always sent.
-    demand: Demand,
     queued: Moment,
     /// Whether a batch has executed part of the request.
     is_unfinished: bool,
@@ -85,7 +83,8 @@ impl Pending {
     /// Returns whether this is an acquire request that has had no effect, and whose callers have all left. While the
     /// store is silent, it must be sent or time out all the same, because the circuit breaker counts those failures.
     fn is_needless(&self, last_progress: Moment) -> bool {
-        self.queued < last_progress && !self.is_unfinished && !self.demand.confirm()
+        let Request::Acquire(request) = &self.request else { return false };
+        self.queued < last_progress && !self.is_unfinished && !request.demand.is_confirmed()
     }
 }
 
@@ -120,9 +119,7 @@ impl Batcher {
     ) -> Result<impl Future<Output = Result<Reply>> + use<>> {
         let (reply_to, receiver) = oneshot::channel();
         let now = self.background.now();
-        let demand =
-            if matches!(request, Request::Acquire(_)) { Demand::current() } else { Demand::default() };
-        let pending = Pending { request, demand, queued: now, is_unfinished: false, requeues: 0, reply_to };
+        let pending = Pending { request, queued: now, is_unfinished: false, requeues: 0, reply_to };
         {
             let mut state = self.lock();
             if state.waiting.len() >= MAX_QUEUED_REQUESTS {

@@ -59,8 +59,9 @@ pub(crate) use self::optional_routine::{OptionalRoutine, optional};
 pub(crate) use self::owners::ActiveOwners;
 use self::poller::Poller;
 use self::renewals::Renewals;
-use super::driver;
 use super::mailboxes::{Mailboxes, Registration};
+use super::renewal;
+use super::requests::check_value;
 use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::{Guarantees, Wakes};
@@ -69,8 +70,8 @@ use crate::base::request_slots::RequestSlots;
 use crate::base::time::{Moment, refresh_interval};
 use crate::contract::update::not_held;
 use crate::contract::{
-    AcquireRequest, Answer, Busy, Cursor, Grant, Holder, LockEntry, LossHints, Page, PrunePage, RateReply,
-    RateRequest, Record, RecordPage, Released, Renewed, View, Wake, update,
+    AcquireRequest, Answer, Busy, Cursor, Engine, EventListener, Grant, Holder, LockEntry, Page, PrunePage,
+    RateReply, RateRequest, Record, RecordPage, Released, RenewRequest, Renewed, View, Wake, update,
 };
 
 /// How long after a lock's expiry the first waiter retries. The margin is needed because timers count whole
@@ -275,7 +276,7 @@ pub(crate) trait Database: fmt::Debug + Send + Sync + 'static {
     async fn time(&self) -> Result<Duration>;
 
     /// Registers the callbacks for loss hints and for events of the store.
-    fn on_loss_hint(&self, hints: LossHints);
+    fn subscribe(&self, listener: EventListener);
 }
 
 /// An engine that sends its requests to a database in batches. Use it through the [`Engine`](crate::contract::Engine)
@@ -360,6 +361,15 @@ impl Batched {
             }
         }
     }
+
+    async fn renew_entries(&self, entries: &[LockEntry]) -> Result<Vec<Renewed>> {
+        for entry in entries {
+            self.activate(entry.owner, entry.term);
+        }
+        let sent = self.batcher.background.now();
+        let replies = self.renewals.renew(entries).await?;
+        Ok(entries.iter().zip(replies).map(|(entry, reply)| self.renewed(entry, reply, sent)).collect())
+    }
 }
 
 /// Returns the callback that releases a lock which was handed to a waiter that no longer exists.
@@ -394,14 +404,15 @@ fn mismatched_reply() -> Error {
     Error::new(ErrorKind::Internal, "the store's reply does not match the request").maybe()
 }
 
-impl driver::Driver for Batched {
+#[async_trait]
+impl Engine for Batched {
     fn guarantees(&self) -> Guarantees {
         self.guarantees.clone()
     }
 
     async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
         // The limit keeps a full batch of maximum-size values at half of MariaDB's packet size limit.
-        driver::check_value(request)?;
+        check_value(request)?;
         let expects_notification = request.join && self.poller.is_none();
         // Register before sending, so that no notification is missed.
         let mailbox = expects_notification.then(|| self.mailboxes.register(&request.key, request.owner));
@@ -433,7 +444,7 @@ impl driver::Driver for Batched {
 
     async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
         let request = update::as_request(entry, value);
-        driver::check_value(&request)?;
+        check_value(&request)?;
         if self.poller.is_none() {
             self.mailboxes.check_not_finished(entry)?;
         }
@@ -447,13 +458,8 @@ impl driver::Driver for Batched {
         }
     }
 
-    async fn renew(&self, entries: &[LockEntry]) -> Result<Vec<Renewed>> {
-        for entry in entries {
-            self.activate(entry.owner, entry.term);
-        }
-        let sent = self.batcher.background.now();
-        let replies = self.renewals.renew(entries).await?;
-        Ok(entries.iter().zip(replies).map(|(entry, reply)| self.renewed(entry, reply, sent)).collect())
+    async fn renew(&self, request: &RenewRequest) -> Vec<Renewed> {
+        renewal::run(self, request, self.renew_entries(&request.entries)).await
     }
 
     fn renewal_group(&self, entry: &LockEntry) -> u64 {
@@ -490,7 +496,7 @@ impl driver::Driver for Batched {
         let read = async { optional(self.queries.run(self.batcher.database.inspect_holders(key)).await) };
         match self.inspect_routine.call(read).await? {
             Some(snapshot) => Ok(snapshot.view(super::polling::poll_again(&self.batcher.background))),
-            None => driver::Driver::inspect(self, key).await,
+            None => self.inspect(key).await,
         }
     }
 
@@ -514,9 +520,9 @@ impl driver::Driver for Batched {
         self.queries.run(self.batcher.database.time()).await
     }
 
-    fn on_loss_hint(&self, hints: LossHints) {
-        self.batcher.events.register(hints.clone());
-        self.batcher.database.on_loss_hint(hints);
+    fn subscribe(&self, listener: EventListener) {
+        self.batcher.events.register(listener.clone());
+        self.batcher.database.subscribe(listener);
     }
 }
 

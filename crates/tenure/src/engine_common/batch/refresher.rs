@@ -209,7 +209,7 @@ mod tests {
     use super::*;
     use crate::base::guarantees::Guarantees;
     use crate::base::key::{Key, Owner};
-    use crate::contract::{AcquireRequest, Cursor, LossHints, Mode, Page, Record};
+    use crate::contract::{AcquireRequest, Cursor, EventListener, Mode, Page, Record};
     use crate::engine_common::batch::{Blocker, Capacity, Reply, Request, Snapshot};
 
     const CALL_TIME: Duration = Duration::from_millis(5);
@@ -243,7 +243,7 @@ mod tests {
             unreachable!()
         }
 
-        fn on_loss_hint(&self, _: LossHints) {}
+        fn subscribe(&self, _: EventListener) {}
 
         fn guarantees(&self) -> Guarantees {
             unreachable!()

@@ -23,7 +23,7 @@ use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
 use crate::contract::LockEntry;
 use crate::contract::interest::{AttemptKind, Interest};
-use crate::engine_common::driver::group_of;
+use crate::engine_common::renewal::group_of;
 
 /// The maximum number of keys that are marked as skipped. More would not get their turn within a TTL.
 const MAX_SKIPPED_KEYS: usize = 64;

@@ -1,7 +1,8 @@
 //! Notices when a client's connections reach another database server, which may lack the latest commits.
 
 use crate::base::unpoisoned::Mutex;
-use crate::contract::events::{EventSender, StoreEvent};
+use crate::contract::StoreEvent;
+use crate::engine_common::events::EventSender;
 
 /// The server behind a client's newest connection.
 #[derive(Debug, Default)]

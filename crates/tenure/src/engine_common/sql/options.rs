@@ -25,6 +25,7 @@ pub(crate) fn guarantees(engine: &'static str, wakes: Wakes, exclusion: &'static
         fifo: true,
         wakes,
         notes: true,
+        rate_limits: true,
         ends: Ends::Term,
         token: "the database's clock does not step back across a loss of data (a restored backup, or a replica \
                 that is promoted without the latest commits)",

@@ -13,7 +13,6 @@ use super::errors::{bad_reply, unavailable};
 use crate::base::background::Background;
 use crate::base::error::{Error, Result};
 use crate::base::request_slots::RequestSlots;
-use crate::contract::demand::Demand;
 use crate::contract::{RateReply, RateRequest};
 use crate::engine_common::batch::{OptionalRoutine, optional};
 use crate::engine_common::rate_queue::{MIN_BACKLOG_TIME, RateQueue};
@@ -114,13 +113,13 @@ impl RateLimits {
             }
             if locked_for >= self.poll_time
                 && let Ok(_permit) = self.row_waits.try_acquire()
-                && Demand::current().confirm()
+                && request.demand.is_confirmed()
                 && let Some(rows) = self.calls.run(database.wait_for_row(request)).await?
             {
                 return rate_replies(&rows);
             }
             if locked_for >= MIN_BACKLOG_TIME {
-                Demand::current().passed_over();
+                request.demand.passed_over();
             }
             let delay = MAX_RETRY_DELAY.min(Duration::from_millis(attempt.into()));
             background.sleep_until(background.now() + background.jitter(delay / 2..delay)).await;

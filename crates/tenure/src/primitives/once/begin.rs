@@ -329,7 +329,7 @@ impl Caller<'_> {
         };
         let stored = stored.map(|stored| stored.with_store_time(now));
         // The engine knows of a restart or a promotion only once that server has replied.
-        let complete_since = self.core().engine.records_complete_since(key);
+        let complete_since = self.core().engine.plain.records_complete_since(key);
         let mut decision = decide(self.request, stored.as_ref(), StoreTimes { now, complete_since })?;
         if let (Decision::Skip(skip), Some(_)) = (&mut decision, before_withdrawn) {
             skip.amendment.get_or_insert_with(|| Box::new(Amendment { record: stored.clone() }));

@@ -63,7 +63,9 @@ pub(super) async fn write(turn: &Turn, number: u32, record: &RunRecord) -> Resul
     let mut numbered = record.numbered(hold.owner(), number);
     let mut unanswered = None;
     loop {
-        let Err(error) = core.engine.note(&hold.lock_entry(), &numbered).await else { return Ok(unanswered) };
+        let Err(error) = core.engine.write_record(&hold.lock_entry(), &numbered).await else {
+            return Ok(unanswered);
+        };
         if !error.is_unavailable() || !hold.report_is_held() || core.background.now() >= began + hold.ttl() {
             return Err(if unanswered.is_some() { error.maybe() } else { error });
         }

@@ -152,7 +152,7 @@ impl Tenure {
     /// Interprets a record. `clock` is the store's time, with the later moment at which it was read.
     pub(super) fn status(&self, key: &Key, reading: Reading, clock: Option<(Duration, Moment)>) -> JobStatus {
         let now = clock.map(|(time, read_at)| time.saturating_sub(read_at.since(reading.at)));
-        let is_dated = !(reading.stored.age().is_zero() && self.core().engine.may_lack_clock());
+        let is_dated = !(reading.stored.age().is_zero() && self.core().engine.plain.may_lack_clock());
         let stored = reading.stored.with_store_time(now);
         let status = JobStatus::of(key.clone(), &stored, now, is_dated.then_some(reading.wall_time));
         if stored.is_from_future() { status.dated_in_future() } else { status }
@@ -172,7 +172,7 @@ impl Tenure {
             return Ok(None);
         }
         let engine = &self.core().engine;
-        let can_use_ages = || !schedule.is_calendar() && !engine.may_lack_clock();
+        let can_use_ages = || !schedule.is_calendar() && !engine.plain.may_lack_clock();
         match engine.time(key).await {
             Err(error) if error.kind() == ErrorKind::Unsupported && can_use_ages() => Ok(None),
             time => time.map(Some),

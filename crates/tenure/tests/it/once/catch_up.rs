@@ -39,17 +39,10 @@ impl Calendar {
 
     async fn store_record(&self, record: &str) {
         let key = Key::new("job").unwrap();
-        let request = AcquireRequest {
-            key,
-            owner: Owner::from_id(1),
-            mode: Mode::Exclusive,
-            term: HOUR,
-            value: vec![],
-            join: false,
-        };
+        let request = AcquireRequest::new(key, Owner::from_id(1), Mode::Exclusive, HOUR);
         let engine = self.tenure.engine();
-        let _ = engine.claim(&request).await.unwrap();
-        engine.note(&request.lock_entry(), &Record(record.into())).await.unwrap();
+        let _ = engine.acquire(&request).await.unwrap();
+        engine.write_record(&request.lock_entry(), &Record(record.into())).await.unwrap();
         let _ = engine.release(&request.lock_entry()).await.unwrap();
     }
 }

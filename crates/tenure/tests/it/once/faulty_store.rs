@@ -7,8 +7,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tenure::engine::memory::Memory;
 use tenure::engine::{
-    AcquireRequest, Answer, Cursor, Engine, LockEntry, LossHints, Page, PrunePage, Record, RecordPage,
-    Renewed, View,
+    AcquireRequest, Answer, Cursor, Engine, EventListener, LockEntry, Page, PrunePage, Record, RecordPage,
+    RenewRequest, Renewed, View,
 };
 use tenure::{Background, Error, ErrorKind, Guarantees, Key, Released, Result, Tenure};
 use tokio::time::Instant;
@@ -97,8 +97,8 @@ impl Store {
 
     async fn write(&self, entry: &LockEntry, record: &Record) -> Result<()> {
         assert_eq!(self.key.get_or_init(|| entry.key.clone()), &entry.key);
-        self.memory.note(entry, record).await?;
-        if self.memory.look(&entry.key).await?.note.is_some_and(|(stored, _)| stored == *record) {
+        self.memory.write_record(entry, record).await?;
+        if self.memory.inspect(&entry.key).await?.note.is_some_and(|(stored, _)| stored == *record) {
             *self.written.lock().unwrap() = Some((record.clone(), self.now()));
         }
         Ok(())
@@ -142,18 +142,18 @@ fn unavailable() -> Error {
 
 #[async_trait]
 impl Engine for Connection {
-    fn promises(&self) -> Guarantees {
-        self.memory.promises()
+    fn guarantees(&self) -> Guarantees {
+        self.memory.guarantees()
     }
 
-    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
-        self.if_up()?.claim(request).await
+    async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
+        self.if_up()?.acquire(request).await
     }
 
-    async fn renew(&self, entries: &[LockEntry]) -> Vec<Renewed> {
+    async fn renew(&self, request: &RenewRequest) -> Vec<Renewed> {
         match self.if_up() {
-            Ok(memory) => memory.renew(entries).await,
-            Err(error) => entries.iter().map(|_| Renewed::Unknown(error.clone())).collect(),
+            Ok(memory) => memory.renew(request).await,
+            Err(error) => request.unknown(&error),
         }
     }
 
@@ -161,7 +161,7 @@ impl Engine for Connection {
         self.if_up()?.release(entry).await
     }
 
-    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+    async fn write_record(&self, entry: &LockEntry, record: &Record) -> Result<()> {
         self.if_up()?;
         let fault = self.fault.lock().unwrap().take();
         match fault {
@@ -180,11 +180,11 @@ impl Engine for Connection {
         Err(unavailable().maybe())
     }
 
-    async fn look(&self, key: &Key) -> Result<View> {
-        let view = self.if_up()?.look(key).await?;
+    async fn inspect(&self, key: &Key) -> Result<View> {
+        let mut view = self.if_up()?.inspect(key).await?;
         let stored = self.store.record(view.note.is_some()).filter(|(stored, ..)| stored == key);
-        let note = stored.map(|(_, record, age)| (record, age));
-        Ok(View { note, ..view })
+        view.note = stored.map(|(_, record, age)| (record, age));
+        Ok(view)
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
@@ -210,7 +210,7 @@ impl Engine for Connection {
         *self.store.restarted_at.lock().unwrap()
     }
 
-    fn on_doubt(&self, hints: LossHints) {
-        self.memory.on_doubt(hints);
+    fn subscribe(&self, listener: EventListener) {
+        self.memory.subscribe(listener);
     }
 }

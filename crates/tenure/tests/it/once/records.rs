@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tenure::engine::{
-    AcquireRequest, Answer, Cursor, Engine, LockEntry, LossHints, Page, Record, Renewed, View,
+    AcquireRequest, Answer, Cursor, Engine, EventListener, LockEntry, Page, Record, RenewRequest, Renewed,
+    View,
 };
 use tenure::{
     Background, Error, ErrorKind, Guarantees, JobOutcome, Key, LastRun, Once, Released, Result, Run,
@@ -155,16 +156,16 @@ struct LosesOneReply {
 
 #[async_trait]
 impl Engine for LosesOneReply {
-    fn promises(&self) -> Guarantees {
-        self.store.promises()
+    fn guarantees(&self) -> Guarantees {
+        self.store.guarantees()
     }
 
-    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
-        self.store.claim(request).await
+    async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
+        self.store.acquire(request).await
     }
 
-    async fn renew(&self, entries: &[LockEntry]) -> Vec<Renewed> {
-        self.store.renew(entries).await
+    async fn renew(&self, request: &RenewRequest) -> Vec<Renewed> {
+        self.store.renew(request).await
     }
 
     async fn release(&self, entry: &LockEntry) -> Result<Released> {
@@ -173,24 +174,24 @@ impl Engine for LosesOneReply {
         released
     }
 
-    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
-        self.store.note(entry, record).await?;
+    async fn write_record(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+        self.store.write_record(entry, record).await?;
         if self.has_lost.swap(true, Ordering::SeqCst) {
             return Ok(());
         }
         Err(Error::new(ErrorKind::Unavailable, "the reply was lost").maybe())
     }
 
-    async fn look(&self, key: &Key) -> Result<View> {
-        self.store.look(key).await
+    async fn inspect(&self, key: &Key) -> Result<View> {
+        self.store.inspect(key).await
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
         self.store.list(starts_with, after).await
     }
 
-    fn on_doubt(&self, hints: LossHints) {
-        self.store.on_doubt(hints);
+    fn subscribe(&self, listener: EventListener) {
+        self.store.subscribe(listener);
     }
 }
 

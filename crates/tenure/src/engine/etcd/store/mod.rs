@@ -77,9 +77,11 @@ use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::Guarantees;
 use crate::base::key::Key;
-use crate::contract::events::EventSender;
-use crate::contract::{AcquireRequest, Cursor, LockEntry, LossHints, Page, PrunePage, Record, RecordPage};
+use crate::contract::{
+    AcquireRequest, Cursor, EventListener, LockEntry, Page, PrunePage, Record, RecordPage,
+};
 use crate::engine_common::batch::{Capacity, Database, RenewReply, Reply, Request, Snapshot};
+use crate::engine_common::events::EventSender;
 use crate::engine_common::mailboxes::Mailboxes;
 use crate::engine_common::renewal_check::RenewalCheck;
 use crate::engine_common::renewal_connections::RenewalConnections;
@@ -290,7 +292,7 @@ impl Database for Store {
         self.list_record_page(starts_with, after).await
     }
 
-    fn on_loss_hint(&self, loss_hints: LossHints) {
-        self.events.register(loss_hints);
+    fn subscribe(&self, listener: EventListener) {
+        self.events.register(listener);
     }
 }

@@ -14,7 +14,7 @@ use futures_util::future::{join, join_all, poll_immediate, try_join_all};
 use super::wait::WaitFor;
 use super::{MAX_BATCH_REQUESTS, Store};
 use crate::base::time::{Moment, pushed_term};
-use crate::contract::LockEntry;
+use crate::contract::{LockEntry, StoreEvent};
 use crate::engine::etcd::client::proto::{KeyValue, Op, OpResult, RangeRequest, TxnRequest};
 use crate::engine::etcd::client::{Connection, Failure};
 use crate::engine::etcd::entries::OwnEntry;
@@ -114,7 +114,7 @@ impl Store {
         let keep_alives = leases.iter().map(|lease| async move {
             if !lease.keep_alive(connection).await? && lease.mark_gone() {
                 for owner in self.entries.owners_on(lease) {
-                    self.events.send_loss_hint(owner);
+                    self.events.send(StoreEvent::LossHint(owner));
                 }
             }
             Ok(())

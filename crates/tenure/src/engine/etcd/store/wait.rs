@@ -22,7 +22,7 @@ use tokio::task::AbortHandle;
 use super::Store;
 use crate::base::key::Owner;
 use crate::base::time::pushed_term;
-use crate::contract::Mode;
+use crate::contract::{Mode, StoreEvent};
 use crate::engine::etcd::client::Failure;
 use crate::engine::etcd::client::proto::RangeRequest;
 use crate::engine::etcd::entries::OwnEntry;
@@ -155,7 +155,7 @@ async fn run(
         let Some(store) = weak_store.upgrade() else { return };
         match outcome {
             Outcome::Admitted => return store.hand_over(owner),
-            Outcome::Deleted => return store.events.send_loss_hint(owner),
+            Outcome::Deleted => return store.events.send(StoreEvent::LossHint(owner)),
             Outcome::Retry => {}
         }
     }

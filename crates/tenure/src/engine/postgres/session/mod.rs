@@ -29,6 +29,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use futures_util::future::try_join_all;
 use tokio::sync::oneshot::{self, Receiver, Sender};
 use tokio::sync::{mpsc, watch};
@@ -47,11 +48,11 @@ use crate::base::key::{Key, Owner};
 use crate::contract::interest::Interest;
 use crate::contract::update::not_held;
 use crate::contract::{
-    AcquireRequest, Answer, Cursor, Engine, Grant, LockEntry, LossHints, Mode, Page, PrunePage, RateReply,
-    RateRequest, Record, RecordPage, Released, Renewed, View, Wake, update,
+    AcquireRequest, Answer, Cursor, Engine, EventListener, Grant, LockEntry, Mode, Page, PrunePage,
+    RateReply, RateRequest, Record, RecordPage, Released, RenewRequest, Renewed, View, Wake, update,
 };
 use crate::engine_common::batch::{OptionalRoutine, optional};
-use crate::engine_common::driver;
+use crate::engine_common::renewal;
 use crate::engine_common::renewal_check::RenewalCheck;
 use crate::engine_common::sql::codec::{self, Listing, MAX_QUEUE_LENGTH, owner_bytes};
 use crate::engine_common::sql::errors::unavailable;
@@ -77,6 +78,7 @@ pub(crate) fn guarantees() -> Guarantees {
         fifo: true,
         wakes: Wakes::Push,
         notes: true,
+        rate_limits: true,
         ends: Ends::Connection,
         token: "the server's clock does not step back across a loss of the token counter; a promoted server's \
                 clock is at most 10 s behind its predecessor's; no proxy fails over behind an open connection; \
@@ -273,6 +275,24 @@ impl Sessions {
         let values: [Value<'_>; 3] = [(&starts_with, Type::TEXT), (&after, Type::TEXT), (&limit, Type::INT4)];
         self.shared.query(query, &values).await
     }
+
+    async fn renew_entries(&self, entries: &[LockEntry]) -> Result<Vec<Renewed>> {
+        let until = self.shared.background.now() + self.shared.options.timeout;
+        let send =
+            |entry: &LockEntry| self.send(&entry.key, entry.owner, |done| Request::Renew(entry.term, done));
+        let interest = Interest::current();
+        let mut renewed = Vec::with_capacity(entries.len());
+        // Send all requests before waiting for any reply, so that each worker can batch them.
+        for reply in entries.iter().map(send).collect::<Vec<_>>() {
+            renewed.push(tokio::select! {
+                biased;
+                // The channel closes if the worker has ended, in which case its session has ended too.
+                reply = reply => reply.unwrap_or(Renewed::Lost),
+                () = interest.outlast(self.shared.background.sleep_until(until)) => Renewed::Unknown(reply_overdue()),
+            });
+        }
+        Ok(renewed)
+    }
 }
 
 /// Releases on behalf of an owner in another client. A queue entry is deleted immediately. For a lock, the other client
@@ -334,7 +354,8 @@ fn worker_ended<T>(_: T) -> Error {
     unavailable("the client's connection ended before the reply arrived").maybe()
 }
 
-impl driver::Driver for Sessions {
+#[async_trait]
+impl Engine for Sessions {
     fn guarantees(&self) -> Guarantees {
         self.guarantees.clone()
     }
@@ -353,22 +374,8 @@ impl driver::Driver for Sessions {
         update::grant_of(self.request(&entry.key, entry.owner, request).await?)
     }
 
-    async fn renew(&self, entries: &[LockEntry]) -> Result<Vec<Renewed>> {
-        let until = self.shared.background.now() + self.shared.options.timeout;
-        let send =
-            |entry: &LockEntry| self.send(&entry.key, entry.owner, |done| Request::Renew(entry.term, done));
-        let interest = Interest::current();
-        let mut renewed = Vec::with_capacity(entries.len());
-        // Send all requests before waiting for any reply, so that each worker can batch them.
-        for reply in entries.iter().map(send).collect::<Vec<_>>() {
-            renewed.push(tokio::select! {
-                biased;
-                // The channel closes if the worker has ended, in which case its session has ended too.
-                reply = reply => reply.unwrap_or(Renewed::Lost),
-                () = interest.outlast(self.shared.background.sleep_until(until)) => Renewed::Unknown(reply_overdue()),
-            });
-        }
-        Ok(renewed)
+    async fn renew(&self, request: &RenewRequest) -> Vec<Renewed> {
+        renewal::run(self, request, self.renew_entries(&request.entries)).await
     }
 
     fn renewal_group(&self, entry: &LockEntry) -> u64 {
@@ -401,7 +408,7 @@ impl driver::Driver for Sessions {
             async { optional(self.view("@.session_inspect($1, $2, p_with_waiters => false)", key).await) };
         match self.inspect_routine.call(read).await? {
             Some(view) => Ok(view),
-            None => driver::Driver::inspect(self, key).await,
+            None => self.inspect(key).await,
         }
     }
 
@@ -431,8 +438,8 @@ impl driver::Driver for Sessions {
         codec::single_number(&self.shared.query("select @.session_now()", &[]).await?).map(codec::duration)
     }
 
-    fn on_loss_hint(&self, hints: LossHints) {
-        self.shared.events.register(hints);
+    fn subscribe(&self, listener: EventListener) {
+        self.shared.events.register(listener);
     }
 }
 

@@ -13,9 +13,9 @@ use crate::base::error::{Error, Result};
 use crate::base::request_slots::RequestSlots;
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
-use crate::contract::events::EventSender;
 use crate::engine::postgres::Options;
 use crate::engine::postgres::failure::{failure, is_read_only};
+use crate::engine_common::events::EventSender;
 use crate::engine_common::login::while_answered;
 use crate::engine_common::sql::errors::unavailable;
 

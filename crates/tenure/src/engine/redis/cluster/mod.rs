@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use futures_util::future::join_all;
 use tokio::net::TcpStream;
 
@@ -32,12 +33,12 @@ use crate::base::guarantees::Guarantees;
 use crate::base::key::Key;
 use crate::contract::interest::{AttemptKind, Interest};
 use crate::contract::{
-    AcquireRequest, Answer, Cursor, Grant, LockEntry, LossHints, Page, PrunePage, RateReply, RateRequest,
-    Record, RecordPage, Released, Renewed, View,
+    AcquireRequest, Answer, Cursor, Engine, EventListener, Grant, LockEntry, Page, PrunePage, RateReply,
+    RateRequest, Record, RecordPage, Released, RenewRequest, Renewed, View,
 };
 use crate::engine_common::credentials::Credentials;
-use crate::engine_common::driver;
 use crate::engine_common::login::{MAX_TIMEOUTS, connect_within};
+use crate::engine_common::renewal;
 use crate::engine_common::settings::Settings;
 
 const ENGINE: &str = "cluster";
@@ -276,6 +277,32 @@ impl Cluster {
         }
         moved
     }
+
+    async fn renew_entries(&self, entries: &[LockEntry]) -> Result<Vec<Renewed>> {
+        if Interest::current().kind() == Some(AttemptKind::Second) {
+            // The node that has not replied may have been replaced.
+            self.nodes.refresh_map_in_background();
+        }
+        let missing = Error::new(ErrorKind::Internal, "no result was recorded for the renewal");
+        let mut answers: Vec<Renewed> = entries.iter().map(|_| Renewed::Unknown(missing.clone())).collect();
+        let mut pending: Vec<usize> = (0..entries.len()).collect();
+        for _ in 0..MAX_RENEWAL_ROUNDS {
+            if pending.is_empty() {
+                break;
+            }
+            self.renew_round(entries, &pending, &mut answers).await;
+            pending = self.follow_redirections(entries, &pending, &answers);
+        }
+        migration::renew_rejected(&self.nodes, entries, &mut answers).await;
+        for answer in &mut answers {
+            if let Renewed::Unknown(error) = answer
+                && let Some(RetryHint::Moved { .. } | RetryHint::Ask { .. }) = RetryHint::cause_of(error)
+            {
+                *error = redirect_as_outage("the slot is moving to another node", error);
+            }
+        }
+        Ok(answers)
+    }
 }
 
 fn no_reply(address: &Address) -> Error {
@@ -326,7 +353,8 @@ impl Cluster {
     }
 }
 
-impl driver::Driver for Cluster {
+#[async_trait]
+impl Engine for Cluster {
     fn guarantees(&self) -> Guarantees {
         Guarantees { longest_term: self.nodes.options.max_ttl, ..guarantees() }
     }
@@ -350,35 +378,13 @@ impl driver::Driver for Cluster {
             .await
     }
 
-    async fn renew(&self, entries: &[LockEntry]) -> Result<Vec<Renewed>> {
-        if Interest::current().kind() == Some(AttemptKind::Second) {
-            // The node that has not replied may have been replaced.
-            self.nodes.refresh_map_in_background();
-        }
-        let missing = Error::new(ErrorKind::Internal, "no result was recorded for the renewal");
-        let mut answers: Vec<Renewed> = entries.iter().map(|_| Renewed::Unknown(missing.clone())).collect();
-        let mut pending: Vec<usize> = (0..entries.len()).collect();
-        for _ in 0..MAX_RENEWAL_ROUNDS {
-            if pending.is_empty() {
-                break;
-            }
-            self.renew_round(entries, &pending, &mut answers).await;
-            pending = self.follow_redirections(entries, &pending, &answers);
-        }
-        migration::renew_rejected(&self.nodes, entries, &mut answers).await;
-        for answer in &mut answers {
-            if let Renewed::Unknown(error) = answer
-                && let Some(RetryHint::Moved { .. } | RetryHint::Ask { .. }) = RetryHint::cause_of(error)
-            {
-                *error = redirect_as_outage("the slot is moving to another node", error);
-            }
-        }
-        Ok(answers)
+    async fn renew(&self, request: &RenewRequest) -> Vec<Renewed> {
+        renewal::run(self, request, self.renew_entries(&request.entries)).await
     }
 
     fn renewal_group(&self, entry: &LockEntry) -> u64 {
         let node = self.nodes.slot(&entry.key).and_then(|slot| self.nodes.of_slot(slot));
-        node.map_or(0, |node| driver::group_of(&node.address))
+        node.map_or(0, |node| renewal::group_of(&node.address))
     }
 
     async fn release(&self, entry: &LockEntry) -> Result<Released> {
@@ -454,8 +460,8 @@ impl driver::Driver for Cluster {
         node.redis.records_complete_since(key)
     }
 
-    fn on_loss_hint(&self, hints: LossHints) {
-        self.nodes.events.register(hints);
+    fn subscribe(&self, listener: EventListener) {
+        self.nodes.events.register(listener);
     }
 }
 

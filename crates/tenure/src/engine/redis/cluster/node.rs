@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 
 use super::slot_map::{Address, SlotMap, map_request};
 use crate::base::error::{Error, Result};
-use crate::contract::{Engine as _, LockEntry, Renewed};
+use crate::contract::{LockEntry, Renewed};
 use crate::engine::redis::Redis;
 use crate::engine::redis::connection::{Connection, Request};
 
@@ -57,7 +57,8 @@ impl Node {
         // This socket's handshake dates a promotion, which would otherwise delay the first client that acquires.
         let _ = open_socket(&self.redis.commands);
         self.subscribe_for_waiters(entries).await;
-        self.redis.renew(entries).await
+        let unknown = |error: Error| entries.iter().map(|_| Renewed::Unknown(error.clone())).collect();
+        self.redis.renew_entries(entries).await.unwrap_or_else(unknown)
     }
 
     /// Subscribes to the waiters' channels before their entries are refreshed, because the slot may have come from

@@ -39,8 +39,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::{Key, Owner};
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
-use crate::contract::events::{EventSender, StoreEvent};
-use crate::contract::{Engine as _, LockEntry, Mode, Released};
+use crate::contract::{Engine as _, LockEntry, Mode, Released, StoreEvent};
 use crate::engine::redis::connection::Request;
 use crate::engine::redis::handshake::check_probe;
 use crate::engine::redis::lock::names::{self, Names};
@@ -49,6 +48,7 @@ use crate::engine::redis::options::Options;
 use crate::engine::redis::server_error::RetryHint;
 use crate::engine::redis::watch::RefreshMap;
 use crate::engine::redis::{ClusterLink, Redis};
+use crate::engine_common::events::EventSender;
 use crate::engine_common::host_errors::HostErrors;
 use crate::engine_common::mailboxes::{self, Mailboxes};
 

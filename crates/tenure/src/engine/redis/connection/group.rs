@@ -16,11 +16,12 @@ use super::shared::Shared;
 use super::socket::Writer;
 use crate::base::background::Background;
 use crate::base::unpoisoned::Mutex;
-use crate::contract::events::{EventSender, StoreEvent};
+use crate::contract::StoreEvent;
 use crate::engine::redis::eviction::EvictionCheck;
 use crate::engine::redis::identity::Server;
 use crate::engine::redis::restart::RestartWait;
 use crate::engine::redis::sentinel::Primary;
+use crate::engine_common::events::EventSender;
 
 /// The connections of one client to one server.
 pub(crate) struct ConnectionGroup {

@@ -501,10 +501,10 @@ mod tests {
     use std::task::Poll;
 
     use super::*;
-    use crate::contract::events::EventSender;
     use crate::engine::redis::connection::shared::WriteScope;
     use crate::engine::redis::connection::{Connection, ConnectionGroup, WriteAccess, halves};
     use crate::engine::redis::{DEFAULT_REQUEST_LIMIT, Redis};
+    use crate::engine_common::events::EventSender;
 
     /// A request that reached its deadline while it waited for a socket fails, but the new socket is kept.
     #[tokio::test(start_paused = true)]

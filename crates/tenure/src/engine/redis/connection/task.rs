@@ -46,7 +46,7 @@ use super::socket::Reader;
 use super::{Connection, ConnectionGroup, LOG_TARGET, Subscriber};
 use crate::base::background::log_off_renewal_thread;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::contract::events::StoreEvent;
+use crate::contract::StoreEvent;
 use crate::engine::redis::handshake::{Established, establish};
 use crate::engine::redis::identity::{Check, Identity};
 use crate::engine::redis::options::Options;

@@ -16,7 +16,7 @@ use crate::engine::redis::connection::Request;
 use crate::engine::redis::identity::Check;
 use crate::engine::redis::merge::Mergeable;
 use crate::engine::redis::resp::Encoder;
-use crate::engine_common::driver::Waiters;
+use crate::engine_common::requests::Waiters;
 
 /// What the acquire script may assume about its request.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -287,14 +287,9 @@ mod tests {
     fn golden_free_acquire() {
         let key = Key::new("a").unwrap();
         let names = Names::new("", &key).unwrap();
-        let acquire = AcquireRequest {
-            key: key.clone(),
-            owner: Owner::from_id(1),
-            mode: Mode::Exclusive,
-            term: Duration::from_secs(30),
-            value: Vec::new(),
-            join: true,
-        };
+        let acquire =
+            AcquireRequest::new(key.clone(), Owner::from_id(1), Mode::Exclusive, Duration::from_secs(30))
+                .with_join(true);
         let request = acquire_free(names, &acquire, &[b"v"], &Counter::of_server(b"tenure:token"));
         let expected = "*6\r\n$3\r\nSET\r\n$1\r\na\r\n$1\r\nv\r\n$2\r\nNX\r\n$2\r\nPX\r\n$5\r\n30000\r\n\
             *2\r\n$6\r\nEXISTS\r\n$16\r\ntenure:{a}:queue\r\n*2\r\n$4\r\nINCR\r\n$12\r\ntenure:token\r\n\

@@ -41,6 +41,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
+use async_trait::async_trait;
+
 use self::answers::no_majority;
 use self::ballots::Ballots;
 pub use self::options::Options;
@@ -55,13 +57,14 @@ use crate::base::guarantees::{Ends, Guarantees, Wakes};
 use crate::base::key::{Key, Owner};
 use crate::base::time::{DEFAULT_TIMEOUT, Moment};
 use crate::base::unpoisoned::Mutex;
-use crate::contract::events::{EventSender, StoreEvent};
 use crate::contract::interest::Interest;
 use crate::contract::{
-    AcquireRequest, Answer, Busy, Cursor, Engine, Grant, LockEntry, LossHints, Mode, Page, Record, Released,
-    Renewed, View, Wake, update,
+    AcquireRequest, Answer, Busy, Cursor, Engine, EventListener, Grant, LockEntry, Mode, Page, PrunePage,
+    Released, RenewRequest, Renewed, StoreEvent, View, Wake, update,
 };
-use crate::engine_common::driver;
+use crate::engine_common::events::EventSender;
+use crate::engine_common::renewal;
+use crate::engine_common::requests::check_value;
 
 const ENGINE: &str = "redlock";
 /// The minimum TTL. A vote among several servers takes longer than a request to one.
@@ -99,6 +102,7 @@ pub(crate) fn guarantees() -> Guarantees {
         fifo: false,
         wakes: Wakes::Push,
         notes: false,
+        rate_limits: false,
         ends: Ends::Term,
         token: "the clocks of a majority of the servers agree to within 10 s, and do not step; no server evicts \
                 keys (a restart without data does no harm, unless `tenure init` follows it); no majority of \
@@ -258,7 +262,7 @@ impl Redlock {
             let what = "Redlock supports exclusive locks only: a majority vote cannot safely count readers or permits";
             return Err(Error::new(ErrorKind::Unsupported, what));
         }
-        driver::check_value(request)?;
+        check_value(request)?;
         let waits = request.join && kind == BidKind::First;
         let mut waiting = if waits { self.waiters.resume(&request.key) } else { None };
         if let Some(deferral) = waiting.as_ref().and_then(Waiting::deferral)
@@ -506,6 +510,27 @@ impl Redlock {
         };
         tallies.into_iter().map(decide).collect()
     }
+
+    async fn renew_entries(&self, entries: &[LockEntry]) -> Result<Vec<Renewed>> {
+        let holds = entries
+            .iter()
+            .map(|entry| held(entry, entry.raw.or_else(|| self.held_ballot(entry.owner))))
+            .collect();
+        let sent_at = self.background.now();
+        let renewed = self.renew_round(holds).await;
+        for (entry, renewed) in entries.iter().zip(&renewed) {
+            match renewed {
+                Renewed::Kept(ttl) => {
+                    if let Some(bid) = self.lock().get_mut(&entry.owner) {
+                        bid.until = bid.until.max(sent_at + *ttl);
+                    }
+                }
+                Renewed::Lost => self.forget(entry.owner),
+                Renewed::Waiting(_) | Renewed::Unknown(_) => {}
+            }
+        }
+        Ok(renewed)
+    }
 }
 
 fn was_silent() -> Error {
@@ -536,15 +561,16 @@ fn silence_error(remaining: Duration) -> Error {
         .advice("wait, or, if nothing was ever locked on them, run tenure init URL")
 }
 
-impl driver::Driver for Redlock {
+#[async_trait]
+impl Engine for Redlock {
     fn guarantees(&self) -> Guarantees {
         let announcing = self.voters.all.iter().filter(|voter| voter.announces()).count();
         let wakes = if announcing >= self.voters.majority() { Wakes::Push } else { Wakes::Poll };
         Guarantees { longest_term: self.max_ttl, wakes, ..guarantees() }
     }
 
-    fn on_loss_hint(&self, hints: LossHints) {
-        self.events.register(hints);
+    fn subscribe(&self, listener: EventListener) {
+        self.events.register(listener);
     }
 
     async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
@@ -558,25 +584,8 @@ impl driver::Driver for Redlock {
         update::grant_of(self.bid_and_answer(&update::as_request(entry, value), BidKind::Repeated).await?)
     }
 
-    async fn renew(&self, entries: &[LockEntry]) -> Result<Vec<Renewed>> {
-        let holds = entries
-            .iter()
-            .map(|entry| held(entry, entry.raw.or_else(|| self.held_ballot(entry.owner))))
-            .collect();
-        let sent_at = self.background.now();
-        let renewed = self.renew_round(holds).await;
-        for (entry, renewed) in entries.iter().zip(&renewed) {
-            match renewed {
-                Renewed::Kept(ttl) => {
-                    if let Some(bid) = self.lock().get_mut(&entry.owner) {
-                        bid.until = bid.until.max(sent_at + *ttl);
-                    }
-                }
-                Renewed::Lost => self.forget(entry.owner),
-                Renewed::Waiting(_) | Renewed::Unknown(_) => {}
-            }
-        }
-        Ok(renewed)
+    async fn renew(&self, request: &RenewRequest) -> Vec<Renewed> {
+        renewal::run(self, request, self.renew_entries(&request.entries)).await
     }
 
     async fn release(&self, entry: &LockEntry) -> Result<Released> {
@@ -594,9 +603,9 @@ impl driver::Driver for Redlock {
         Ok(outcome.released)
     }
 
-    async fn write_record(&self, _: &LockEntry, _: &Record) -> Result<()> {
-        let what = "Redlock does not support run records";
-        Err(Error::new(ErrorKind::Unsupported, what))
+    /// The servers keep neither run records nor unused keys.
+    async fn prune(&self, _idle: Duration, _after: Option<Cursor>) -> Result<PrunePage> {
+        Ok(PrunePage::default())
     }
 
     async fn time(&self, _: &Key) -> Result<Duration> {

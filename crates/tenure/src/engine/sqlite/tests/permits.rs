@@ -6,7 +6,7 @@ const TOTAL: u32 = 100_000;
 
 impl Fixture {
     fn permits(&self, take: u32) -> AcquireRequest {
-        AcquireRequest { mode: Mode::Permits { take, of: TOTAL }, ..self.acquire() }
+        self.acquire().with_mode(Mode::Permits { take, of: TOTAL })
     }
 
     /// Asserts that exactly `taken` permits are in use.
@@ -24,12 +24,12 @@ async fn cost_of_a_cycle(holders: u32) -> i32 {
     let engine = fixture.open().await;
     let takes = (0..holders).map(|index| index % 3 + 1);
     let requests: Vec<AcquireRequest> = takes.clone().map(|take| fixture.permits(take)).collect();
-    try_join_all(requests.iter().map(|request| engine.claim(request))).await.unwrap();
-    granted(&engine, &AcquireRequest { term: LONG / 4, ..fixture.permits(5) }).await;
+    try_join_all(requests.iter().map(|request| engine.acquire(request))).await.unwrap();
+    granted(&engine, &fixture.permits(5).with_ttl(LONG / 4)).await;
     fixture.clock.sleep(LONG / 2);
 
     let holder = fixture.permits(TOTAL - takes.sum::<u32>());
-    let waiter = AcquireRequest { join: true, ..fixture.permits(1000) };
+    let waiter = fixture.permits(1000).with_join(true);
     let cycle = move |transaction: &mut Transaction<'_>| {
         assert!(matches!(transaction.acquire(&holder, || Ok(()))?.0, Answer::Granted(_)));
         assert!(matches!(transaction.acquire(&waiter, || Ok(()))?.0, Answer::Busy(_)));
@@ -107,7 +107,7 @@ async fn the_sum_follows_every_way_in_which_permits_return() {
 
     let leaving = fixture.open().await;
     let many: Vec<AcquireRequest> = (0..4000).map(|_| fixture.permits(2)).collect();
-    try_join_all(many.iter().map(|request| leaving.claim(request))).await.unwrap();
+    try_join_all(many.iter().map(|request| leaving.acquire(request))).await.unwrap();
     fixture.assert_taken(&engine, 8009).await;
     drop(leaving);
     fixture.assert_taken(&engine, 9).await;

@@ -10,7 +10,7 @@ use crate::base::key::{Key, Owner};
 use crate::contract::{Cursor, Holder, Page, Record, View, Wake};
 use crate::engine::sqlite::clock::wall_micros;
 use crate::engine::sqlite::failure::Step;
-use crate::engine_common::driver::Waiters;
+use crate::engine_common::requests::Waiters;
 
 /// The number of keys in one page of a listing.
 pub(super) const PAGE_SIZE: usize = 1000;

@@ -9,7 +9,7 @@ use crate::base::key::Key;
 use crate::contract::{Cursor, LockEntry, PrunePage, Record, RecordPage};
 use crate::engine::sqlite::clock::wall_micros;
 use crate::engine::sqlite::failure::Step;
-use crate::engine_common::driver::Waiters;
+use crate::engine_common::requests::Waiters;
 
 impl Transaction<'_> {
     pub(in crate::engine::sqlite) fn write_record(&mut self, entry: &LockEntry, record: &Record) -> Step<()> {

@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use super::Store;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Owner;
-use crate::contract::events::StoreEvent;
+use crate::contract::StoreEvent;
 use crate::engine::zookeeper::client::failure::Failure;
 use crate::engine::zookeeper::client::proto::{CreateMode, Write, code};
 use crate::engine::zookeeper::names::ancestors;

@@ -70,7 +70,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::Guarantees;
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
-use crate::contract::LossHints;
+use crate::contract::EventListener;
 use crate::engine_common::ordered::Ordered;
 
 const LOG_TARGET: &str = module_path!();
@@ -127,8 +127,8 @@ impl Store {
     }
 
     /// Sets where loss hints are sent.
-    pub(super) fn set_loss_hints(&self, loss_hints: LossHints) {
-        self.nodes.events.register(loss_hints);
+    pub(super) fn subscribe(&self, listener: EventListener) {
+        self.nodes.events.register(listener);
     }
 
     pub(super) fn background(&self) -> &Background {

@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 use crate::base::background::Background;
 use crate::base::unpoisoned::Mutex;
 use crate::contract::{
-    AcquireRequest, Answer, Cursor, Engine, LockEntry, LossHints, Page, Record, Released, Renewed, View,
+    AcquireRequest, Answer, Cursor, Engine, EventListener, LockEntry, Page, Record, Released, Renewed, View,
 };
 use crate::engine_common::batch::{Batched, Capacity, Database, RenewReply, Reply, Request, Snapshot};
 use crate::{Error, ErrorKind, Guarantees, Key, Lock, Policy, Result, Tenure};
@@ -102,7 +102,7 @@ impl Database for Scripted {
         unreachable!()
     }
 
-    fn on_loss_hint(&self, _: LossHints) {}
+    fn subscribe(&self, _: EventListener) {}
 }
 
 /// Passes an acquire request's error on late, so that a task can join between a discard and the end of its acquisition.
@@ -111,40 +111,40 @@ struct LateErrors(Arc<dyn Engine>);
 
 #[async_trait]
 impl Engine for LateErrors {
-    fn promises(&self) -> Guarantees {
-        self.0.promises()
+    fn guarantees(&self) -> Guarantees {
+        self.0.guarantees()
     }
 
-    async fn claim(&self, request: &AcquireRequest) -> Result<Answer> {
-        let answer = self.0.claim(request).await;
+    async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
+        let answer = self.0.acquire(request).await;
         if answer.is_err() {
             sleep(ERROR_DELAY).await;
         }
         answer
     }
 
-    async fn renew(&self, entries: &[LockEntry]) -> Vec<Renewed> {
-        self.0.renew(entries).await
+    async fn renew(&self, request: &RenewRequest) -> Vec<Renewed> {
+        self.0.renew(request).await
     }
 
     async fn release(&self, entry: &LockEntry) -> Result<Released> {
         self.0.release(entry).await
     }
 
-    async fn note(&self, entry: &LockEntry, record: &Record) -> Result<()> {
-        self.0.note(entry, record).await
+    async fn write_record(&self, entry: &LockEntry, record: &Record) -> Result<()> {
+        self.0.write_record(entry, record).await
     }
 
-    async fn look(&self, key: &Key) -> Result<View> {
-        self.0.look(key).await
+    async fn inspect(&self, key: &Key) -> Result<View> {
+        self.0.inspect(key).await
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {
         self.0.list(starts_with, after).await
     }
 
-    fn on_doubt(&self, hints: LossHints) {
-        self.0.on_doubt(hints);
+    fn subscribe(&self, listener: EventListener) {
+        self.0.subscribe(listener);
     }
 }
 

@@ -12,9 +12,8 @@ use super::lock_state::{Held, PendingAcquire, Waiter};
 use super::{AnswerSender, Command, Worker, queue_entry_ttl, session_gone, unusable};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Owner;
-use crate::contract::events::StoreEvent;
 use crate::contract::update::not_held;
-use crate::contract::{AcquireRequest, Answer, Busy, Grant, Wake, Woken};
+use crate::contract::{AcquireRequest, Answer, Busy, Grant, StoreEvent, Wake, Woken};
 use crate::engine::postgres::failure::is_read_only;
 use crate::engine::postgres::session::backend::{AcquireReply, Attempt, EntryKind, Session};
 use crate::engine::postgres::session::reply_overdue;
@@ -259,8 +258,7 @@ mod tests {
         let key = Key::new("k").unwrap();
         let owner = Owner::from_id(7);
         let ttl = Duration::from_secs(30);
-        let request =
-            AcquireRequest { key, owner, mode: Mode::Exclusive, term: ttl, value: Vec::new(), join: true };
+        let request = AcquireRequest::new(key, owner, Mode::Exclusive, ttl).with_join(true);
         let (done, mut answer) = oneshot::channel();
         worker
             .locks

@@ -8,7 +8,7 @@ use super::{Command, Request, Worker};
 use crate::base::error::{Error, Result};
 use crate::base::key::Owner;
 use crate::contract::update::not_held;
-use crate::contract::{Record, Renewed};
+use crate::contract::{Record, Renewed, StoreEvent};
 use crate::engine::postgres::session::backend::Session;
 use crate::engine::postgres::session::reply_overdue;
 
@@ -38,7 +38,7 @@ impl Worker {
             Request::Wake => self.retry_acquire(lock, owner),
             Request::Revoke => {
                 self.release(lock, owner, None);
-                self.shared.events.send_loss_hint(owner);
+                self.shared.events.send(StoreEvent::LossHint(owner));
             }
         }
         self.schedule_check(lock);

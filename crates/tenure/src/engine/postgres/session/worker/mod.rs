@@ -68,7 +68,7 @@ use super::{Shared, reply_overdue};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::{Key, Owner};
 use crate::base::time::{Moment, refresh_interval};
-use crate::contract::{AcquireRequest, Answer, Record, Released, Renewed};
+use crate::contract::{AcquireRequest, Answer, Record, Released, Renewed, StoreEvent};
 use crate::engine::postgres::connection::drive;
 use crate::engine::postgres::failure::{failure, is_read_only};
 use crate::engine_common::sql::errors::unavailable;
@@ -158,7 +158,7 @@ impl Drop for Worker {
     fn drop(&mut self) {
         self.connection = None;
         for held in self.locks.values_mut().filter_map(|entry| entry.held.take()) {
-            self.shared.events.send_loss_hint(held.owner);
+            self.shared.events.send(StoreEvent::LossHint(held.owner));
         }
     }
 }
@@ -351,7 +351,7 @@ impl Worker {
         });
         let holds = lost.len();
         for owner in lost {
-            self.shared.events.send_loss_hint(owner);
+            self.shared.events.send(StoreEvent::LossHint(owner));
         }
         if holds > 0 {
             let error = error.clone();

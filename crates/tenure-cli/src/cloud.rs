@@ -24,7 +24,7 @@ pub(crate) fn name_of(url: &str) -> Option<&'static str> {
 }
 
 pub(crate) fn is_built(name: &str) -> bool {
-    tenure::engine::known().iter().any(|known| known.promises.engine == name)
+    tenure::engine::known().iter().any(|known| known.guarantees.engine == name)
 }
 
 /// Fails if a URL names an engine that this build lacks.

@@ -52,9 +52,9 @@ fn the_capabilities_page_is_current() {
 #[test]
 fn the_optional_engines_are_described_as_they_are_built() {
     cloud::register().unwrap();
-    for described in optional_engines().into_iter().filter(|known| cloud::is_built(known.promises.engine)) {
+    for described in optional_engines().into_iter().filter(|known| cloud::is_built(known.guarantees.engine)) {
         let built =
-            engine::known().into_iter().find(|known| known.promises.engine == described.promises.engine);
+            engine::known().into_iter().find(|known| known.guarantees.engine == described.guarantees.engine);
         assert_eq!(format!("{:?}", built.unwrap()), format!("{described:?}"));
     }
 }
@@ -64,7 +64,7 @@ fn every_engine_has_a_page_with_the_same_sections() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let read = |file: &str| std::fs::read_to_string(root.join(file)).expect(file);
     for known in all_engines() {
-        let store = match known.promises.engine {
+        let store = match known.guarantees.engine {
             "cluster" => "redis",
             "memory" => "sqlite",
             "postgres-session" => "postgres",
@@ -302,14 +302,14 @@ fn optional_engines() -> [Known; 2] {
                     MinIO does with several server pools; the store ignores conditions, as some MinIO \
                     releases do without a read quorum";
     [
-        Known { urls: &["kubernetes:", "kubernetes://NAMESPACE"], promises: kubernetes.guarantees() },
-        Known { urls: &["s3://BUCKET[/PREFIX]"], promises: s3.guarantees() },
+        Known { urls: &["kubernetes:", "kubernetes://NAMESPACE"], guarantees: kubernetes.guarantees() },
+        Known { urls: &["s3://BUCKET[/PREFIX]"], guarantees: s3.guarantees() },
     ]
 }
 
 fn all_engines() -> Vec<Known> {
     let mut engines = engine::known();
-    engines.retain(|known| !cloud::NAMES.contains(&known.promises.engine));
+    engines.retain(|known| !cloud::NAMES.contains(&known.guarantees.engine));
     engines.extend(optional_engines());
     engines
 }
@@ -346,7 +346,7 @@ fn capabilities_page() -> String {
          All of them assume current clients and SQL routines, because older ones lack the safety fixes that the\n\
          [changelog](../../CHANGELOG.md) lists.\n",
     );
-    for Known { urls, promises: guarantees } in &engines {
+    for Known { urls, guarantees } in &engines {
         let urls: Vec<String> = urls.iter().map(|url| format!("`{url}`")).collect();
         let _ = writeln!(page, "\n### {}\n\nThe URL is {}.", guarantees.engine, urls.join(" or "));
         for (heading, conditions) in condition_lists(guarantees.token, guarantees.exclusion) {
@@ -358,17 +358,17 @@ fn capabilities_page() -> String {
 }
 
 fn engine_link(known: &Known) -> String {
-    format!("[{0}](#{0})", known.promises.engine)
+    format!("[{0}](#{0})", known.guarantees.engine)
 }
 
 fn primitives_row(known: &Known) -> Vec<String> {
-    let guarantees = &known.promises;
+    let guarantees = &known.guarantees;
     let mut row = vec![engine_link(known)];
     for is_supported in [
         guarantees.shared,
         guarantees.permits,
         guarantees.converts,
-        guarantees.notes,
+        guarantees.run_records,
         guarantees.rate_limits,
         guarantees.fifo,
     ] {
@@ -378,7 +378,7 @@ fn primitives_row(known: &Known) -> Vec<String> {
 }
 
 fn limits_row(known: &Known) -> Vec<String> {
-    let guarantees = &known.promises;
+    let guarantees = &known.guarantees;
     let wakeup = match guarantees.wakes {
         Wakes::Push if !guarantees.fifo => "hint from the releasing client",
         Wakes::Push => "handoff by the releasing client",
@@ -387,7 +387,7 @@ fn limits_row(known: &Known) -> Vec<String> {
         other => panic!("the page needs a description of {other:?}"),
     };
     let end = match guarantees.ends {
-        Ends::Term => "with its TTL",
+        Ends::Ttl => "with its TTL",
         Ends::Connection => {
             "with its connection, or [2 s after the longest TTL](../engines/postgres.md#session-locks) that \
              its session has used"

@@ -63,7 +63,7 @@ const URLS: &[&str] = &["kubernetes:", "kubernetes://NAMESPACE"];
 /// # Errors
 /// `Invalid` if another engine has registered that scheme.
 pub fn register() -> Result<()> {
-    tenure::engine::register(URLS, promises, |url, background| Box::pin(open(url, background)))
+    tenure::engine::register(URLS, guarantees, |url, background| Box::pin(open(url, background)))
 }
 
 /// Returns the engine's guarantees.

@@ -239,7 +239,7 @@ impl Need {
             Need::Shared => harness.guarantees().shared,
             Need::Converts => harness.guarantees().converts,
             Need::Permits => harness.guarantees().permits,
-            Need::Notes => harness.guarantees().notes,
+            Need::Notes => harness.guarantees().run_records,
             Need::Processors => true,
         }
     }
@@ -247,8 +247,8 @@ impl Need {
 
 /// Returns the guarantees of a built-in engine.
 fn guarantees_of(engine: &str) -> Guarantees {
-    let known = tenure::engine::known().into_iter().map(|known| known.promises);
-    known.into_iter().find(|promises| promises.engine == engine).expect("an engine of this build")
+    let known = tenure::engine::known().into_iter().map(|known| known.guarantees);
+    known.into_iter().find(|guarantees| guarantees.engine == engine).expect("an engine of this build")
 }
 
 /// Starts the threads of a client.

@@ -33,11 +33,12 @@ pub mod zookeeper;
 pub use crate::base::background::{Background, Clock};
 pub use crate::base::guarantees::{Ends, Wakes};
 pub use crate::base::key::Owner;
-pub use crate::base::time::{Moment, drift, pushed_term, refresh_interval};
+pub use crate::base::time::{Moment, drift, handoff_ttl, refresh_interval};
 pub use crate::contract::{
     AcquireRequest, Answer, AttemptKind, Busy, Cursor, Demand, Engine, EventListener, Grant, Holder,
-    Interest, LockEntry, MAX_LEADER_VALUE_BYTES, MOST_RENEWED, Mode, Page, PrunePage, RateReply, RateRequest,
-    RateTake, Record, RecordPage, Released, RenewRequest, Renewed, StoreEvent, View, Wake, Woken,
+    Interest, LockEntry, MAX_LEADER_VALUE_BYTES, MAX_RENEWAL_BATCH, Mode, Page, PrunePage, RateReply,
+    RateRequest, RateTake, Record, RecordPage, Released, RenewRequest, Renewed, StoreEvent, View, Wake,
+    Woken,
 };
 #[cfg(feature = "_servers")]
 pub use crate::engine_common::credentials::Credentials;

@@ -70,8 +70,9 @@ struct Row {
 
 impl From<Known> for Row {
     fn from(known: Known) -> Row {
-        let Guarantees { engine, shared, permits, converts, fifo, wakes, notes, token, exclusion, .. } =
-            known.promises;
+        let Guarantees {
+            engine, shared, permits, converts, fifo, wakes, run_records, token, exclusion, ..
+        } = known.guarantees;
         let modes = [("exclusive", true), ("shared", shared), ("permits", permits)];
         Row {
             name: engine,
@@ -88,13 +89,13 @@ impl From<Known> for Row {
                 Wakes::Watch => "watch",
                 _ => "poll",
             },
-            run_records: notes,
+            run_records,
             token,
             exclusion,
-            shortest_ttl_ms: json::millis(known.promises.shortest_term),
-            longest_ttl_ms: json::millis(known.promises.longest_term),
-            longest_queue: known.promises.longest_queue,
-            rate_limits: known.promises.rate_limits,
+            shortest_ttl_ms: json::millis(known.guarantees.shortest_term),
+            longest_ttl_ms: json::millis(known.guarantees.longest_term),
+            longest_queue: known.guarantees.longest_queue,
+            rate_limits: known.guarantees.rate_limits,
         }
     }
 }

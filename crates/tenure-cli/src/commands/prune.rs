@@ -73,7 +73,7 @@ pub(crate) async fn prune(args: Prune) -> Result<Exit, Failure> {
 /// Returns the text to print.
 async fn execute(args: &Prune, url: &EngineUrl) -> tenure::Result<String> {
     let tenure = tenure::connect(&url.for_one_lock()).await?;
-    let has_records = tenure.guarantees().notes;
+    let has_records = tenure.guarantees().run_records;
     let pruned = tenure.prune(args.idle).await;
     // This client holds no locks, so nothing depends on the close.
     let _ = tenure.close().await;

@@ -40,7 +40,7 @@ impl RunSummary {
     pub(crate) fn of_view(view: &View, engine: &str) -> Option<RunSummary> {
         let summary = RunSummary::of(&view.last_run()?);
         // Only etcd can lack a clock. It then reports an age of zero, which it never does otherwise.
-        let is_undated = engine == "etcd" && view.note.as_ref().is_some_and(|(_, age)| age.is_zero());
+        let is_undated = engine == "etcd" && view.record.as_ref().is_some_and(|(_, age)| age.is_zero());
         Some(if is_undated { RunSummary { started_ago_ms: None, ..summary } } else { summary })
     }
 
@@ -79,7 +79,7 @@ mod tests {
     #[test]
     fn a_run_that_etcd_could_not_date_does_not_appear_as_recent() {
         let mut view = View::new(Vec::new(), Wake::never());
-        view.note = Some((Record(b"run1 done 5000 42@db-1 7".to_vec()), Duration::ZERO));
+        view.record = Some((Record(b"run1 done 5000 42@db-1 7".to_vec()), Duration::ZERO));
         let summary = RunSummary::of_view(&view, "etcd").unwrap();
         assert!(summary.to_string().starts_with("started at an unknown time by process 42"), "{summary}");
         assert!(json::line(&summary).contains(r#""started_ago_ms":null"#));

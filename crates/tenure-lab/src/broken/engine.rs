@@ -12,7 +12,7 @@ use async_trait::async_trait;
 use futures_util::FutureExt as _;
 use tenure::engine::{
     AcquireRequest, Answer, Busy, Engine, Grant, LockEntry, Mode, Owner, Released, RenewRequest, Renewed,
-    View, Wake, Woken, pushed_term, refresh_interval,
+    View, Wake, Woken, handoff_ttl, refresh_interval,
 };
 use tenure::unpoisoned::Mutex;
 use tenure::{Error, Key, Result};
@@ -146,7 +146,7 @@ impl BrokenEngine {
             }
             // This imitates a plain counter, to which the permits of a dead holder never return.
             (Broken::PermitsWithoutTerm, Mode::Permits { .. }) => {
-                request.term = self.guarantees().longest_term
+                request.ttl = self.guarantees().longest_term
             }
             // The client uses one owner ID per key instead of one per acquisition.
             (Broken::OwnerReusedAfterUndo, _) => {
@@ -171,10 +171,10 @@ impl BrokenEngine {
         match (self.broken, reply) {
             // Counting from the reply is equivalent to a TTL that is longer by the round trip.
             (Broken::ValidityAfterReply, Answer::Granted(grant)) => {
-                Answer::Granted(with_ttl(grant, grant.term + sent.elapsed()))
+                Answer::Granted(with_ttl(grant, grant.ttl + sent.elapsed()))
             }
             (Broken::NoAllowance, reply) => {
-                change_grants(reply, |grant| with_ttl(grant, without_allowance(grant.term)))
+                change_grants(reply, |grant| with_ttl(grant, without_allowance(grant.ttl)))
             }
             (Broken::CounterRestarts, reply) => {
                 let engine = self.clone();
@@ -196,7 +196,7 @@ impl BrokenEngine {
             }
             (Broken::PermitsWithoutTerm, Answer::Granted(grant)) if takes_permits => {
                 self.state().affected.insert(request.owner);
-                Answer::Granted(with_ttl(grant, request.term))
+                Answer::Granted(with_ttl(grant, request.ttl))
             }
             (Broken::ReadersPassWriter, Answer::Busy(mut busy))
                 if request.mode == Mode::Exclusive && request.join =>
@@ -272,7 +272,7 @@ impl BrokenEngine {
                 let LockEntry { key, owner, mode, term: ttl, .. } = entry.clone();
                 let request = AcquireRequest::new(key, owner, mode, ttl);
                 match self.inner.acquire(&request).await {
-                    Ok(Answer::Granted(grant)) => Renewed::Kept(grant.term),
+                    Ok(Answer::Granted(grant)) => Renewed::Kept(grant.ttl),
                     _ => Renewed::Lost,
                 }
             }
@@ -314,7 +314,7 @@ impl BrokenEngine {
             Broken::PushedGrantWithoutShortTerm => {
                 for holder in self.inner.inspect(&entry.key).await?.holders {
                     let Some(owner) = holder.owner else { continue };
-                    let Some(ttl) = self.state().requests.get(&owner).map(|request| request.term) else {
+                    let Some(ttl) = self.state().requests.get(&owner).map(|request| request.ttl) else {
                         continue;
                     };
                     self.inner
@@ -364,17 +364,17 @@ impl BrokenEngine {
                 Woken::Ask => std::future::pending().await,
             },
         };
-        Ok(Answer::Granted(Grant::found(grant.raw, grant.term)))
+        Ok(Answer::Granted(Grant::found(grant.raw, grant.ttl)))
     }
 
     /// Tries to acquire the key for the first of the writers that wait outside the store's queue.
     async fn admit_writer(&self, key: &Key) -> Result<()> {
         let next = self.state().waiters.get(key).and_then(|waiters| Some(waiters.first()?.0.clone()));
         let Some(request) = next else { return Ok(()) };
-        let ttl = pushed_term(request.term);
+        let ttl = handoff_ttl(request.ttl);
         let short = request.with_ttl(ttl).with_join(false);
         let Answer::Granted(grant) = self.inner.acquire(&short).await? else { return Ok(()) };
-        let woken = Woken::Granted(Grant::found(grant.raw, grant.term));
+        let woken = Woken::Granted(Grant::found(grant.raw, grant.ttl));
         if self.remove_waiter(&short.lock_entry()).is_none_or(|(_, sender)| sender.send(woken).is_err()) {
             let _ = self.inner.release(&short.lock_entry()).await?;
         }
@@ -450,7 +450,7 @@ fn still_waiting(entry: &LockEntry) -> Renewed {
 }
 
 fn with_ttl(mut grant: Grant, ttl: Duration) -> Grant {
-    grant.term = ttl;
+    grant.ttl = ttl;
     grant
 }
 

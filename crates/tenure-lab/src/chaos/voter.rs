@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use tenure::engine::redis::redlock::protocol::{Bid, Held, Listener, Removal, Return, Silent, Voter, Votes};
+use tenure::engine::redis::redlock::protocol::{
+    Bid, Held, Listener, Release, Removal, Silence, Voter, Votes,
+};
 use tenure::engine::{Holder, Page};
 use tenure::{Key, Result};
 use tokio::time::sleep;
@@ -76,11 +78,11 @@ impl Voter for ChaosVoter {
         self.send(locks.to_vec(), |voter, locks| async move { voter.renew(&locks).await }).await?
     }
 
-    async fn release(&self, releases: &[Return]) -> Result<Vec<Option<bool>>> {
+    async fn release(&self, releases: &[Release]) -> Result<Vec<Option<bool>>> {
         self.send(releases.to_vec(), |voter, releases| async move { voter.release(&releases).await }).await?
     }
 
-    async fn release_and_announce(&self, releases: &[Return]) -> Result<Vec<Option<Removal>>> {
+    async fn release_and_announce(&self, releases: &[Release]) -> Result<Vec<Option<Removal>>> {
         self.send(
             releases.to_vec(),
             |voter, releases| async move { voter.release_and_announce(&releases).await },
@@ -108,7 +110,7 @@ impl Voter for ChaosVoter {
                 sleep(delay).await;
                 connection.wait_until_resumed().await;
                 if !connection.is_partitioned() {
-                    listener.tell(notice);
+                    listener.notify(notice);
                 }
             });
         });
@@ -129,7 +131,7 @@ impl Voter for ChaosVoter {
         self.inner.voting_since()
     }
 
-    async fn silent(&self) -> Result<Option<Silent>> {
+    async fn silent(&self) -> Result<Option<Silence>> {
         self.send((), |voter, ()| async move { voter.silent().await }).await?
     }
 
@@ -138,8 +140,8 @@ impl Voter for ChaosVoter {
         self.send(request, |voter, (mark, age)| async move { voter.forgot(&mark, age).await }).await?
     }
 
-    async fn look(&self, key: &Key) -> Result<Option<Holder>> {
-        self.send(key.clone(), |voter, key| async move { voter.look(&key).await }).await?
+    async fn inspect(&self, key: &Key) -> Result<Option<Holder>> {
+        self.send(key.clone(), |voter, key| async move { voter.inspect(&key).await }).await?
     }
 
     async fn list(&self, starts_with: &str, after: Option<&str>) -> Result<Page> {

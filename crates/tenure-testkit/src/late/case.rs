@@ -46,7 +46,7 @@ pub(super) enum Step {
 
 impl Step {
     /// The steps that an engine with these guarantees supports, in order.
-    pub(super) fn all(promises: &Guarantees) -> Vec<Step> {
+    pub(super) fn all(guarantees: &Guarantees) -> Vec<Step> {
         let mut steps = vec![
             Step::Acquire,
             Step::AwaitRenewal,
@@ -60,11 +60,11 @@ impl Step {
             Step::HandOff,
             Step::Queue,
         ];
-        if promises.fifo {
+        if guarantees.fifo {
             steps.push(Step::AwaitRefresh);
         }
         steps.push(Step::Receive);
-        if promises.permits {
+        if guarantees.permits {
             steps.extend([
                 Step::TakePermit,
                 Step::ReturnPermit,
@@ -72,7 +72,7 @@ impl Step {
                 Step::ReturnAllPermits,
             ]);
         }
-        if promises.notes {
+        if guarantees.run_records {
             steps.extend([Step::BeginRun, Step::RecordSuccess, Step::ReleaseRun, Step::RivalRuns]);
         }
         steps.extend([Step::ReleaseLast, Step::RivalTakesOver]);
@@ -80,10 +80,10 @@ impl Step {
     }
 
     /// The calls that the subject always makes in this step if nothing goes wrong.
-    fn calls(self, promises: &Guarantees) -> &'static [Call] {
+    fn calls(self, guarantees: &Guarantees) -> &'static [Call] {
         match self {
-            Step::GiveUp if promises.fifo => &[Call::Acquire, Call::Refresh, Call::Release],
-            Step::Receive if promises.fifo => &[Call::Renew],
+            Step::GiveUp if guarantees.fifo => &[Call::Acquire, Call::Refresh, Call::Release],
+            Step::Receive if guarantees.fifo => &[Call::Renew],
             Step::BeginRun => &[Call::Acquire, Call::Record],
             Step::AwaitRefresh => &[Call::Refresh],
             Step::RecordSuccess => &[Call::Record],
@@ -132,9 +132,9 @@ pub(super) struct Write {
 
 impl Write {
     /// The writes that a sweep must have held to pass.
-    pub(super) fn required(promises: &Guarantees) -> Vec<Write> {
-        let of_step = |step: Step| step.calls(promises).iter().map(move |call| Write { step, call: *call });
-        Step::all(promises).into_iter().flat_map(of_step).collect()
+    pub(super) fn required(guarantees: &Guarantees) -> Vec<Write> {
+        let of_step = |step: Step| step.calls(guarantees).iter().map(move |call| Write { step, call: *call });
+        Step::all(guarantees).into_iter().flat_map(of_step).collect()
     }
 }
 
@@ -188,8 +188,8 @@ impl Target {
     }
 
     /// A case for each step after which this message can be delivered.
-    fn cases(self, promises: &Guarantees) -> Vec<Case> {
-        let steps = Step::all(promises).into_iter().filter(|step| *step >= self.write.step);
+    fn cases(self, guarantees: &Guarantees) -> Vec<Case> {
+        let steps = Step::all(guarantees).into_iter().filter(|step| *step >= self.write.step);
         // A subject that cannot reach the store only accumulates timeouts in further steps.
         let limit = if self.hold == Hold::AllRequests { 2 } else { usize::MAX };
         steps.take(limit).map(|deliver_after| Case { target: self, deliver_after }).collect()
@@ -197,10 +197,10 @@ impl Target {
 
     /// Up to `count` of the [cases](Target::cases). The choice depends only on the seed and on this target, so it stays
     /// the same when an engine sends another message elsewhere.
-    pub(super) fn sample(self, promises: &Guarantees, seed: u64, count: usize) -> Vec<Case> {
+    pub(super) fn sample(self, guarantees: &Guarantees, seed: u64, count: usize) -> Vec<Case> {
         let mix = |seed: u64, byte: u8| seed.wrapping_mul(257).wrapping_add(u64::from(byte));
         let mut random = StdRng::seed_from_u64(self.to_string().bytes().fold(seed, mix));
-        self.cases(promises).sample(&mut random, count).copied().collect()
+        self.cases(guarantees).sample(&mut random, count).copied().collect()
     }
 }
 
@@ -213,17 +213,17 @@ pub(super) struct Case {
 
 impl Case {
     /// The case whose `Display` is `name`.
-    pub(super) fn named(name: &str, promises: &Guarantees) -> Option<Case> {
+    pub(super) fn named(name: &str, guarantees: &Guarantees) -> Option<Case> {
         let message: usize = name.split('/').nth(2)?.parse().ok()?;
         let mut targets = Vec::new();
-        for step in Step::all(promises) {
+        for step in Step::all(guarantees) {
             for call in [Call::Acquire, Call::Refresh, Call::Renew, Call::Release, Call::Record] {
                 for hold in Hold::ALL {
                     targets.push(Target { write: Write { step, call }, message, hold });
                 }
             }
         }
-        targets.into_iter().flat_map(|target| target.cases(promises)).find(|case| case.to_string() == name)
+        targets.into_iter().flat_map(|target| target.cases(guarantees)).find(|case| case.to_string() == name)
     }
 }
 

@@ -70,13 +70,13 @@ const DEFAULT_SEED: u64 = 1;
 const DEFAULT_SAMPLES: usize = 3;
 
 /// Returns the TTL of the scenario's locks.
-fn ttl(promises: &Guarantees) -> Duration {
-    MIN_TTL.max(promises.shortest_term)
+fn ttl(guarantees: &Guarantees) -> Duration {
+    MIN_TTL.max(guarantees.shortest_term)
 }
 
 /// Returns the TTL after an extension, which is long enough to need another etcd lease or ZooKeeper session.
-fn extended_ttl(promises: &Guarantees) -> Duration {
-    ttl(promises) * 3 / 2
+fn extended_ttl(guarantees: &Guarantees) -> Duration {
+    ttl(guarantees) * 3 / 2
 }
 
 /// The settings of a sweep.
@@ -172,11 +172,11 @@ impl Sweep {
     }
 
     async fn run(self, stage: Stage, concurrency: usize) -> Report {
-        let promises = stage.guarantees();
+        let guarantees = stage.guarantees();
         let test_arguments = self.test_arguments.clone().unwrap_or_else(|| stage.test_arguments());
         let runner = Arc::new(Runner { stage, next_number: AtomicUsize::new(0) });
         if let Some(name) = &self.only {
-            let case = Case::named(name, &promises).unwrap_or_else(|| panic!("no case is named {name}"));
+            let case = Case::named(name, &guarantees).unwrap_or_else(|| panic!("no case is named {name}"));
             return Report {
                 test_arguments,
                 required: Vec::new(),
@@ -186,7 +186,7 @@ impl Sweep {
         let rehearsals = (0..REHEARSALS).map(|_| runner.play(None));
         let rehearsed: Vec<_> = stream::iter(rehearsals).buffered(concurrency).collect().await;
         let (mut results, counts): (Vec<_>, Vec<_>) = rehearsed.into_iter().unzip();
-        let required = Write::required(&promises);
+        let required = Write::required(&guarantees);
         let cases = self.cases(&usual_counts(&required, &counts), &runner.stage);
         let tasks = cases.into_iter().map(|case| {
             let runner = runner.clone();
@@ -200,7 +200,7 @@ impl Sweep {
         // On a busy machine, concurrent cases can time out before their write. Those writes get more attempts, one at a
         // time.
         for target in report.never_held() {
-            for case in target.sample(&promises, self.seed, DEFAULT_SAMPLES) {
+            for case in target.sample(&guarantees, self.seed, DEFAULT_SAMPLES) {
                 if report.never_held().contains(&target) {
                     report.results.push(runner.run_case(case).await);
                 }
@@ -210,14 +210,14 @@ impl Sweep {
     }
 
     fn cases(&self, counts: &MessageCounts, stage: &Stage) -> Vec<Case> {
-        let promises = stage.guarantees();
+        let guarantees = stage.guarantees();
         let sample = |target: Target| {
             // The step matters most for a request that later ones overtake.
             let count = match target.hold {
                 Hold::Request => self.samples,
                 Hold::Reply | Hold::AllRequests => self.samples.div_ceil(3),
             };
-            target.sample(&promises, self.seed, count)
+            target.sample(&guarantees, self.seed, count)
         };
         Target::all(counts, stage.holds()).into_iter().flat_map(sample).collect()
     }

@@ -18,11 +18,11 @@ const HISTORIES_SHOWN: usize = 2;
 
 /// Checks a history against the safety invariants. The verdict has all events of the violation's key, since a history
 /// is short.
-pub(super) fn judge_safety(history: &History, promises: &Guarantees) -> Verdict {
+pub(super) fn judge_safety(history: &History, guarantees: &Guarantees) -> Verdict {
     let expectations = Expectations {
         fifo: false,
-        term: extended_ttl(promises),
-        refresh: refresh_interval(ttl(promises)),
+        term: extended_ttl(guarantees),
+        refresh: refresh_interval(ttl(guarantees)),
         request_limit: TIMEOUT,
         slack: Duration::ZERO,
         patience: Duration::ZERO,

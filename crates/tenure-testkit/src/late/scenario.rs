@@ -56,14 +56,14 @@ pub(super) struct Scenario<'a> {
 
 impl<'a> Scenario<'a> {
     pub(super) fn new(cast: &'a Cast, keys: Keys) -> Scenario<'a> {
-        let promises = cast.subject.guarantees();
+        let guarantees = cast.subject.guarantees();
         Scenario {
             cast,
             keys,
             ledger: Arc::new(Ledger::new(cast.recorder.clone())),
-            ttl: ttl(promises),
-            extended_ttl: extended_ttl(promises),
-            wait: ttl(promises) * 2,
+            ttl: ttl(guarantees),
+            extended_ttl: extended_ttl(guarantees),
+            wait: ttl(guarantees) * 2,
             pending: None,
         }
     }
@@ -90,7 +90,7 @@ impl<'a> Scenario<'a> {
         }
         self.cast.tap.enter(None);
         self.release_everything().await;
-        if self.cast.subject.guarantees().notes {
+        if self.cast.subject.guarantees().run_records {
             self.run_both_ticks(Role::Witness).await;
         }
         self.cast.record_leftovers(&self.keys.contended(), self.extended_ttl).await;

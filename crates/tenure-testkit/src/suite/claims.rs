@@ -36,7 +36,7 @@ async fn a_free_key_is_granted(h) {
     let request = waiting_request(&key, LONG_TTL);
     let grant = grant_of(engine.acquire(&request).await);
     assert!(grant.made);
-    assert_eq!(grant.term, LONG_TTL);
+    assert_eq!(grant.ttl, LONG_TTL);
     assert!((1..Token::RAW_END).contains(&grant.raw), "{grant:?}");
     assert_held_by(h, &request.lock_entry()).await;
     let remaining = h.remaining(&key).await.expect("it is held");
@@ -105,8 +105,8 @@ async fn repeating_an_acquire_keeps_the_ttl(h) {
     assert!(second.raw > grant.raw || keeps_token, "{second:?} after {grant:?}");
     assert_held_by(h, &first.lock_entry()).await;
     let remaining = h.remaining(&key).await.expect("it is held");
-    assert!(remaining <= first.term, "the repeated request lengthened the TTL to {remaining:?}");
-    assert!(remaining > first.term - HANG, "the repeated request shortened the TTL to {remaining:?}");
+    assert!(remaining <= first.ttl, "the repeated request lengthened the TTL to {remaining:?}");
+    assert!(remaining > first.ttl - HANG, "the repeated request shortened the TTL to {remaining:?}");
     let view = engine.inspect(&key).await.expect("a view");
     assert_eq!(view.holders[0].value, b"changed");
     release(&*engine, &first.lock_entry()).await;

@@ -108,7 +108,7 @@ async fn a_caller_of_a_tick_fails_with_its_run(h) needs [Notes] {
 async fn r19_a_late_write_never_replaces_a_newer_record(h) needs [Notes] {
     let engine = h.engine().await;
     let key = key("late-record");
-    let stored = async || engine.inspect(&key).await.expect("a view").note.map(|(record, _)| record);
+    let stored = async || engine.inspect(&key).await.expect("a view").record.map(|(record, _)| record);
     // The second is the record of a run that was withdrawn.
     for (state, expiry) in [("done 5", ""), ("failed 5", ";keep=0"), ("done 5", ";keep=3600000")] {
         let entry = acquire_free(&*engine, &key, LONG_TTL).await;

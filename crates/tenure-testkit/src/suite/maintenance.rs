@@ -57,7 +57,7 @@ async fn r24_all_jobs_are_listed_in_a_large_store(h) needs [Processors, Notes] {
 async fn prune_and_list(h: &dyn Harness, jobs: usize) {
     let jobs = fill(h, jobs).await;
     let operator = h.tenure().await;
-    let has_record = async |key: &str| operator.inspect(key).await.expect("a view").note.is_some();
+    let has_record = async |key: &str| operator.inspect(key).await.expect("a view").record.is_some();
     let last_expired = jobs.iter().rfind(|job| job.is_expired);
     let maintain = async |tenure: &Tenure| {
         let (pruned, listed) = tokio::join!(tenure.prune(Duration::ZERO), tenure.list_held("", usize::MAX));
@@ -87,7 +87,7 @@ async fn prune_and_list(h: &dyn Harness, jobs: usize) {
 /// Fills the store with up to `count` jobs that have ended, and returns them. The first tenth of their records has
 /// expired.
 pub async fn fill(h: &dyn Harness, count: usize) -> Vec<OldJob> {
-    if !h.guarantees().notes {
+    if !h.guarantees().run_records {
         return Vec::new();
     }
     // Connecting creates the SQLite file.

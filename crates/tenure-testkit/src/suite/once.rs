@@ -154,7 +154,7 @@ async fn only_expired_records_are_pruned(h) needs [Notes] {
     if !tenure.prune(HOUR).await.is_err_and(|error| error.kind() == ErrorKind::Unsupported) {
         eventually(HANG, "the deletion", true, || async {
             tenure.prune(HOUR).await.expect("pruned");
-            inspect(&dead).await.note.is_none() && inspect(&ended).await.note.is_none()
+            inspect(&dead).await.record.is_none() && inspect(&ended).await.record.is_none()
         })
         .await;
     }

@@ -144,19 +144,19 @@ async fn a_listing_ends_at_its_limit(h) {
 async fn r11_the_list_of_engines_states_the_guarantees(h) {
     let guarantees = h.engine().await.guarantees();
     let known = tenure::engine::known();
-    let known = known.iter().find(|known| known.promises.engine == guarantees.engine).expect("it is listed");
+    let known = known.iter().find(|known| known.guarantees.engine == guarantees.engine).expect("it is listed");
     assert!(!known.urls.is_empty());
     // A URL can lower the maximum TTL. It can also raise it on Redlock, whose servers wait that long after a
     // start.
-    assert!(guarantees.longest_term <= known.promises.longest_term || guarantees.engine == "redlock");
+    assert!(guarantees.longest_term <= known.guarantees.longest_term || guarantees.engine == "redlock");
     // A client falls back to polling if its server cannot notify it of a release.
-    assert!([known.promises.wakes, Wakes::Poll].contains(&guarantees.wakes));
+    assert!([known.guarantees.wakes, Wakes::Poll].contains(&guarantees.wakes));
     // On some engines, the server determines the minimum TTL.
     let mut general = guarantees;
-    general.shortest_term = known.promises.shortest_term;
-    general.longest_term = known.promises.longest_term;
-    general.wakes = known.promises.wakes;
-    assert_eq!(general, known.promises);
+    general.shortest_term = known.guarantees.shortest_term;
+    general.longest_term = known.guarantees.longest_term;
+    general.wakes = known.guarantees.wakes;
+    assert_eq!(general, known.guarantees);
 
     let take = h.tenure().await.rate_limit("guarantees", 1, Duration::from_secs(1)).try_take(1).await;
     let is_unsupported = take.is_err_and(|error| error.kind() == ErrorKind::Unsupported);

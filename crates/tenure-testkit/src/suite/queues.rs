@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use tenure::ErrorKind;
 use tenure::engine::{
-    Answer, Busy, Engine, LockEntry, MOST_RENEWED, Released, RenewRequest, Renewed, Wakes, Woken,
-    pushed_term, refresh_interval,
+    Answer, Busy, Engine, LockEntry, MAX_RENEWAL_BATCH, Released, RenewRequest, Renewed, Wakes, Woken,
+    handoff_ttl, refresh_interval,
 };
 use tenure_lab::patience::{HANG, check_bound, rounds};
 
@@ -77,12 +77,12 @@ async fn r7_a_handoff_notifies_the_waiter(h) needs [Queue] {
     assert!(grant.raw > holder.raw.expect("granted"), "{grant:?} after {holder:?}");
     assert_held_by(h, &waiter).await;
     if other.guarantees().wakes != Wakes::Poll {
-        assert_eq!(grant.term, pushed_term(LONG_TTL), "a handoff must have the provisional TTL");
+        assert_eq!(grant.ttl, handoff_ttl(LONG_TTL), "a handoff must have the provisional TTL");
     }
     // If waiters watch the store, the client enforces the provisional TTL instead of the store.
     if other.guarantees().wakes == Wakes::Push {
         let remaining = h.remaining(&key).await.expect("it is held");
-        assert!(remaining <= pushed_term(LONG_TTL), "a handoff was stored for {remaining:?}");
+        assert!(remaining <= handoff_ttl(LONG_TTL), "a handoff was stored for {remaining:?}");
     }
     release(&*other, &waiter).await;
     assert_no_leftovers(h).await;
@@ -230,7 +230,7 @@ async fn r7_an_abandoned_handoff_is_released(h) needs [Queue] {
     release(&*engine, &holder).await;
     // If waiters poll, the grant expires after its provisional TTL.
     let polls = engine.guarantees().wakes == Wakes::Poll;
-    let bound = Duration::from_secs(2) + if polls { pushed_term(LONG_TTL) } else { Duration::ZERO };
+    let bound = Duration::from_secs(2) + if polls { handoff_ttl(LONG_TTL) } else { Duration::ZERO };
     let released = Instant::now();
     eventually(HANG, "the grant that no waiter took", Vec::<String>::new(), || h.truth(&key)).await;
     check_bound(released.elapsed(), bound);
@@ -446,7 +446,7 @@ async fn r14_a_queue_has_a_bound(h) needs [Queue, Processors] {
         let start = Instant::now();
         let mut replies = Vec::new();
         let lock_entries: Vec<LockEntry> = waiting.iter().map(|(lock_entry, _)| lock_entry.clone()).collect();
-        for batch in lock_entries.chunks(MOST_RENEWED) {
+        for batch in lock_entries.chunks(MAX_RENEWAL_BATCH) {
             replies.extend(engine.renew(&RenewRequest::new(batch)).await);
         }
         // Filling the queue may take longer than a TTL.

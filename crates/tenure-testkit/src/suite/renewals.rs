@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tenure::engine::{Ends, LockEntry, MOST_RENEWED, Released, RenewRequest, Renewed};
+use tenure::engine::{Ends, LockEntry, MAX_RENEWAL_BATCH, Released, RenewRequest, Renewed};
 use tenure_lab::patience::{HANG, figures_count, rounds};
 use tenure_lab::proxy::Direction;
 
@@ -148,7 +148,7 @@ async fn r2_a_lost_entry_does_not_affect_its_batch(h) needs [Processors] {
     let longer = LONG_TTL * 2;
     let extended: Vec<LockEntry> = entries.iter().map(|entry| LockEntry { term: longer, ..entry.clone() }).collect();
     let mut replies = Vec::new();
-    for batch in extended.chunks(MOST_RENEWED) {
+    for batch in extended.chunks(MAX_RENEWAL_BATCH) {
         replies.extend(engine.renew(&RenewRequest::new(batch)).await);
         // Refresh as the renewer does: the queue entry expires however long the other renewals take.
         engine.renew(&RenewRequest::new(&entries[1000..])).await;

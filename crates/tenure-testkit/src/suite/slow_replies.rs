@@ -171,7 +171,7 @@ async fn record_arrives(run: Option<Run>, observer: &Tenure, key: &Key) {
 }
 
 async fn begin_job(tenure: &Tenure, key: &Key) -> Option<Run> {
-    if !tenure.guarantees().notes {
+    if !tenure.guarantees().run_records {
         return None;
     }
     let begun = tenure.once(key).tick("1").begin().await.expect("the job's start");

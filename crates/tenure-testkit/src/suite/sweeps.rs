@@ -48,7 +48,7 @@ fn workers(h: &dyn Harness, tenure: &Tenure, other: &Tenure) -> Vec<(Lock, Reque
         ),
         (other.mutex(&keys[1]), request(set, |set| async move { set.acquire().await })),
     ];
-    if h.guarantees().notes {
+    if h.guarantees().run_records {
         // A dropped run counts as failed, so the next attempt runs the job again.
         let once = tenure.once(&job).tick("1").retry_failed(true).ttl(LONG_TTL);
         let begin = request(once, |once| async move {

@@ -20,7 +20,7 @@ async fn a_view_shows_holder_and_waiters(h) {
     let other = h.engine().await;
     let key = key("view");
     let empty = engine.inspect(&key).await.expect("a view");
-    assert!(empty.holders.is_empty() && empty.waiters.is_empty() && empty.note.is_none(), "{empty:?}");
+    assert!(empty.holders.is_empty() && empty.waiters.is_empty() && empty.record.is_none(), "{empty:?}");
 
     let value = b"\0\xff:value \r\n".to_vec();
     let request = waiting_request(&key, LONG_TTL).with_value(value.clone());
@@ -59,7 +59,7 @@ async fn r9_a_view_has_the_physical_names(h) {
     assert!(free.first().is_some_and(|name| name.contains(&stored_name(h, &key))), "{free:?}");
     let entry = acquire_free(&*engine, &key, LONG_TTL).await;
     let (_waiter, _wakeup) = join_queue(&*other, &key, LONG_TTL).await;
-    if engine.guarantees().notes {
+    if engine.guarantees().run_records {
         engine.write_record(&entry, &Record(b"done".to_vec())).await.expect("stored");
     }
     let names = other.inspect(&key).await.expect("a view").physical;
@@ -110,7 +110,7 @@ async fn run_records_are_stored_or_rejected(h) {
     let key = key("note");
     let record = Record(b"done\0\xff".to_vec());
     let entry = acquire_free(&*engine, &key, LONG_TTL).await;
-    if !engine.guarantees().notes {
+    if !engine.guarantees().run_records {
         let error = engine.write_record(&entry, &record).await.expect_err("the engine does not support it");
         assert_error(&error, ErrorKind::Unsupported, engine.guarantees().engine);
         release(&*engine, &entry).await;
@@ -121,7 +121,7 @@ async fn run_records_are_stored_or_rejected(h) {
     let error = engine.write_record(&entry, &Record(b"late".to_vec())).await.expect_err("it is not held");
     assert_eq!(error.kind(), ErrorKind::Lost, "{error}");
     tokio::time::sleep(Duration::from_millis(30)).await;
-    let (kept, age) = engine.inspect(&key).await.expect("a view").note.expect("the record outlives the lock");
+    let (kept, age) = engine.inspect(&key).await.expect("a view").record.expect("the record outlives the lock");
     assert_eq!(kept, record);
     assert!(age >= Duration::from_millis(30) && age < HANG, "{age:?}");
 }

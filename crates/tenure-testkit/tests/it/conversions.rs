@@ -32,7 +32,7 @@ async fn assert_conversions_are_atomic(harness: &dyn Harness) {
     let queued = (other.busy(&reader).await, other.busy(&writer).await);
     assert_eq!((queued.0.ahead, queued.1.ahead), (Some(0), Some(1)));
     let read = one.granted(&mine.clone().with_ttl(TTL * 2).with_mode(shared)).await;
-    assert!(read.raw > written.raw && !read.made && read.term <= TTL, "{read:?} after {written:?}");
+    assert!(read.raw > written.raw && !read.made && read.ttl <= TTL, "{read:?} after {written:?}");
     assert_eq!(held(&*one, "down").await, [(me, shared), (you, shared)]);
     other.kept(&reader).await;
     let _waits = other.waiting(&writer).await;

@@ -7,7 +7,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tenure::engine::Owner;
 use tenure::engine::redis::redlock::Redlock;
-use tenure::engine::redis::redlock::protocol::{Bid, Held, Return, Says, Voter};
+use tenure::engine::redis::redlock::protocol::{Bid, Held, Release, Vote, Voter};
 use tenure::{Background, Key};
 use tenure_lab::patience::HANG;
 use tenure_lab::sim::votes;
@@ -49,26 +49,26 @@ impl Step {
     /// The voter's reply, without what depends on the time.
     async fn send(&self, voter: &Arc<dyn Voter>, start: u64) -> String {
         let at = |ballot: i64| start.checked_add_signed(ballot).unwrap();
-        let held = |ballot| Held { key: self.key.clone(), owner: self.owner, ballot, term: TTL };
+        let held = |ballot| Held { key: self.key.clone(), owner: self.owner, ballot, ttl: TTL };
         let some = (!self.again).then(|| at(self.ballot));
         match self.what {
             0..5 => {
                 let bid = Bid { again: self.again, ..bid(self.key.clone(), self.owner, at(self.ballot)) };
                 match voter.bid(&[bid]).await.unwrap().says.remove(0) {
-                    Says::Held { .. } => "held".to_owned(),
+                    Vote::Held { .. } => "held".to_owned(),
                     // What the voter has forgotten depends on the time.
-                    Says::Old { last } if last < at(-3_500_000_000) => "long forgotten".to_owned(),
-                    Says::Old { last } => format!("old: {}", last.wrapping_sub(start).cast_signed()),
+                    Vote::Old { last } if last < at(-3_500_000_000) => "long forgotten".to_owned(),
+                    Vote::Old { last } => format!("old: {}", last.wrapping_sub(start).cast_signed()),
                     other => format!("{other:?}"),
                 }
             }
             5..7 => format!("renewed: {}", voter.renew(&[held(some)]).await.unwrap()[0].is_some()),
             7..9 => {
-                let back = Return { held: held(some), last: at(self.last) };
+                let back = Release { held: held(some), last: at(self.last) };
                 format!("released: {}", voter.release(&[back]).await.unwrap()[0] == Some(true))
             }
             _ => {
-                let holder = voter.look(&self.key).await.unwrap();
+                let holder = voter.inspect(&self.key).await.unwrap();
                 let seen = holder.map(|holder| {
                     (holder.owner, holder.raw.map(|raw| raw.wrapping_sub(start).cast_signed()))
                 });
@@ -79,7 +79,7 @@ impl Step {
 }
 
 fn bid(key: Key, owner: Owner, ballot: u64) -> Bid {
-    Bid { key, owner, ballot, term: TTL, value: Vec::new(), since_unix_ms: 0, again: false }
+    Bid { key, owner, ballot, ttl: TTL, value: Vec::new(), since_unix_ms: 0, again: false }
 }
 
 async fn clock(voter: &Arc<dyn Voter>) -> u64 {
@@ -90,13 +90,13 @@ async fn first_voter(url: &str, background: &Background) -> Arc<dyn Voter> {
     Redlock::options(url).unwrap().request_limit(HANG).voters(background).await.unwrap().remove(0)
 }
 
-async fn vote(voter: &Arc<dyn Voter>, ballot: u64) -> Says {
+async fn vote(voter: &Arc<dyn Voter>, ballot: u64) -> Vote {
     voter.bid(&[bid(Key::new("k").unwrap(), Owner::from_id(1), ballot)]).await.unwrap().says.remove(0)
 }
 
 async fn release(voter: &Arc<dyn Voter>, last: u64) {
-    let held = Held { key: Key::new("k").unwrap(), owner: Owner::from_id(1), ballot: None, term: TTL };
-    voter.release(&[Return { held, last }]).await.unwrap();
+    let held = Held { key: Key::new("k").unwrap(), owner: Owner::from_id(1), ballot: None, ttl: TTL };
+    voter.release(&[Release { held, last }]).await.unwrap();
 }
 
 /// Reads the state of the first server under the prefix `new:`, which begins with a quarantine.
@@ -136,7 +136,7 @@ async fn a_release_blocks_a_ballot_that_only_faster_clocks_accept_so_far() {
         release(&voter, ballot).await;
         release(&voter, ballot + 3600 * SECOND).await;
         let says = vote(&voter, ballot).await;
-        assert!(matches!(says, Says::Old { last } if last == ballot), "{voter:?}: {says:?}");
+        assert!(matches!(says, Vote::Old { last } if last == ballot), "{voter:?}: {says:?}");
     }
 }
 
@@ -148,8 +148,8 @@ async fn a_release_outlasts_the_shortening_of_a_quarantine() {
     let ballot = clock(&voter).await;
     release(&voter, ballot).await;
     voter.forgot(quarantine_mark(&harness).as_bytes(), HOUR * 24).await.unwrap();
-    assert!(matches!(vote(&voter, ballot).await, Says::Old { .. }));
-    assert!(matches!(vote(&voter, ballot + 1).await, Says::Yes));
+    assert!(matches!(vote(&voter, ballot).await, Vote::Old { .. }));
+    assert!(matches!(vote(&voter, ballot + 1).await, Vote::Yes));
 }
 
 #[tokio::test]
@@ -163,10 +163,10 @@ async fn a_long_uptime_admits_no_ballot_that_a_replaced_server_may_have_accepted
         voter.forgot(quarantine_mark(&harness).as_bytes(), age).await.unwrap();
         // This ballot was 10 s ahead when a lock was granted that has just expired.
         match vote(&voter, before + 7 * SECOND).await {
-            Says::Yes if is_declared_new => {}
-            Says::Old { last } if !is_declared_new => {
+            Vote::Yes if is_declared_new => {}
+            Vote::Old { last } if !is_declared_new => {
                 assert!(
-                    matches!(vote(&voter, last + 1).await, Says::Yes),
+                    matches!(vote(&voter, last + 1).await, Vote::Yes),
                     "the server must vote immediately"
                 );
             }

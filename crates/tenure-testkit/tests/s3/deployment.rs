@@ -53,7 +53,11 @@ impl CasDeployment for Minio {
     }
 
     fn guarantees(&self) -> Guarantees {
-        known().into_iter().map(|known| known.promises).find(|promises| promises.engine == "s3").unwrap()
+        known()
+            .into_iter()
+            .map(|known| known.guarantees)
+            .find(|guarantees| guarantees.engine == "s3")
+            .unwrap()
     }
 
     fn address(&self) -> SocketAddr {

@@ -40,7 +40,7 @@ pub(crate) fn calls_fail_after_the_shutdown(store: Builder) {
         assert_shut_down(lock.try_run(async |_| ()).await.err());
         assert_shut_down(idle.inspect("runtime/free").await.err());
         assert_shut_down(idle.list_held("", 1).await.err());
-        if idle.guarantees().notes {
+        if idle.guarantees().run_records {
             assert_shut_down(idle.once("runtime/job").tick("1").begin().await.err());
         }
         idle.close().await.unwrap();

@@ -5,7 +5,7 @@
 //! | Constructor | Requests run on | Renewals run on |
 //! | --- | --- | --- |
 //! | [`Background::threads`] | The thread `tenure-requests` | The thread `tenure-renewals` |
-//! | [`Background::beside_the_caller`] | The caller's runtime | The thread `tenure-renewals` |
+//! | [`Background::current_runtime`] | The caller's runtime | The thread `tenure-renewals` |
 //! | [`Background::on_this_runtime`] | The caller's runtime | The caller's runtime |
 //!
 //! With a thread for requests, neither a blocked task nor the end of the caller's runtime can drop a request in flight
@@ -166,7 +166,7 @@ impl Background {
     ///
     /// # Errors
     /// `Internal` outside a Tokio runtime, or if the thread cannot be started.
-    pub fn beside_the_caller() -> Result<Background> {
+    pub fn current_runtime() -> Result<Background> {
         let requests = Handle::try_current().map_err(|error| {
             Error::new(ErrorKind::Internal, "the call must be made inside a Tokio runtime")
                 .source_error(error)

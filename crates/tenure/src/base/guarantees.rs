@@ -21,7 +21,7 @@ pub enum Wakes {
 pub enum Ends {
     /// The lock expires with its TTL by the store's clock, whatever happens to its client. It survives a broken
     /// connection.
-    Term,
+    Ttl,
     /// The lock ends with its connection, and so immediately when the process dies. If the connection breaks, the
     /// holder is notified immediately. While the client runs, the lock also expires with its TTL.
     Connection,
@@ -58,7 +58,7 @@ pub struct Guarantees {
     /// How waiters are woken.
     pub wakes: Wakes,
     /// Whether the engine can store a run record with a key ([`Engine::write_record`](crate::engine::Engine::write_record)).
-    pub notes: bool,
+    pub run_records: bool,
     /// Whether the engine supports [rate limits](crate::RateLimit).
     pub rate_limits: bool,
     /// What ends a lock that is not released.
@@ -87,9 +87,9 @@ impl Guarantees {
             converts: false,
             fifo: false,
             wakes: Wakes::Poll,
-            notes: false,
+            run_records: false,
             rate_limits: false,
-            ends: Ends::Term,
+            ends: Ends::Ttl,
             token: "",
             exclusion: "",
             shortest_term: *ttls.start(),

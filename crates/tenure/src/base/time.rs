@@ -109,9 +109,8 @@ pub fn refresh_interval(ttl: Duration) -> Duration {
 
 /// Returns the initial TTL of a lock that is handed off to a waiter: three [refresh intervals](refresh_interval), at
 /// most the full TTL. A dead waiter blocks the key no longer than that.
-#[doc(alias = "handoff_ttl")]
 #[must_use]
-pub fn pushed_term(ttl: Duration) -> Duration {
+pub fn handoff_ttl(ttl: Duration) -> Duration {
     ttl.min(refresh_interval(ttl) * 3)
 }
 
@@ -224,7 +223,7 @@ mod tests {
 
     #[test]
     fn a_handoff_lasts_at_most_three_refresh_intervals() {
-        assert_eq!(pushed_term(Duration::from_secs(30)), Duration::from_secs(3));
-        assert!(pushed_term(Duration::from_millis(300)) <= Duration::from_millis(300));
+        assert_eq!(handoff_ttl(Duration::from_secs(30)), Duration::from_secs(3));
+        assert!(handoff_ttl(Duration::from_millis(300)) <= Duration::from_millis(300));
     }
 }

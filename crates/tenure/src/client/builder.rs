@@ -225,7 +225,7 @@ impl Builder {
     /// [`blocking::wait`](crate::blocking::wait) cannot serve a client.
     #[doc(alias("runtime", "connect_beside"))]
     pub fn current_runtime(mut self) -> Builder {
-        self.background = Background::beside_the_caller;
+        self.background = Background::current_runtime;
         self
     }
 

@@ -87,7 +87,7 @@ impl Engine for Lazy {
     async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
         let engine = self.engine()?;
         // This server may have tighter bounds than the engine's general guarantees.
-        check_ttl(request.term, &engine.guarantees())?;
+        check_ttl(request.ttl, &engine.guarantees())?;
         engine.acquire(request).await
     }
 

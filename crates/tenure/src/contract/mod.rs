@@ -35,8 +35,7 @@ use crate::base::key::Key;
 ///
 /// It is small enough that a busy store replies within the request timeout. With larger batches, a client with a
 /// thousand leases could lose them all in one timeout, and again with each retry.
-#[doc(alias = "MAX_RENEWAL_BATCH")]
-pub const MOST_RENEWED: usize = 256;
+pub const MAX_RENEWAL_BATCH: usize = 256;
 
 /// The maximum size of a candidate's or leader's value, in bytes.
 pub const MAX_LEADER_VALUE_BYTES: usize = 65_536;

@@ -56,8 +56,7 @@ pub struct AcquireRequest {
     /// How the key is to be held.
     pub mode: Mode,
     /// The TTL: how long the lock lasts unless it is renewed.
-    #[doc(alias = "ttl")]
-    pub term: Duration,
+    pub ttl: Duration,
     /// Data that is stored with the lock, and that other clients can read. It may be empty.
     pub value: Vec<u8>,
     /// Whether to join the queue if the key is busy.
@@ -70,15 +69,7 @@ impl AcquireRequest {
     /// Creates a request without a value, which does not join the queue.
     #[must_use]
     pub fn new(key: Key, owner: Owner, mode: Mode, ttl: Duration) -> AcquireRequest {
-        AcquireRequest {
-            key,
-            owner,
-            mode,
-            term: ttl,
-            value: Vec::new(),
-            join: false,
-            demand: Demand::default(),
-        }
+        AcquireRequest { key, owner, mode, ttl, value: Vec::new(), join: false, demand: Demand::default() }
     }
 
     /// Sets the [`mode`](AcquireRequest::mode).
@@ -90,7 +81,7 @@ impl AcquireRequest {
     /// Sets the TTL.
     #[must_use]
     pub fn with_ttl(self, ttl: Duration) -> AcquireRequest {
-        AcquireRequest { term: ttl, ..self }
+        AcquireRequest { ttl, ..self }
     }
 
     /// Sets the [`value`](AcquireRequest::value).
@@ -108,7 +99,7 @@ impl AcquireRequest {
     /// Returns the entry that this request creates, which has no token yet.
     #[must_use]
     pub fn lock_entry(&self) -> LockEntry {
-        LockEntry { key: self.key.clone(), owner: self.owner, mode: self.mode, term: self.term, raw: None }
+        LockEntry { key: self.key.clone(), owner: self.owner, mode: self.mode, term: self.ttl, raw: None }
     }
 }
 
@@ -129,8 +120,7 @@ pub struct Grant {
     #[doc(alias = "token", alias = "fencing_token")]
     pub raw: u64,
     /// The granted TTL.
-    #[doc(alias = "ttl")]
-    pub term: Duration,
+    pub ttl: Duration,
     /// Whether this request created the lock. If the key was handed off or already held, the TTL started earlier, so
     /// the lease's validity counts from an earlier request.
     pub made: bool,
@@ -140,13 +130,13 @@ impl Grant {
     /// Describes a lock that this request has created.
     #[must_use]
     pub fn new(raw: u64, ttl: Duration) -> Grant {
-        Grant { raw, term: ttl, made: true }
+        Grant { raw, ttl, made: true }
     }
 
     /// Describes a lock that was handed off, or that the owner already held.
     #[must_use]
     pub fn found(raw: u64, ttl: Duration) -> Grant {
-        Grant { raw, term: ttl, made: false }
+        Grant { raw, ttl, made: false }
     }
 }
 
@@ -192,7 +182,7 @@ pub struct LockEntry {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct RenewRequest {
-    /// The entries, of which there are at most [`MOST_RENEWED`](super::MOST_RENEWED).
+    /// The entries, of which there are at most [`MAX_RENEWAL_BATCH`](super::MAX_RENEWAL_BATCH).
     pub entries: Vec<LockEntry>,
     /// Whether the locks are renewed for as long as they are held. An engine that detects a dead client
     /// ([`Ends::Process`](crate::engine::Ends::Process)) may then keep them beyond their TTL. Otherwise they must expire

@@ -19,7 +19,7 @@ pub struct View {
     /// The waiters, in queue order.
     pub waiters: Vec<Owner>,
     /// The key's run record, and its age by the store's clock. [`last_run`](View::last_run) interprets it.
-    pub note: Option<(Record, Duration)>,
+    pub record: Option<(Record, Duration)>,
     /// Every name under which the store may keep data for this key, whether or not it exists now. The lock's own name
     /// comes first.
     pub physical: Vec<String>,
@@ -31,7 +31,7 @@ impl View {
     /// Creates the view of a key without waiters or a run record.
     #[must_use]
     pub fn new(holders: Vec<Holder>, wake: Wake) -> View {
-        View { holders, waiters: Vec::new(), note: None, physical: Vec::new(), wake }
+        View { holders, waiters: Vec::new(), record: None, physical: Vec::new(), wake }
     }
 }
 

@@ -42,7 +42,7 @@ use super::waiters::{Report, StoreWait, Waiters};
 use crate::base::error::{Error, ErrorKind, RestartWait, Result};
 use crate::base::guarantees::Wakes;
 use crate::base::key::Key;
-use crate::base::time::{DEFAULT_TIMEOUT, Moment, pushed_term};
+use crate::base::time::{DEFAULT_TIMEOUT, Moment, handoff_ttl};
 use crate::contract::demand::{Callers, Demand};
 use crate::contract::{AcquireRequest, Answer, Busy, Grant, LockEntry, Mode, Wake, Woken};
 use crate::policy::{Probe, QUEUE_OUTAGE_TIMEOUT};
@@ -278,7 +278,7 @@ impl<W: Waiters> Acquisition<'_, W> {
             key: self.key.clone(),
             owner: self.core.background.owner(),
             mode: self.mode,
-            term: self.settings.ttl,
+            ttl: self.settings.ttl,
             value: self.settings.value.to_vec(),
             join: self.wait_mode == WaitMode::Wait,
             demand: Demand::of(self.callers.clone()),
@@ -288,7 +288,7 @@ impl<W: Waiters> Acquisition<'_, W> {
     fn hold(&self, lock_entry: &LockEntry, grant: &Grant, since: Moment) -> Hold {
         let settings = self.settings.clone();
         let background = self.core.background.clone();
-        Hold::new(lock_entry.clone(), grant.raw, settings, background, since, grant.term)
+        Hold::new(lock_entry.clone(), grant.raw, settings, background, since, grant.ttl)
     }
 
     /// Waits for the undos of the key that are in progress now. Returns whether they have ended in time.
@@ -443,7 +443,7 @@ impl<W: Waiters> Acquisition<'_, W> {
         let hold = self.hold(&entry.lock_entry, grant, entry.last_waiting_at());
         // An engine that confirms a handoff with a renewal has extended it already.
         let ttl = self.settings.ttl;
-        let is_extended = grant.term > pushed_term(ttl) && hold.valid_until() >= self.now() + ttl * 9 / 10;
+        let is_extended = grant.ttl > handoff_ttl(ttl) && hold.valid_until() >= self.now() + ttl * 9 / 10;
         Step::Done(Outcome::Held(Arc::new(if is_extended { hold } else { hold.handed_off() })))
     }
 
@@ -458,7 +458,7 @@ impl<W: Waiters> Acquisition<'_, W> {
         let sent = self.now();
         let error = match self.core.engine.update_lock(lock_entry, &self.settings.value).await {
             Ok(grant) => {
-                let hold = self.hold(lock_entry, &Grant { term: granted, ..grant }, held_since).handed_off();
+                let hold = self.hold(lock_entry, &Grant { ttl: granted, ..grant }, held_since).handed_off();
                 return Ok(Step::Done(Outcome::Held(Arc::new(hold))));
             }
             Err(error) => error,

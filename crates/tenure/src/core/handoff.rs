@@ -16,7 +16,7 @@ use super::hold::Hold;
 use super::queue_entry::QueueEntry;
 use super::renewer::{MAX_SECOND_ATTEMPT_TIME, Renewal, no_reply};
 use crate::base::error::Error;
-use crate::base::time::{Moment, pushed_term, refresh_interval};
+use crate::base::time::{Moment, handoff_ttl, refresh_interval};
 use crate::contract::Renewed;
 use crate::contract::interest::{AttemptKind, InterestGuard};
 
@@ -46,7 +46,7 @@ impl Handoff<'_> {
         let ttl = hold.settings.ttl;
         let remaining = hold.valid_until().since(core.background.now());
         let is_full = remaining >= nearly(ttl);
-        let is_fresh = remaining >= (pushed_term(ttl) / 2).max(entry.latency() * RENEWAL_ROUND_TRIPS);
+        let is_fresh = remaining >= (handoff_ttl(ttl) / 2).max(entry.latency() * RENEWAL_ROUND_TRIPS);
         // A holder without renewal plans with its first deadline.
         hold.settings.renewal
             && hold.is_usable()
@@ -72,7 +72,7 @@ impl Handoff<'_> {
                 }
                 (_, Renewed::Unknown(error)) => {
                     // A store that reports contention may be extending the lock for an earlier renewal.
-                    let limit = if error.is_contended() { self.max_wait() } else { pushed_term(ttl) };
+                    let limit = if error.is_contended() { self.max_wait() } else { handoff_ttl(ttl) };
                     if background.now() >= began + limit {
                         return None;
                     }

@@ -68,7 +68,8 @@ mod tests {
 
     use super::*;
     use crate::contract::{
-        AcquireRequest, Answer, Cursor, Engine, EventListener, LockEntry, Page, Record, Renewed, View,
+        AcquireRequest, Answer, Cursor, Engine, EventListener, LockEntry, Page, Record, RenewRequest,
+        Renewed, View,
     };
     use crate::engine::memory::Memory;
     use crate::{Error, ErrorKind, Guarantees, Key, Lease, Tenure};

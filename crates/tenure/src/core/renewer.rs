@@ -63,7 +63,7 @@ use crate::base::observe::RenewalMeters;
 use crate::base::time::{Moment, refresh_interval};
 use crate::base::unpoisoned::Mutex;
 use crate::contract::interest::{AttemptKind, Interest};
-use crate::contract::{LockEntry, MOST_RENEWED, RenewRequest, Renewed};
+use crate::contract::{LockEntry, MAX_RENEWAL_BATCH, RenewRequest, Renewed};
 use crate::core::engine::EngineHandle;
 
 /// Called when a hold is lost, after the hold itself was marked.
@@ -303,7 +303,7 @@ impl Renewer {
         schedule.recheck_if_due(now);
         let mut due = Due::default();
         while let Some(&(at, ticket)) = schedule.by_time.first() {
-            if at > now || due.requests.len() == MOST_RENEWED {
+            if at > now || due.requests.len() == MAX_RENEWAL_BATCH {
                 break;
             }
             schedule.process_due_entry(ticket, now, &mut due);

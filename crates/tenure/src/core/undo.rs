@@ -117,7 +117,7 @@ fn release_until_expiry(
     let lifetime = match core.guarantees.ends {
         // A renewed lock outlasts its TTL there, and a renewal may have taken effect without a reply.
         Ends::Process => PROCESS_LOCK_LIFETIME,
-        Ends::Term | Ends::Connection => lifetime,
+        Ends::Ttl | Ends::Connection => lifetime,
     };
     let give_up_at = background.now() + lifetime;
     let unfinished = core.undos.begin_in_background(&lock_entry.key);

@@ -121,7 +121,7 @@ pub struct Known {
     /// The forms of its URLs.
     pub urls: &'static [&'static str],
     /// The engine's guarantees, unless its URL or its server restricts them.
-    pub promises: Guarantees,
+    pub guarantees: Guarantees,
 }
 
 /// Lists the engines in this build, without connecting to any store.
@@ -135,7 +135,7 @@ pub struct Known {
 #[doc(alias = "engines", alias = "backends")]
 #[must_use]
 pub fn known() -> Vec<Known> {
-    rows().map(|row| Known { urls: row.urls, promises: (row.guarantees)() }).collect()
+    rows().map(|row| Known { urls: row.urls, guarantees: (row.guarantees)() }).collect()
 }
 
 /// Connects to the store that a URL names. Errors are redacted, so that they cannot reveal a secret from the URL.

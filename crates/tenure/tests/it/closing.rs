@@ -62,7 +62,7 @@ async fn close_fails_if_the_work_does_not_end_and_the_lock_is_released_with_it()
 #[test]
 fn close_waits_for_the_work_and_releases_after_the_runtime_has_shut_down() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let (tenure, memory) = runtime.block_on(async { client_on(Background::beside_the_caller().unwrap()) });
+    let (tenure, memory) = runtime.block_on(async { client_on(Background::current_runtime().unwrap()) });
     let lease = runtime.block_on(tenure.mutex("k").ttl(ms(3_600_000)).acquire()).unwrap();
     drop(runtime);
     tenure::blocking::wait(async {

@@ -213,7 +213,7 @@ async fn work_that_the_last_handle_started_completes() {
 
 #[tokio::test]
 async fn dropping_the_last_handle_does_not_block_the_callers_runtime() {
-    let (tenure, other) = client_on(Background::beside_the_caller().unwrap());
+    let (tenure, other) = client_on(Background::current_runtime().unwrap());
     let lease = tenure.mutex("a").ttl(ms(3_600_000)).acquire().await.unwrap();
     drop(tenure);
     let began = std::time::Instant::now();

@@ -25,7 +25,7 @@ pub(super) async fn check(url: &EngineUrl) -> Result<(), Failure> {
 pub(super) fn require_records(tenure: &Tenure) -> Result<(), Failure> {
     let engine = tenure.guarantees().engine;
     // Every attempt is a new process, which would get a new memory store.
-    if tenure.guarantees().notes && engine != "memory" {
+    if tenure.guarantees().run_records && engine != "memory" {
         return Ok(());
     }
     Err(Exit::Usage.because(format!(

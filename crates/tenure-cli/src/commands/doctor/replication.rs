@@ -159,7 +159,7 @@ mod tests {
                 "synchronous_commit=on\nsynchronous_standby_names={names}\nreplicas=2\n\
                  synchronous_replicas={synchronous}\nhidden_replicas={hidden}"
             );
-            assert_eq!(levels(&text, Ends::Term), [level], "{text}");
+            assert_eq!(levels(&text, Ends::Ttl), [level], "{text}");
         }
     }
 

@@ -43,7 +43,7 @@ impl Kind {
         kinds.retain(|kind| match kind {
             Kind::Rw => guarantees.shared,
             Kind::Permits => guarantees.permits,
-            Kind::Once | Kind::OnceRetried => guarantees.notes,
+            Kind::Once | Kind::OnceRetried => guarantees.run_records,
             _ => true,
         });
         kinds

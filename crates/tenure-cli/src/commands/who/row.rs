@@ -133,7 +133,7 @@ pub(super) mod tests {
 
         let mut view = View::new(vec![ours, foreign], Wake::never());
         view.waiters = vec![Owner::from_id(1)];
-        view.note = Some((Record(b"run1 done 5000 42@db-1 7".to_vec()), Duration::from_secs(60)));
+        view.record = Some((Record(b"run1 done 5000 42@db-1 7".to_vec()), Duration::from_secs(60)));
         view.physical = vec!["p:jobs/1".to_owned()];
         view
     }

@@ -90,7 +90,7 @@ mod tests {
     use tenure::Key;
 
     fn guarantees(engine: &str) -> Guarantees {
-        let mut known = tenure::engine::known().into_iter().map(|known| known.promises);
+        let mut known = tenure::engine::known().into_iter().map(|known| known.guarantees);
         known.find(|guarantees| guarantees.engine == engine).unwrap()
     }
 

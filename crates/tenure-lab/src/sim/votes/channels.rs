@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tenure::engine::redis::redlock::protocol::{
-    Bid, Held, Listener, Notice, Removal, Return, Silent, Voter, Votes,
+    Bid, Held, Listener, Notice, Release, Removal, Silence, Voter, Votes,
 };
 use tenure::engine::{Holder, Page};
 use tenure::unpoisoned::Mutex;
@@ -54,7 +54,7 @@ impl Channels {
     }
 
     /// Announces a release, and returns the number of its listeners and the reserved period.
-    fn announce(&self, release: &Return) -> (usize, Duration) {
+    fn announce(&self, release: &Release) -> (usize, Duration) {
         let key = &release.held.key;
         let listeners = self.lock().get(key).cloned().unwrap_or_default();
         let ballot = release.last;
@@ -62,7 +62,7 @@ impl Channels {
         let reservation = if waiters > 0 { self.reservations.lock().remove(key) } else { None };
         let period = reservation.filter(|(_, expiry)| *expiry > Instant::now()).map(|(period, _)| period);
         for listener in listeners.values() {
-            listener.tell(match period {
+            listener.notify(match period {
                 Some(period) => Notice::Reserved { ballot, waiters, period },
                 None => Notice::Released { ballot, waiters },
             });
@@ -88,14 +88,15 @@ impl Voter for Client {
         self.server.voter.renew(holds).await
     }
 
-    async fn release(&self, releases: &[Return]) -> Result<Vec<Option<bool>>> {
+    async fn release(&self, releases: &[Release]) -> Result<Vec<Option<bool>>> {
         self.server.voter.release(releases).await
     }
 
-    async fn release_and_announce(&self, releases: &[Return]) -> Result<Vec<Option<Removal>>> {
+    async fn release_and_announce(&self, releases: &[Release]) -> Result<Vec<Option<Removal>>> {
         let mut removals = Vec::new();
         for (release, existed) in releases.iter().zip(self.release(releases).await?) {
-            let is_announced = release.held.ballot.is_none() && self.look(&release.held.key).await?.is_none();
+            let is_announced =
+                release.held.ballot.is_none() && self.inspect(&release.held.key).await?.is_none();
             let mut removal = Removal::new(existed == Some(true), 0);
             if is_announced {
                 (removal.waiters, removal.reserved) = self.server.announce(release);
@@ -116,7 +117,7 @@ impl Voter for Client {
             listeners.insert(self.number, listener.clone());
             listeners.len()
         };
-        listener.tell(Notice::Subscribed { waiters });
+        listener.notify(Notice::Subscribed { waiters });
     }
 
     fn unsubscribe(&self, key: &Key) {
@@ -138,7 +139,7 @@ impl Voter for Client {
         self.server.voter.voting_since()
     }
 
-    async fn silent(&self) -> Result<Option<Silent>> {
+    async fn silent(&self) -> Result<Option<Silence>> {
         self.server.voter.silent().await
     }
 
@@ -146,8 +147,8 @@ impl Voter for Client {
         self.server.voter.forgot(mark, age).await
     }
 
-    async fn look(&self, key: &Key) -> Result<Option<Holder>> {
-        self.server.voter.look(key).await
+    async fn inspect(&self, key: &Key) -> Result<Option<Holder>> {
+        self.server.voter.inspect(key).await
     }
 
     async fn list(&self, starts_with: &str, after: Option<&str>) -> Result<Page> {

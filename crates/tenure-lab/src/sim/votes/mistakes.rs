@@ -7,7 +7,7 @@ use std::fmt;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use tenure::engine::redis::redlock::protocol::{Bid, Held, Return, Says, Silent, Voter, Votes};
+use tenure::engine::redis::redlock::protocol::{Bid, Held, Release, Silence, Vote, Voter, Votes};
 use tenure::engine::{Holder, Owner, Page};
 use tenure::unpoisoned::Mutex;
 use tenure::{Key, Result};
@@ -106,15 +106,15 @@ impl Voter for WrongVoter {
         let votes = self.inner.bid(bids);
         match self.wrong {
             Wrong::SilenceVotes => match timeout(REPLY_TIMEOUT, votes).await {
-                Ok(Ok(votes)) if !votes.says.iter().any(|says| matches!(says, Says::Silent { .. })) => {
+                Ok(Ok(votes)) if !votes.says.iter().any(|says| matches!(says, Vote::Silent { .. })) => {
                     Ok(votes)
                 }
-                _ => Ok(Votes { clock: bids[0].ballot, says: vec![Says::Yes; bids.len()] }),
+                _ => Ok(Votes { clock: bids[0].ballot, says: vec![Vote::Yes; bids.len()] }),
             },
             Wrong::OldIgnored => {
                 let mut votes = votes.await?;
                 for says in &mut votes.says {
-                    if let Says::Old { last } = says {
+                    if let Vote::Old { last } = says {
                         *last = 0;
                     }
                 }
@@ -137,20 +137,20 @@ impl Voter for WrongVoter {
             return Ok(replies);
         }
         let invent_reply = |held: &Held| match self.wrong {
-            Wrong::SilenceRenews => Some(held.term),
+            Wrong::SilenceRenews => Some(held.ttl),
             _ => last_renewals.get(&held.owner).copied().flatten(),
         };
         Ok(locks.iter().map(invent_reply).collect())
     }
 
-    async fn release(&self, releases: &[Return]) -> Result<Vec<Option<bool>>> {
+    async fn release(&self, releases: &[Release]) -> Result<Vec<Option<bool>>> {
         if self.wrong == Wrong::NoTakingBack && releases.iter().all(|release| release.held.ballot.is_some()) {
             return Ok(vec![Some(true); releases.len()]);
         }
         self.inner.release(releases).await
     }
 
-    async fn silent(&self) -> Result<Option<Silent>> {
+    async fn silent(&self) -> Result<Option<Silence>> {
         self.inner.silent().await
     }
 
@@ -158,8 +158,8 @@ impl Voter for WrongVoter {
         self.inner.forgot(mark, age).await
     }
 
-    async fn look(&self, key: &Key) -> Result<Option<Holder>> {
-        self.inner.look(key).await
+    async fn inspect(&self, key: &Key) -> Result<Option<Holder>> {
+        self.inner.inspect(key).await
     }
 
     async fn list(&self, starts_with: &str, after: Option<&str>) -> Result<Page> {

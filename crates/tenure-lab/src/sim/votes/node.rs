@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tenure::engine::redis::redlock::protocol::{
-    AHEAD, Bid, Held, Return, Says, Silent, Voter, Votes, silence,
+    AHEAD, Bid, Held, Release, Silence, Vote, Voter, Votes, silence,
 };
 use tenure::engine::{Holder, Mode, Owner, Page};
 use tenure::unpoisoned::Mutex;
@@ -233,46 +233,46 @@ impl State {
         known.max(self.after(AHEAD) - micros(self.ballot_retention))
     }
 
-    fn vote(&mut self, bid: &Bid) -> Says {
+    fn vote(&mut self, bid: &Bid) -> Vote {
         if self.now < self.quarantine_end {
-            return Says::Silent { remaining: Duration::from_micros(self.quarantine_end - self.now) };
+            return Vote::Silent { remaining: Duration::from_micros(self.quarantine_end - self.now) };
         }
         let held = self.lock_of(&bid.key);
         match held {
             Some(other) if other.owner != bid.owner => {
-                return Says::Held {
+                return Vote::Held {
                     remaining: Duration::from_micros(other.expires_at - self.now),
                     holder: None,
                 };
             }
-            Some(own) if own.ballot == bid.ballot => return Says::Yes,
-            None if bid.again => return Says::Held { remaining: Duration::ZERO, holder: None },
+            Some(own) if own.ballot == bid.ballot => return Vote::Yes,
+            None if bid.again => return Vote::Held { remaining: Duration::ZERO, holder: None },
             _ => {}
         }
         let last = self.last_ballot(&bid.key);
         if bid.ballot < last || (bid.ballot == last && !self.has_mistake(Wrong::SameBallotTwice)) {
-            return Says::Old { last };
+            return Vote::Old { last };
         }
         if bid.ballot > self.after(AHEAD) {
-            return Says::Far;
+            return Vote::Far;
         }
-        let expires_at = held.filter(|_| bid.again).map_or(self.after(bid.term), |own| own.expires_at);
+        let expires_at = held.filter(|_| bid.again).map_or(self.after(bid.ttl), |own| own.expires_at);
         self.data.locks.insert(bid.key.clone(), Lock { owner: bid.owner, ballot: bid.ballot, expires_at });
         if !self.has_mistake(Wrong::BallotForgotten) {
             self.data.last.insert(bid.key.clone(), (bid.ballot, self.after(self.ballot_retention)));
         }
-        Says::Yes
+        Vote::Yes
     }
 
     fn renew(&mut self, held: &Held) -> Option<Duration> {
         let ballot = held.ballot.unwrap_or(0);
-        let expires_at = self.after(held.term);
+        let expires_at = self.after(held.ttl);
         let current = self.lock_of(&held.key);
         if self.has_mistake(Wrong::RenewalOverwrites)
             || (current.is_none() && self.has_mistake(Wrong::RenewalRecreates))
         {
             self.data.locks.insert(held.key.clone(), Lock { owner: held.owner, ballot, expires_at });
-            return Some(held.term);
+            return Some(held.ttl);
         }
         let lock = current.filter(|lock| lock.owner == held.owner && lock.ballot >= ballot)?;
         let expires_at = lock.expires_at.max(expires_at);
@@ -329,17 +329,17 @@ impl Voter for Node {
         Ok(locks.iter().map(|held| state.renew(held)).collect())
     }
 
-    async fn release(&self, releases: &[Return]) -> Result<Vec<Option<bool>>> {
+    async fn release(&self, releases: &[Release]) -> Result<Vec<Option<bool>>> {
         let mut state = self.begin_request()?;
         Ok(releases.iter().map(|release| Some(state.release(&release.held, release.last))).collect())
     }
 
-    async fn silent(&self) -> Result<Option<Silent>> {
+    async fn silent(&self) -> Result<Option<Silence>> {
         let state = self.begin_request()?;
         let mark = state.mark.unwrap_or_default().to_be_bytes().to_vec();
         let remembers = (!state.has_lost_data || state.has_mistake(Wrong::LossUnseen))
             .then(|| Duration::from_micros(state.now - state.started_at));
-        Ok((state.now < state.quarantine_end).then_some(Silent { mark, remembers }))
+        Ok((state.now < state.quarantine_end).then_some(Silence { mark, remembers }))
     }
 
     async fn forgot(&self, mark: &[u8], age: Duration) -> Result<()> {
@@ -360,7 +360,7 @@ impl Voter for Node {
         Ok(())
     }
 
-    async fn look(&self, key: &Key) -> Result<Option<Holder>> {
+    async fn inspect(&self, key: &Key) -> Result<Option<Holder>> {
         let state = self.begin_request()?;
         Ok(state.lock_of(key).map(|lock| {
             let remaining = Duration::from_micros(lock.expires_at - state.now);

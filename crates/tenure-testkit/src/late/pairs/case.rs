@@ -86,11 +86,12 @@ pub(super) struct Case {
 impl Case {
     /// All cases, in an order that depends only on the seed. The pairs of kinds take turns, because pushes are too rare
     /// for a uniform sample.
-    pub(super) fn shuffled(promises: &Guarantees, seed: u64) -> Vec<Case> {
+    pub(super) fn shuffled(guarantees: &Guarantees, seed: u64) -> Vec<Case> {
         let mut random = StdRng::seed_from_u64(seed);
         let mut ranked = Vec::new();
-        for kinds in KINDS.into_iter().filter(|kinds| has_pushes(promises) || !kinds.contains(&Hold::Push)) {
-            let mut cases = Case::of_kinds(kinds, promises);
+        for kinds in KINDS.into_iter().filter(|kinds| has_pushes(guarantees) || !kinds.contains(&Hold::Push))
+        {
+            let mut cases = Case::of_kinds(kinds, guarantees);
             cases.shuffle(&mut random);
             ranked.extend(cases.into_iter().enumerate());
         }
@@ -98,14 +99,14 @@ impl Case {
         ranked.into_iter().map(|(_, case)| case).collect()
     }
 
-    fn of_kinds(kinds: [Hold; 2], promises: &Guarantees) -> Vec<Case> {
+    fn of_kinds(kinds: [Hold; 2], guarantees: &Guarantees) -> Vec<Case> {
         let targets = |position: usize| {
             let hold = kinds[position];
             let choices = if hold == Hold::Push { 1 } else { CHOICES[position] };
             (0..choices).map(move |message| Target { hold, message })
         };
         let variants: &[Variant] =
-            if promises.permits { &[Variant::Mutex, Variant::Permit] } else { &[Variant::Mutex] };
+            if guarantees.permits { &[Variant::Mutex, Variant::Permit] } else { &[Variant::Mutex] };
         let scenes = Scene::ALL.into_iter().filter(|scene| scene.has_push() || !kinds.contains(&Hold::Push));
         let mut cases = Vec::new();
         for (scene, &variant) in product(scenes, variants) {
@@ -124,8 +125,8 @@ impl Case {
     }
 }
 
-pub(super) fn has_pushes(promises: &Guarantees) -> bool {
-    matches!(promises.wakes, Wakes::Push | Wakes::Watch)
+pub(super) fn has_pushes(guarantees: &Guarantees) -> bool {
+    matches!(guarantees.wakes, Wakes::Push | Wakes::Watch)
 }
 
 fn product<A: Copy, B>(

@@ -53,9 +53,9 @@ impl Sweep {
     ) -> PairReport {
         let route: Route = Box::new(route);
         let stage = Arc::new(Stage::real(harness, Some((route, open)), TIMEOUT).await);
-        let promises = stage.guarantees();
+        let guarantees = stage.guarantees();
         let test_arguments = self.test_arguments.unwrap_or_else(|| stage.test_arguments() + "_pairs");
-        let mut cases = Case::shuffled(&promises, self.seed).into_iter().enumerate();
+        let mut cases = Case::shuffled(&guarantees, self.seed).into_iter().enumerate();
         if let Some(name) = &self.only {
             let named = cases.find(|(_, case)| case.to_string() == *name);
             let (number, case) = named.unwrap_or_else(|| panic!("no case is named {name}"));
@@ -70,7 +70,7 @@ impl Sweep {
             .collect()
             .await;
         let mut required = vec![Hold::Request, Hold::Reply];
-        required.extend(has_pushes(&promises).then_some(Hold::Push));
+        required.extend(has_pushes(&guarantees).then_some(Hold::Push));
         let mut report = PairReport { test_arguments, required, results };
         // On a busy machine, a case can miss its messages. Their kinds get more cases, one at a time.
         for hold in report.never_held() {

@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use tenure::engine::{Mode, Released};
-use tenure::{Key, Moment, Owner};
+use tenure::Key;
+use tenure::engine::{Mode, Moment, Owner, Released};
 use tenure_lab::judge::leases::leases;
 use tenure_lab::judge::{Event, History, LeaseId, What};
 use tenure_lab::sim::workload::LeaseEnd;

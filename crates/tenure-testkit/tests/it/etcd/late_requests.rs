@@ -181,7 +181,7 @@ async fn a_late_record_is_rejected_although_the_next_holder_has_the_same_name() 
     let done = Record(b"done".to_vec());
     scene.client.write_record(&next.lock_entry(), &done).await.unwrap();
     late.deliver().await;
-    assert_eq!(scene.rival.inspect(&next.key).await.unwrap().note.unwrap().0, done);
+    assert_eq!(scene.rival.inspect(&next.key).await.unwrap().record.unwrap().0, done);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -27,7 +27,7 @@ impl Scene {
     async fn start() -> Option<Scene> {
         let server = server(EtcdOptions::default())?;
         let proxy = Proxy::start(server.address(), Http2::new()).unwrap();
-        let background = Background::beside_the_caller().unwrap();
+        let background = Background::current_runtime().unwrap();
         let client =
             etcd::open(&format!("etcd://{}?timeout=60s", proxy.address()), &background).await.unwrap();
         Some(Scene { server, proxy, background, client })

@@ -47,7 +47,7 @@ async fn polls_write_nothing_and_a_handoff_takes_three_commits() {
     let _ = lease.release().await.unwrap();
     let Woken::Granted(grant) = in_time(waiter).await.unwrap() else { panic!("no token was returned") };
     assert_eq!(counter(&server, "Com_commit") - commits, 3);
-    assert_eq!(grant.term, HOUR);
+    assert_eq!(grant.ttl, HOUR);
     assert_eq!(server.value("select raw from tenure_holds"), Some(grant.raw.to_string()));
 }
 

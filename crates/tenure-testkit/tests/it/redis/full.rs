@@ -133,7 +133,7 @@ async fn a_full_server_stores_the_run_record_of_a_holder() {
         deployment.use_up_memory();
         for holder in &holders {
             engine.write_record(&holder.lock_entry(), &record).await.unwrap();
-            assert_eq!(engine.inspect(&holder.key).await.unwrap().note.unwrap().0, record);
+            assert_eq!(engine.inspect(&holder.key).await.unwrap().record.unwrap().0, record);
         }
     }
 }

@@ -1,7 +1,6 @@
 //! A handoff message is a grant only if the key was set, whichever server delivers it.
 
 use tenure::engine::Woken;
-use tenure_lab::server::Member;
 
 use super::*;
 

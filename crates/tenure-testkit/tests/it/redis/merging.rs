@@ -10,7 +10,7 @@ const KEYS: u128 = 10;
 
 /// On the test's single thread, the first of several concurrent requests is sent alone, and the others as one batch.
 async fn batching_client(url: &str) -> Redis {
-    patient(url).connect(&Background::beside_the_caller().unwrap()).await.unwrap()
+    patient(url).connect(&Background::current_runtime().unwrap()).await.unwrap()
 }
 
 fn attempts(round: u128) -> Vec<AcquireRequest> {
@@ -234,7 +234,7 @@ async fn a_large_string_under_one_name_fails_only_its_own_acquire() {
     // The server closes a connection whose replies exceed this limit.
     command(&server, &["CONFIG", "SET", "client-output-buffer-limit", "normal 1mb 0 0 pubsub 1mb 0 0"]);
     run(&server, "SETRANGE large 4000000 x");
-    let background = Background::beside_the_caller().unwrap();
+    let background = Background::current_runtime().unwrap();
     let redis = patient(&url(&server)).connect(&background).await.unwrap();
     let tenure = Tenure::with_background(Arc::new(redis), background);
     for keys in [&["large"][..], &["a", "b", "large", "c"]] {

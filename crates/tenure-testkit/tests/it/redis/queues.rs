@@ -57,7 +57,7 @@ async fn r7_waiters_whose_channel_has_no_subscriber_are_skipped() {
     queue_dead_waiter(&server, &acquire_request("a", 6, ALONE)).await;
     run(&server, "DEL a");
     let grant = redis.granted(&acquire_request("a", 7, ALONE)).await;
-    assert!(grant.made && grant.term == TTL && number(&server, "PTTL a") > 3_000_000, "{grant:?}");
+    assert!(grant.made && grant.ttl == TTL && number(&server, "PTTL a") > 3_000_000, "{grant:?}");
 }
 
 #[tokio::test]

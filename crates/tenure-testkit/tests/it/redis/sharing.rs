@@ -28,7 +28,7 @@ async fn golden_formats_of_shared_holders() {
     let holds = |field: &str| text(&server, &format!("HGET tenure:{{a}}:holds {field}"));
     let first = redis.granted(&one).await;
     let second = redis.granted(&two).await;
-    assert!(first.made && second.made && first.raw < second.raw && second.term == TTL);
+    assert!(first.made && second.made && first.raw < second.raw && second.ttl == TTL);
     let marker = format!("t1:shared:{}", one.owner);
     let owner = two.owner.to_string();
     assert_eq!(text(&server, "GET a"), marker);
@@ -179,7 +179,7 @@ async fn r10_a_conversion_leaves_no_gap_for_other_programs() {
     });
     for mode in [READER, ALONE, READER, ALONE] {
         let grant = redis.granted(&acquire_request("a", 1, mode)).await;
-        assert!(!grant.made && grant.raw > last && grant.term <= TTL && !gap.load(Ordering::SeqCst));
+        assert!(!grant.made && grant.raw > last && grant.ttl <= TTL && !gap.load(Ordering::SeqCst));
         last = grant.raw;
     }
 }

@@ -12,7 +12,7 @@ async fn a_lock_that_is_removed_before_its_token_is_taken_is_not_granted() {
     for (command, key) in [("INCR", "a"), ("INCRBY", "c")] {
         let (server, successor) = start().await;
         let proxy = Proxy::start(server.address(), Resp).unwrap();
-        let background = Background::beside_the_caller().unwrap();
+        let background = Background::current_runtime().unwrap();
         let delayed = patient(&format!("redis://{}?restart_wait=0", proxy.address()))
             .connect(&background)
             .await

@@ -38,7 +38,7 @@ async fn a_lagging_server_shows_every_completed_write() {
 
     // A run-once job decides by this read whether it has run.
     let view = ensemble.read_after(run_job(&writer), reader.inspect("job")).await.unwrap();
-    stale.extend(view.note.is_none().then_some("the run record"));
+    stale.extend(view.record.is_none().then_some("the run record"));
 
     let mut lease = None;
     let acquire = async { lease = Some(writer.mutex("k").acquire().await.unwrap()) };
@@ -63,7 +63,7 @@ async fn a_run_record_is_no_older_than_its_run() {
     tokio::time::sleep(Duration::from_secs(1)).await;
     let before = Instant::now();
     run_job(&writer).await;
-    let (_, age) = reader.inspect("job").await.unwrap().note.unwrap();
+    let (_, age) = reader.inspect("job").await.unwrap().record.unwrap();
     // The server's clock counts whole milliseconds.
     assert!(age <= before.elapsed() + Duration::from_millis(2), "{age:?} after {:?}", before.elapsed());
 }

@@ -67,13 +67,13 @@ async fn an_owner_does_not_adopt_its_entry_on_a_closed_session() {
         Verdict::Pass
     });
     let mut request = new_request("stuck");
-    request.term = TTL;
+    request.ttl = TTL;
     engine.granted(&request).await;
     in_time(is_closed.wait_for(|is_closed| *is_closed)).await.unwrap();
     // This cannot delete the entry, but the client has forgotten it afterwards.
     let _ = engine.release(&request.lock_entry()).await;
 
-    request.term = LONG;
+    request.ttl = LONG;
     let _waiting = engine.busy(&request).await;
     until("the server has expired the closed session", HANG, async || {
         matches!(engine.renew(&RenewRequest::new(&[request.lock_entry()])).await[..], [Renewed::Kept(_)])
@@ -87,8 +87,8 @@ async fn a_waiter_does_not_adopt_an_expired_entry_that_it_may_not_delete() {
     let server = server_that_denies_deletions();
     let (engine, new_request) = engine(server.address()).await;
     let [mut kept, blocker, mut waiter] = ["kept", "stuck", "stuck"].map(&new_request);
-    kept.term = LONG;
-    waiter.term = LONG;
+    kept.ttl = LONG;
+    waiter.ttl = LONG;
     engine.granted(&kept).await;
     engine.granted(&blocker).await;
     let _waiting = engine.busy(&waiter).await;

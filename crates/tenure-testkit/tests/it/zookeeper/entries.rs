@@ -238,7 +238,7 @@ async fn r3_an_entry_that_has_moved_unnoticed_expires() {
     let (renewed, ()) = tokio::join!(engine.renew(&renewal), outage);
     assert!(matches!(renewed[..], [Renewed::Unknown(_)]), "{renewed:?}");
     // This outlasts the first session.
-    tokio::time::sleep(short.term * 2).await;
+    tokio::time::sleep(short.ttl * 2).await;
     proxy.clear_rule();
     proxy.refuse(false);
     until("it goes", HANG, async || raw.node(&entry).unwrap().is_none()).await;

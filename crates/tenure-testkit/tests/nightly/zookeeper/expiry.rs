@@ -17,7 +17,7 @@ async fn a_deletion_is_retried_after_the_renewal_that_began_it_has_returned() {
     let holder = connect(format!("zk://{}/locks?timeout=60s", server.address())).await;
     let _lease = holder.mutex("k").ttl(Duration::from_secs(3600)).acquire().await.unwrap();
     let proxy = Proxy::start(server.address(), Jute).unwrap();
-    let background = Background::beside_the_caller().unwrap();
+    let background = Background::current_runtime().unwrap();
     let engine =
         zookeeper::open(&format!("zk://{}/locks?timeout=8s", proxy.address()), &background).await.unwrap();
     let waiter = AcquireRequest::new(

@@ -147,6 +147,6 @@ async fn an_unused_cell_is_forgotten_and_a_held_one_is_not() {
         use_many_keys(&client).await;
         // Only a client that remembers the cell can tell that this read is stale.
         client.script.reads([ReadFault::Stale(Some(without_record))]);
-        assert_eq!(engine.inspect(&lasting.key).await.unwrap().note.is_some(), is_held);
+        assert_eq!(engine.inspect(&lasting.key).await.unwrap().record.is_some(), is_held);
     }
 }

@@ -30,9 +30,9 @@ async fn a_registered_scheme_connects_and_is_listed() {
     memory::register().unwrap();
     memory::register().unwrap();
     let known: Vec<_> =
-        engine::known().into_iter().filter(|known| known.promises.engine == "cells").collect();
+        engine::known().into_iter().filter(|known| known.guarantees.engine == "cells").collect();
     assert_eq!(known.len(), 1);
-    assert_eq!(known[0].promises, memory::profile().guarantees());
+    assert_eq!(known[0].guarantees, memory::profile().guarantees());
 
     let url = "cells://registered?prefix=app-&ttl=10m&max_ttl=1h&skew=off&timeout=60s";
     let tenure = tenure::connect(url).await.unwrap();

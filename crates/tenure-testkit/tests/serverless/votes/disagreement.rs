@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tenure::engine::redis::redlock::Redlock;
-use tenure::engine::redis::redlock::protocol::{Bid, Held, Listener, Return, Says, Voter, Votes};
+use tenure::engine::redis::redlock::protocol::{Bid, Held, Listener, Release, Vote, Voter, Votes};
 use tenure::engine::{AcquireRequest, Answer, Holder, Mode, Owner, Page};
 use tenure::{Background, Error, ErrorKind, Key, Result, Tenure};
 use tenure_lab::sim::votes::{self, Channels};
@@ -33,17 +33,10 @@ impl Server {
     /// Grants `k` to an owner on this server alone.
     async fn grant(&self, owner: u128) {
         let owner = Owner::from_id(owner);
-        let bid = Bid {
-            key: key(),
-            owner,
-            ballot: 1,
-            term: TTL,
-            value: Vec::new(),
-            since_unix_ms: 0,
-            again: false,
-        };
+        let bid =
+            Bid { key: key(), owner, ballot: 1, ttl: TTL, value: Vec::new(), since_unix_ms: 0, again: false };
         let ballot = self.inner.bid(std::slice::from_ref(&bid)).await.unwrap().clock - 1;
-        assert!(matches!(self.inner.bid(&[Bid { ballot, ..bid }]).await.unwrap().says[0], Says::Yes));
+        assert!(matches!(self.inner.bid(&[Bid { ballot, ..bid }]).await.unwrap().says[0], Vote::Yes));
     }
 }
 
@@ -57,7 +50,7 @@ impl Voter for Server {
         self.receive().await.renew(holds).await
     }
 
-    async fn release(&self, releases: &[Return]) -> Result<Vec<Option<bool>>> {
+    async fn release(&self, releases: &[Release]) -> Result<Vec<Option<bool>>> {
         self.receive().await.release(releases).await
     }
 
@@ -71,8 +64,8 @@ impl Voter for Server {
         self.inner.subscribe(key, listener);
     }
 
-    async fn look(&self, key: &Key) -> Result<Option<Holder>> {
-        self.receive().await.look(key).await
+    async fn inspect(&self, key: &Key) -> Result<Option<Holder>> {
+        self.receive().await.inspect(key).await
     }
 
     async fn list(&self, starts_with: &str, after: Option<&str>) -> Result<Page> {
@@ -182,13 +175,13 @@ async fn a_repeated_bid_is_undone_only_if_the_lock_is_lost() {
         assert!(matches!(tenure.engine().acquire(&request).await.unwrap(), Answer::Granted(_)));
         sleep(Duration::from_secs(1)).await;
         for server in &servers[..lost_on] {
-            let held = Held { key: key(), owner, ballot: None, term: TTL };
-            server.inner.release(&[Return { held, last: 0 }]).await.unwrap();
+            let held = Held { key: key(), owner, ballot: None, ttl: TTL };
+            server.inner.release(&[Release { held, last: 0 }]).await.unwrap();
         }
         let answer = tenure.engine().acquire(&request).await.unwrap();
         assert_eq!(matches!(answer, Answer::Granted(_)), keeps_lock);
         sleep(Duration::from_secs(1)).await;
-        assert_eq!(servers[2].inner.look(&key()).await.unwrap().is_some(), keeps_lock);
+        assert_eq!(servers[2].inner.inspect(&key()).await.unwrap().is_some(), keeps_lock);
     }
 }
 
@@ -200,7 +193,7 @@ async fn a_holder_can_update_a_lock_whose_renewal_it_has_not_seen() {
     assert!(matches!(tenure.engine().acquire(&request).await.unwrap(), Answer::Granted(_)));
     sleep(TTL * 2 / 3).await;
     for server in &servers {
-        let held = Held { key: key(), owner: request.owner, ballot: None, term: TTL };
+        let held = Held { key: key(), owner: request.owner, ballot: None, ttl: TTL };
         assert_eq!(server.inner.renew(&[held]).await.unwrap(), [Some(TTL)]);
     }
     sleep(TTL * 2 / 3).await;

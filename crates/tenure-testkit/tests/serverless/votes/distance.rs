@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use tenure::engine::redis::redlock::Redlock;
-use tenure::engine::redis::redlock::protocol::{Bid, Held, Listener, Removal, Return, Voter, Votes};
+use tenure::engine::redis::redlock::protocol::{Bid, Held, Listener, Release, Removal, Voter, Votes};
 use tenure::engine::{Holder, Page};
 use tenure::{Background, Key, Result, Tenure};
 use tenure_lab::sim::votes::{self, Channels};
@@ -55,11 +55,11 @@ impl Voter for Distant {
         self.round_trip(self.voter.renew(holds)).await
     }
 
-    async fn release(&self, releases: &[Return]) -> Result<Vec<Option<bool>>> {
+    async fn release(&self, releases: &[Release]) -> Result<Vec<Option<bool>>> {
         self.round_trip(self.voter.release(releases)).await
     }
 
-    async fn release_and_announce(&self, releases: &[Return]) -> Result<Vec<Option<Removal>>> {
+    async fn release_and_announce(&self, releases: &[Release]) -> Result<Vec<Option<Removal>>> {
         self.round_trip(self.voter.release_and_announce(releases)).await
     }
 
@@ -71,7 +71,7 @@ impl Voter for Distant {
         let one_way = self.one_way;
         let delayed = Listener::new(move |notice| {
             let listener = listener.clone();
-            after(one_way, move || listener.tell(notice));
+            after(one_way, move || listener.notify(notice));
         });
         let voter = self.voter.clone();
         let key = key.clone();
@@ -91,8 +91,8 @@ impl Voter for Distant {
         self.round_trip(self.voter.reserve(key, period, ttl)).await
     }
 
-    async fn look(&self, key: &Key) -> Result<Option<Holder>> {
-        self.round_trip(self.voter.look(key)).await
+    async fn inspect(&self, key: &Key) -> Result<Option<Holder>> {
+        self.round_trip(self.voter.inspect(key)).await
     }
 
     async fn list(&self, starts_with: &str, after: Option<&str>) -> Result<Page> {

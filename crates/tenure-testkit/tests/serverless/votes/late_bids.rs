@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use tenure::engine::redis::redlock::protocol::{AHEAD, Bid, Held, Return, Says, Voter as _, Votes};
-use tenure::{Key, Owner};
+use tenure::Key;
+use tenure::engine::Owner;
+use tenure::engine::redis::redlock::protocol::{AHEAD, Bid, Held, Release, Vote, Voter as _, Votes};
 use tenure_lab::sim::votes::{self, Crash, Node};
 use tokio::time::sleep;
 
@@ -24,7 +25,7 @@ async fn bid(node: &Node, ballot: u64) -> Votes {
         key: key(),
         owner: owner(),
         ballot,
-        term: TTL,
+        ttl: TTL,
         value: Vec::new(),
         since_unix_ms: 0,
         again: false,
@@ -32,7 +33,7 @@ async fn bid(node: &Node, ballot: u64) -> Votes {
     node.bid(&[bid]).await.unwrap()
 }
 
-async fn vote(node: &Node, ballot: u64) -> Says {
+async fn vote(node: &Node, ballot: u64) -> Vote {
     bid(node, ballot).await.says.remove(0)
 }
 
@@ -42,8 +43,8 @@ async fn clock(node: &Node) -> u64 {
 }
 
 async fn release(node: &Node, last: u64) {
-    let held = Held { key: key(), owner: owner(), ballot: None, term: TTL };
-    node.release(&[Return { held, last }]).await.unwrap();
+    let held = Held { key: key(), owner: owner(), ballot: None, ttl: TTL };
+    node.release(&[Release { held, last }]).await.unwrap();
 }
 
 async fn shorten_quarantine(node: &Node) {
@@ -55,11 +56,11 @@ async fn shorten_quarantine(node: &Node) {
 async fn a_released_bid_arrives_after_a_slow_clock_has_caught_up() {
     let node = votes::voter(TTL);
     let ballot = clock(&node).await + 19 * SECOND;
-    assert!(matches!(vote(&node, ballot).await, Says::Far));
+    assert!(matches!(vote(&node, ballot).await, Vote::Far));
     release(&node, ballot).await;
     sleep(AHEAD).await;
-    assert!(matches!(vote(&node, ballot).await, Says::Old { .. }));
-    assert!(matches!(vote(&node, ballot + 1).await, Says::Yes));
+    assert!(matches!(vote(&node, ballot).await, Vote::Old { .. }));
+    assert!(matches!(vote(&node, ballot + 1).await, Vote::Yes));
 }
 
 #[tokio::test(start_paused = true)]
@@ -70,8 +71,8 @@ async fn a_released_bid_arrives_after_a_quarantine_was_shortened() {
     let ballot = clock(&node).await + 9 * SECOND;
     release(&node, ballot).await;
     shorten_quarantine(&node).await;
-    assert!(matches!(vote(&node, ballot).await, Says::Old { .. }));
-    assert!(matches!(vote(&node, ballot + 1).await, Says::Yes));
+    assert!(matches!(vote(&node, ballot).await, Vote::Old { .. }));
+    assert!(matches!(vote(&node, ballot + 1).await, Vote::Yes));
 }
 
 /// The flush has deleted the record of the release, so the simulator must not blame the server for its vote.
@@ -84,7 +85,7 @@ async fn a_released_bid_arrives_after_a_server_with_a_slow_clock_was_flushed() {
     node.crash(Crash::Flushed);
     assert!(node.silent().await.unwrap().is_some());
     sleep(AHEAD).await;
-    assert!(matches!(vote(&node, ballot).await, Says::Yes));
+    assert!(matches!(vote(&node, ballot).await, Vote::Yes));
     assert!(!node.has_released(owner()));
 }
 
@@ -93,9 +94,9 @@ async fn a_released_bid_arrives_after_a_server_with_a_slow_clock_was_flushed() {
 async fn a_replacement_rejects_a_lost_ballot_that_is_ahead_of_its_clock() {
     let node = votes::voter(TTL);
     let ballot = clock(&node).await + 10 * SECOND;
-    assert!(matches!(vote(&node, ballot).await, Says::Yes));
+    assert!(matches!(vote(&node, ballot).await, Vote::Yes));
     sleep(TTL * 2).await;
     node.crash(Crash::Replaced);
     shorten_quarantine(&node).await;
-    assert!(matches!(vote(&node, ballot).await, Says::Old { .. }));
+    assert!(matches!(vote(&node, ballot).await, Vote::Old { .. }));
 }

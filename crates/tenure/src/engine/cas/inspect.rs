@@ -28,7 +28,7 @@ impl Client {
         Ok(View {
             holders: rules.holders(),
             waiters: Vec::new(),
-            note: rules.record(),
+            record: rules.record(),
             physical: vec![self.store.locate(&cell.name)],
             wake: self.next_poll(),
         })

@@ -43,7 +43,7 @@ impl Client {
                 return Err(Error::new(ErrorKind::Unavailable, what).maybe().inconclusive());
             }
             Ok(Acquired::Granted(grant) | Acquired::Created(grant, _)) => {
-                knowledge.keep(owner, self.background.now() + grant.term);
+                knowledge.keep(owner, self.background.now() + grant.ttl);
                 return Ok(Answer::Granted(grant));
             }
             Ok(Acquired::Busy { .. }) if knowledge.may_have_entry(owner) => {

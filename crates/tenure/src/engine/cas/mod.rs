@@ -145,7 +145,7 @@ impl Engine for CasEngine {
         cell.knowledge().begin_acquire(
             request.owner,
             self.0.background.now(),
-            request.term + self.0.options.timeout,
+            request.ttl + self.0.options.timeout,
         );
         let request = request.clone();
         self.spawn(|client| async move { client.acquire(&cell, &request).await }).await?

@@ -122,9 +122,9 @@ impl Profile {
             converts: false,
             fifo: false,
             wakes: Wakes::Poll,
-            notes: true,
+            run_records: true,
             rate_limits: false,
-            ends: Ends::Term,
+            ends: Ends::Ttl,
             token: "the store's clocks agree to within 10 s; no record is deleted within a minute of its \
                     creation, or of Tenure's first write to it; no record is rolled back or restored within \
                     a minute of its last grant",

@@ -78,9 +78,9 @@ pub(crate) fn guarantees() -> Guarantees {
         converts: false,
         fifo: true,
         wakes: Wakes::Watch,
-        notes: true,
+        run_records: true,
         rate_limits: false,
-        ends: Ends::Term,
+        ends: Ends::Ttl,
         token: "the cluster keeps its data, or starts at a higher revision after it is restored from a backup or \
                 recreated",
         exclusion: "lock entries that are deleted or modified manually; a backup that is restored; a stalled leader \

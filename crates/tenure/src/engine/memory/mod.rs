@@ -155,7 +155,7 @@ impl Memory {
                     Waiters::Listed => queue.waiters.iter().map(|waiter| waiter.owner).collect(),
                     Waiters::Omitted => Vec::new(),
                 },
-                note: queue.note.as_ref().map(|(record, stored)| (record.clone(), now.since(*stored))),
+                record: queue.note.as_ref().map(|(record, stored)| (record.clone(), now.since(*stored))),
                 physical: vec![key.as_str().to_owned()],
                 wake: queue.watch(),
             })
@@ -193,9 +193,9 @@ pub(crate) fn guarantees() -> Guarantees {
         converts: true,
         fifo: true,
         wakes: Wakes::Push,
-        notes: true,
+        run_records: true,
         rate_limits: true,
-        ends: Ends::Term,
+        ends: Ends::Ttl,
         token: "the store's clock does not step back; the store lasts only as long as the process",
         exclusion: "",
         shortest_term: MIN_TTL,
@@ -222,18 +222,18 @@ impl Engine for Memory {
                 Some(position) => position,
                 None if admission::fits(queue.entries().map(|entry| entry.mode), request.mode) => {
                     let raw = store::mint(counter);
-                    queue.hold(new(now + request.term, raw));
+                    queue.hold(new(now + request.ttl, raw));
                     queue.notify_watchers();
-                    return Ok(Answer::Granted(Grant { raw, term: request.term, made: true }));
+                    return Ok(Answer::Granted(Grant { raw, ttl: request.ttl, made: true }));
                 }
-                None if request.join => queue.join(new(queue_entry_expiry(request.term, now), 0))?,
-                None => return Ok(Answer::Busy(queue.busy(None, request.term, Wake::never(), now))),
+                None if request.join => queue.join(new(queue_entry_expiry(request.ttl, now), 0))?,
+                None => return Ok(Answer::Busy(queue.busy(None, request.ttl, Wake::never(), now))),
             };
             let waiter = &mut queue.waiters[position];
             waiter.value.clone_from(&request.value);
             waiter.expires_at = queue_entry_expiry(waiter.ttl, now);
             let wake = self.store.mailbox(&request.key, waiter);
-            Ok(Answer::Busy(queue.busy(Some(position), request.term, wake, now)))
+            Ok(Answer::Busy(queue.busy(Some(position), request.ttl, wake, now)))
         })
     }
 

@@ -9,7 +9,7 @@ use super::MAX_QUEUE_LENGTH;
 use super::store::mint;
 use crate::base::error::Result;
 use crate::base::key::Owner;
-use crate::base::time::{Moment, pushed_term, refresh_interval};
+use crate::base::time::{Moment, handoff_ttl, refresh_interval};
 use crate::contract::{AcquireRequest, Answer, Busy, Grant, LockEntry, Mode, Record, Renewed, Wake, Woken};
 use crate::engine_common::admission;
 use crate::engine_common::queue_limit::queue_full;
@@ -43,7 +43,7 @@ pub(super) struct Entry {
 
 impl Entry {
     pub(super) fn of(request: &AcquireRequest, host: String, expires_at: Moment, raw: u64) -> Entry {
-        let AcquireRequest { owner, mode, term: ttl, .. } = *request;
+        let AcquireRequest { owner, mode, ttl, .. } = *request;
         Entry { owner, mode, ttl, expires_at, raw, host, value: request.value.clone(), mailboxes: Vec::new() }
     }
 }
@@ -124,8 +124,8 @@ impl Queue {
 
     /// Notifies a waiter and then grants it the lock. If the notification fails, the waiter is dropped from the queue.
     fn hand_over(&mut self, mut head: Entry, counter: &mut u64, now: Moment) {
-        let ttl = pushed_term(head.ttl);
-        let grant = Grant { raw: *counter + 1, term: ttl, made: false };
+        let ttl = handoff_ttl(head.ttl);
+        let grant = Grant { raw: *counter + 1, ttl, made: false };
         if head.mailboxes.drain(..).any(|mailbox| mailbox.send(grant).is_ok()) {
             self.hold(Entry { expires_at: now + ttl, raw: mint(counter), ..head });
         }
@@ -157,13 +157,13 @@ impl Queue {
         let others = self.holders.iter().enumerate().filter(|(index, _)| *index != held);
         if !admission::fits(others.map(|(_, other)| other.mode), request.mode) {
             let wake = self.watch();
-            return Answer::Busy(self.busy(None, request.term, wake, now));
+            return Answer::Busy(self.busy(None, request.ttl, wake, now));
         }
         let holder = &mut self.holders[held];
         holder.mode = request.mode;
         holder.value.clone_from(&request.value);
         holder.raw = mint(counter);
-        let grant = Grant { raw: holder.raw, term: holder.expires_at.since(now), made: false };
+        let grant = Grant { raw: holder.raw, ttl: holder.expires_at.since(now), made: false };
         self.notify_watchers();
         Answer::Granted(grant)
     }

@@ -4,7 +4,7 @@ use futures_util::FutureExt as _;
 use tokio::time::{advance, sleep};
 
 use super::*;
-use crate::base::time::{pushed_term, refresh_interval};
+use crate::base::time::{handoff_ttl, refresh_interval};
 use crate::contract::{Busy, Mode, Woken};
 
 const TTL: Duration = Duration::from_secs(30);
@@ -66,7 +66,7 @@ async fn a_dead_waiter_costs_three_refreshes_at_most() {
     let mut next = busy(&engine, &ask(3, EXCLUSIVE)).await;
     let _ = release(&engine, &ask(1, EXCLUSIVE)).await;
     assert!(pushed(&mut dead.wake).is_some(), "the waiter is notified and then dies");
-    advance(pushed_term(TTL) - Duration::from_millis(1)).await;
+    advance(handoff_ttl(TTL) - Duration::from_millis(1)).await;
     assert_eq!(engine.peek(&ask(1, EXCLUSIVE).key), (vec![Owner::from_id(2)], vec![Owner::from_id(3)]));
     assert!(matches!(renew(&engine, &ask(3, EXCLUSIVE)).await, Renewed::Waiting(_)));
     advance(Duration::from_millis(1)).await;
@@ -120,7 +120,7 @@ async fn a_repeated_acquire_changes_the_value_but_not_the_ttl() {
     let again = ask(1, EXCLUSIVE).with_value("new");
     let second = granted(&engine, &again).await;
     assert!(second.raw > first.raw && !second.made);
-    assert_eq!(second.term, TTL - Duration::from_secs(10));
+    assert_eq!(second.ttl, TTL - Duration::from_secs(10));
     let view = engine.inspect(&again.key).await.unwrap();
     assert_eq!((view.holders.len(), view.holders[0].value.as_slice()), (1, b"new".as_slice()));
     let mut waiting = busy(&engine, &ask(2, EXCLUSIVE)).await;
@@ -164,7 +164,7 @@ async fn a_run_record_needs_the_lock_and_outlives_it() {
     let _ = release(&engine, &request).await;
     advance(Duration::from_secs(60)).await;
     let view = engine.inspect(&request.key).await.unwrap();
-    assert_eq!(view.note, Some((done, Duration::from_secs(60))));
+    assert_eq!(view.record, Some((done, Duration::from_secs(60))));
     assert!(view.holders.is_empty());
 }
 

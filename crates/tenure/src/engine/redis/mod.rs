@@ -298,7 +298,7 @@ impl Redis {
             FastPath::Acquired { raw } if raw > self.commands.minimum() => {
                 // An unread handoff message for this owner is now stale, and must not cause this lock to be released.
                 self.mailboxes.accept(request.owner);
-                return Ok(Answer::Granted(Grant { raw, term: request.term, made: true }));
+                return Ok(Answer::Granted(Grant { raw, ttl: request.ttl, made: true }));
             }
             FastPath::Acquired { .. } => {
                 // The counter was lost, so an empty server may have replaced this one behind a proxy.
@@ -348,7 +348,7 @@ impl Redis {
                 }
                 Reply::Busy(blocker) => {
                     let wake = mailbox.map_or_else(Wake::never, mailboxes::Registration::into_wake);
-                    return Ok(Answer::Busy(self.busy(blocker, request.term, wake)));
+                    return Ok(Answer::Busy(self.busy(blocker, request.ttl, wake)));
                 }
                 Reply::ModeConflict(mode) => {
                     admission::check(request.mode, Some(mode)).map_err(|error| failure(error, has_lock))?;
@@ -403,9 +403,9 @@ pub(crate) fn guarantees() -> Guarantees {
         converts: true,
         fifo: true,
         wakes: Wakes::Push,
-        notes: true,
+        run_records: true,
         rate_limits: true,
-        ends: Ends::Term,
+        ends: Ends::Ttl,
         token: "the server's clock does not step back across a loss of the token counter; the clock of a \
                 promoted, restored or replaced server is at most 10 s behind its predecessor's; the counter is \
                 not lowered in a running server (restart the server after restoring keys into it); no failover \

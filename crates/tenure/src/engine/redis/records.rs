@@ -54,7 +54,7 @@ impl Redis {
             let stored = if replies.iter().any(|reply| matches!(reply, Value::Error(_))) {
                 match engine.inspect(&key).await {
                     Err(error) if error.kind() == ErrorKind::NotALock => None,
-                    view => view?.note,
+                    view => view?.record,
                 }
             } else {
                 replies[0].text().and_then(|text| parse_record(text, now))

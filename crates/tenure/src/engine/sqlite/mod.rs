@@ -313,7 +313,7 @@ pub(crate) fn guarantees() -> Guarantees {
         converts: true,
         fifo: true,
         wakes: Wakes::Push,
-        notes: true,
+        run_records: true,
         rate_limits: true,
         ends: Ends::Process,
         token: "the wall clock does not step back across a loss of data (the file is deleted or restored, or a \

@@ -209,7 +209,7 @@ impl Shared {
 /// Notifies a waiter of another client. If the pipe is full, or the line is so long that another could interleave with
 /// it, the waiter learns of the grant at its next queue refresh.
 pub(super) fn notify(pipe: impl AsFd, key: &Key, owner: Owner, grant: Grant) {
-    let line = format!("g1 {owner} {} {} {key}\n", grant.raw, grant.term.as_nanos());
+    let line = format!("g1 {owner} {} {} {key}\n", grant.raw, grant.ttl.as_nanos());
     if line.len() <= ATOMIC_PIPE_BYTES
         && let Err(error) = rustix::io::write(pipe, line.as_bytes())
     {
@@ -225,7 +225,7 @@ fn parse_line(line: &[u8]) -> Option<(Key, Owner, Grant)> {
     let raw = words.next()?.parse().ok()?;
     let ttl = Duration::from_nanos(words.next()?.parse().ok()?);
     let key = Key::new(words.next()?).ok()?;
-    Some((key, owner, Grant { raw, term: ttl, made: false }))
+    Some((key, owner, Grant { raw, ttl, made: false }))
 }
 
 #[cfg(test)]
@@ -235,7 +235,7 @@ mod tests {
     #[test]
     fn golden_line_of_a_pipe() {
         let key = Key::new("a key/with ä").unwrap();
-        let grant = Grant { raw: 1_764_500_000_000_000, term: Duration::from_secs(3), made: false };
+        let grant = Grant { raw: 1_764_500_000_000_000, ttl: Duration::from_secs(3), made: false };
         let (read, write) = std::io::pipe().unwrap();
         notify(&write, &key, Owner::from_id(0xab), grant);
         let mut line = [0; 256];

@@ -29,7 +29,7 @@ use super::database::Database;
 use super::failure::{Step, explain_io};
 use crate::base::error::{Error, ErrorKind};
 use crate::base::key::{Key, Owner, Token};
-use crate::base::time::pushed_term;
+use crate::base::time::handoff_ttl;
 use crate::contract::{AcquireRequest, Answer, Busy, Grant, LockEntry, Mode, Released, Renewed, Wake};
 use crate::engine_common::admission;
 
@@ -177,9 +177,9 @@ impl<'a> Transaction<'a> {
             }
             self.remove_waiter(key, head.owner)?;
             if is_live && self.may_hand_over_to(head.client) {
-                let ttl = pushed_term(ttl);
+                let ttl = handoff_ttl(ttl);
                 let held = Entry { until: self.after(ttl), ..head };
-                let grant = Grant { raw: self.add_hold(key, &held, &value)?, term: ttl, made: false };
+                let grant = Grant { raw: self.add_hold(key, &held, &value)?, ttl, made: false };
                 self.effects.handoffs.push(Handoff {
                     client: held.client,
                     key: key.clone(),
@@ -280,7 +280,7 @@ impl<'a> Transaction<'a> {
             Some(_) => None,
             None => self.wait(request, settled.head.is_some())?,
         };
-        let (busy, blockers) = self.busy(&request.key, &settled.holders, ahead, request.term)?;
+        let (busy, blockers) = self.busy(&request.key, &settled.holders, ahead, request.ttl)?;
         Ok((Answer::Busy(busy), blockers))
     }
 
@@ -300,11 +300,11 @@ impl<'a> Transaction<'a> {
             owner: request.owner,
             mode: request.mode,
             client: self.me.id,
-            until: self.after(request.term),
+            until: self.after(request.ttl),
             host: self.me.host.clone(),
         };
         let raw = self.add_hold(&request.key, &held, &request.value)?;
-        Ok(Grant { raw, term: request.term, made: true })
+        Ok(Grant { raw, ttl: request.ttl, made: true })
     }
 
     /// Handles an acquire request from a current holder, which gets a new value and a new token but keeps its expiry.
@@ -329,7 +329,7 @@ impl<'a> Transaction<'a> {
         self.adjust_sum(&request.key, take - permits_of(held.mode))?;
         // A downgrade, or a smaller number of permits, may admit waiters.
         self.settle(&request.key)?;
-        Ok(Grant { raw, term: duration(held.until - self.now), made: false })
+        Ok(Grant { raw, ttl: duration(held.until - self.now), made: false })
     }
 
     fn after(&self, duration: Duration) -> i64 {

@@ -71,9 +71,9 @@ pub(crate) fn guarantees() -> Guarantees {
         converts: false,
         fifo: true,
         wakes: Wakes::Watch,
-        notes: true,
+        run_records: true,
         rate_limits: false,
-        ends: Ends::Term,
+        ends: Ends::Ttl,
         token: "no backup is restored that is older than the last grant; after a total data loss, the server's \
                 clock is correct, and the lost ensemble averaged fewer than one election per 72 minutes; all \
                 clients of a lock have the same path in their URL",

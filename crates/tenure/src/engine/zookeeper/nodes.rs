@@ -208,7 +208,7 @@ impl Nodes {
             mode: request.mode,
             request_lock: Arc::default(),
             state: Mutex::new(NodeState {
-                ttl: request.term,
+                ttl: request.ttl,
                 value: request.value.clone(),
                 ..NodeState::default()
             }),

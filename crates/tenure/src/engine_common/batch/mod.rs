@@ -162,7 +162,7 @@ pub(crate) struct Snapshot {
 impl Snapshot {
     pub(crate) fn view(self, wake: Wake) -> View {
         let Snapshot { holders, waiters, note, physical } = self;
-        View { holders, waiters, note, physical, wake }
+        View { holders, waiters, record: note, physical, wake }
     }
 }
 
@@ -416,7 +416,7 @@ impl Engine for Batched {
         let expects_notification = request.join && self.poller.is_none();
         // Register before sending, so that no notification is missed.
         let mailbox = expects_notification.then(|| self.mailboxes.register(&request.key, request.owner));
-        let is_new = self.activate(request.owner, request.term);
+        let is_new = self.activate(request.owner, request.ttl);
         let sent = self.batcher.background.now();
         let reply = self.batcher.send(Request::Acquire(request.clone())).await;
         if is_new && !matches!(reply, Ok(Reply::Granted { .. } | Reply::Busy(Blocker { ahead: Some(_), .. })))
@@ -426,7 +426,7 @@ impl Engine for Batched {
         match reply? {
             Reply::Granted { raw, ttl, made } => {
                 self.mailboxes.accept(request.owner);
-                Ok(Answer::Granted(Grant { raw, term: ttl, made }))
+                Ok(Answer::Granted(Grant { raw, ttl, made }))
             }
             Reply::Busy(blocker) => {
                 self.batcher.database.check_blocked(request).await?;
@@ -435,7 +435,7 @@ impl Engine for Batched {
                     (Some(_), None) => mailbox.map_or_else(Wake::never, Registration::into_wake),
                     (None, _) => Wake::never(),
                 };
-                Ok(Answer::Busy(blocker.into_busy(request.term, wake)))
+                Ok(Answer::Busy(blocker.into_busy(request.ttl, wake)))
             }
             Reply::Refused(error) => Err(error),
             Reply::Released(_) | Reply::Alone | Reply::Unfinished => Err(mismatched_reply()),
@@ -450,7 +450,7 @@ impl Engine for Batched {
         }
         match self.update_routine.call(self.queries.run(self.batcher.database.update_lock(&request))).await? {
             None => update::by_acquire(self, entry, value).await,
-            Some(Reply::Granted { raw, ttl, .. }) => Ok(Grant { raw, term: ttl, made: false }),
+            Some(Reply::Granted { raw, ttl, .. }) => Ok(Grant { raw, ttl, made: false }),
             Some(Reply::Busy(_)) => Err(not_held()),
             Some(Reply::Refused(error)) => Err(error),
             Some(Reply::Alone) => Err(batcher::row_locked()),

@@ -87,7 +87,7 @@ impl Poller {
         }
         let renewals = self.renewals.clone();
         match self.run(async move { renewals.renew(&[entry]).await.ok()?.pop() }).await? {
-            RenewReply::Holds { ttl, raw: Some(raw) } => Some(Grant { raw, term: ttl, made: false }),
+            RenewReply::Holds { ttl, raw: Some(raw) } => Some(Grant { raw, ttl, made: false }),
             _ => None,
         }
     }

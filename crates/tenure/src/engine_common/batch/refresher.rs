@@ -31,7 +31,7 @@ use crate::base::error::{Error, Result, closed};
 use crate::base::time::{Moment, refresh_interval};
 use crate::base::unpoisoned::Mutex;
 use crate::contract::interest::{Interest, not_needed};
-use crate::contract::{LockEntry, MOST_RENEWED};
+use crate::contract::{LockEntry, MAX_RENEWAL_BATCH};
 
 /// The method of the [`Database`] that a refresher calls.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -186,7 +186,7 @@ impl Refresher {
             {
                 index += 1;
             } else if next.lock_entries.iter().all(|lock_entry| owners.insert(lock_entry.owner))
-                && owners.len() <= MOST_RENEWED
+                && owners.len() <= MAX_RENEWAL_BATCH
             {
                 batch.extend(waiting.remove(index));
             } else {
@@ -303,7 +303,7 @@ mod tests {
     async fn refreshes_behind_a_call_share_the_next_ones() {
         let (refresher, calls) = refresher();
         join_all((1..=300).map(|id| refresh(&refresher, id))).await;
-        assert_eq!(*calls.0.lock(), [1, MOST_RENEWED, 299 - MOST_RENEWED]);
+        assert_eq!(*calls.0.lock(), [1, MAX_RENEWAL_BATCH, 299 - MAX_RENEWAL_BATCH]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -67,7 +67,7 @@ impl<'a> From<&'a Request> for Arguments<'a> {
             Request::Release(entry) => (2, &entry.key, entry.owner, entry.mode),
         };
         let (ttl, value, joins) = match request {
-            Request::Acquire(acquire) => (micros(acquire.term), &*acquire.value, acquire.join),
+            Request::Acquire(acquire) => (micros(acquire.ttl), &*acquire.value, acquire.join),
             Request::Release(_) => (0, &[][..], false),
         };
         let (mode, take, total) = match mode {

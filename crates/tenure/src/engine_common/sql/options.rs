@@ -24,9 +24,9 @@ pub(crate) fn guarantees(engine: &'static str, wakes: Wakes, exclusion: &'static
         converts: true,
         fifo: true,
         wakes,
-        notes: true,
+        run_records: true,
         rate_limits: true,
-        ends: Ends::Term,
+        ends: Ends::Ttl,
         token: "the database's clock does not step back across a loss of data (a restored backup, or a replica \
                 that is promoted without the latest commits)",
         exclusion,

@@ -151,7 +151,7 @@ impl RunRecord {
     /// Reads the record of a key, unless there is none or it has expired. The record of a run in progress never
     /// expires.
     pub(super) fn read(view: &View, job_lock: JobLock) -> Result<Option<StoredRun>> {
-        let Some((record, age)) = &view.note else { return Ok(None) };
+        let Some((record, age)) = &view.record else { return Ok(None) };
         let mut record = RunRecord::decode(&record.0)?;
         let is_held =
             job_lock == JobLock::AsInView && view.holders.iter().any(|holder| record.may_be_of(holder));
@@ -414,7 +414,7 @@ mod tests {
             value: Vec::new(),
         };
         let holders = owners.iter().map(holder).collect();
-        View { holders, waiters: vec![], note: Some((record, age)), physical: vec![], wake: Wake::never() }
+        View { holders, waiters: vec![], record: Some((record, age)), physical: vec![], wake: Wake::never() }
     }
 
     #[test]

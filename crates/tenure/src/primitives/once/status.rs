@@ -203,7 +203,7 @@ impl Tenure {
     }
 
     pub(super) fn check_run_records(&self) -> Result<()> {
-        if self.guarantees().notes {
+        if self.guarantees().run_records {
             return Ok(());
         }
         let what = "this engine does not support run records, which a run-once job needs";

@@ -98,7 +98,7 @@ impl Store {
     async fn write(&self, entry: &LockEntry, record: &Record) -> Result<()> {
         assert_eq!(self.key.get_or_init(|| entry.key.clone()), &entry.key);
         self.memory.write_record(entry, record).await?;
-        if self.memory.inspect(&entry.key).await?.note.is_some_and(|(stored, _)| stored == *record) {
+        if self.memory.inspect(&entry.key).await?.record.is_some_and(|(stored, _)| stored == *record) {
             *self.written.lock().unwrap() = Some((record.clone(), self.now()));
         }
         Ok(())
@@ -182,8 +182,8 @@ impl Engine for Connection {
 
     async fn inspect(&self, key: &Key) -> Result<View> {
         let mut view = self.if_up()?.inspect(key).await?;
-        let stored = self.store.record(view.note.is_some()).filter(|(stored, ..)| stored == key);
-        view.note = stored.map(|(_, record, age)| (record, age));
+        let stored = self.store.record(view.record.is_some()).filter(|(stored, ..)| stored == key);
+        view.record = stored.map(|(_, record, age)| (record, age));
         Ok(view)
     }
 

@@ -89,7 +89,7 @@ async fn prune_deletes_the_expired_records_of_ended_and_dead_runs() {
     sleep(HOUR).await;
     assert_eq!(tenure.prune(HOUR * 720).await.unwrap().records, 2);
     for (key, is_kept) in [("ended", false), ("dead", false), ("longer", true)] {
-        assert_eq!(tenure.inspect(key).await.unwrap().note.is_some(), is_kept, "{key}");
+        assert_eq!(tenure.inspect(key).await.unwrap().record.is_some(), is_kept, "{key}");
     }
 }
 

@@ -67,7 +67,7 @@ impl Capabilities {
                 value_bytes: tenure::MAX_VALUE_BYTES,
                 leader_value_bytes: tenure::MAX_LEADER_VALUE_BYTES,
             },
-            boot_ms: boot_millis(tenure::Moment::now()),
+            boot_ms: boot_millis(tenure::engine::Moment::now()),
         }
     }
 }

@@ -12,7 +12,7 @@ use super::batch::Planned;
 use super::wait::WaitFor;
 use super::{QUEUE_READ_LIMIT, Store};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::time::{Moment, pushed_term, since_1970};
+use crate::base::time::{Moment, handoff_ttl, since_1970};
 use crate::contract::{AcquireRequest, Mode};
 use crate::engine::etcd::client::Failure;
 use crate::engine::etcd::client::proto::{Compare, Op, RangeRequest, TxnRequest, TxnResponse};
@@ -44,7 +44,7 @@ impl Store {
             unanswered_moves: BTreeMap::new(),
             mod_revision: 0,
             create_revision: 0,
-            ttl: request.term,
+            ttl: request.ttl,
             has_listener,
             successors: Vec::new(),
             queue_was_empty: false,
@@ -144,9 +144,9 @@ impl Store {
             let is_new = !own.holds;
             own.holds = true;
             if is_new {
-                own.expires_at = sent + request.term;
+                own.expires_at = sent + request.ttl;
             }
-            (is_new, own.validity_from(sent, request.term))
+            (is_new, own.validity_from(sent, request.ttl))
         })?;
         Some(Reply::Granted { raw: u64::try_from(create_revision).ok()?, ttl: validity, made: is_new })
     }
@@ -171,7 +171,7 @@ impl Store {
                     // A notification may have overtaken this response and handed the lock over already.
                     if !own.holds {
                         own.sent = own.sent.max(sent);
-                        own.expires_at = sent + pushed_term(request.term);
+                        own.expires_at = sent + handoff_ttl(request.ttl);
                     }
                 });
                 if request.mode == Mode::Exclusive {
@@ -225,7 +225,7 @@ impl Store {
         if !queue.order.admits(request.mode)? {
             return Ok(Some(Reply::Busy(queue.blocker(None))));
         }
-        let lease = self.leases.for_ttl(request.term, &self.requests).await?;
+        let lease = self.leases.for_ttl(request.ttl, &self.requests).await?;
         let own = self.record_entry(request, lease.clone(), now);
         let put = Op::put(&own.name, own.stored_value(&request.value), lease.id);
         let read_back = Op::read(RangeRequest::name(&own.name));

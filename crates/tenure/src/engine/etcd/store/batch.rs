@@ -129,7 +129,7 @@ impl Store {
     async fn leases_for(&self, requests: &[Request]) -> Result<LeasesByTtl, Failure> {
         let mut leases = HashMap::new();
         for request in requests {
-            if let Request::Acquire(AcquireRequest { term: ttl, owner, .. }) = request
+            if let Request::Acquire(AcquireRequest { ttl, owner, .. }) = request
                 && !leases.contains_key(ttl)
             {
                 let lease = match self.events.step(*owner, self.leases.for_ttl(*ttl, &self.requests)).await {
@@ -151,7 +151,7 @@ impl Store {
                 Request::Acquire(acquire) if acquire.value.len() > free_bytes => Planned::Alone,
                 // An owner must not get a second entry.
                 Request::Acquire(acquire) if self.entries.get(acquire.owner).is_some() => Planned::Alone,
-                Request::Acquire(acquire) => match &leases[&acquire.term] {
+                Request::Acquire(acquire) => match &leases[&acquire.ttl] {
                     Ok(lease) => {
                         free_bytes -= acquire.value.len();
                         Planned::Acquire(acquire, self.record_entry(acquire, lease.clone(), now))
@@ -215,7 +215,7 @@ impl Store {
     /// The reply to an acquire request that the transaction did not decide. If it has left an entry, that entry expires
     /// after one TTL unless the request is completed.
     pub(super) fn undecided_reply(&self, request: &AcquireRequest) -> Reply {
-        let expires_at = self.background.now() + request.term;
+        let expires_at = self.background.now() + request.ttl;
         match self.entries.update(request.owner, |own| own.expires_at = expires_at) {
             Some(()) => Reply::Unfinished,
             None => Reply::Alone,
@@ -236,8 +236,7 @@ impl Store {
         for planned in planned {
             match planned {
                 Planned::Acquire(request, own) if failure.may_have_taken_effect => {
-                    self.entries
-                        .update(request.owner, |current| current.expires_at = own.sent + request.term);
+                    self.entries.update(request.owner, |current| current.expires_at = own.sent + request.ttl);
                 }
                 Planned::Acquire(request, _) => {
                     self.entries.remove(request.owner);

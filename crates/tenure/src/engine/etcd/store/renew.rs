@@ -13,7 +13,7 @@ use futures_util::future::{join, join_all, poll_immediate, try_join_all};
 
 use super::wait::WaitFor;
 use super::{MAX_BATCH_REQUESTS, Store};
-use crate::base::time::{Moment, pushed_term};
+use crate::base::time::{Moment, handoff_ttl};
 use crate::contract::{LockEntry, StoreEvent};
 use crate::engine::etcd::client::proto::{KeyValue, Op, OpResult, RangeRequest, TxnRequest};
 use crate::engine::etcd::client::{Connection, Failure};
@@ -133,7 +133,7 @@ impl Store {
         // Postpone the expiry first, so that the client cannot delete the entry within the validity that it will
         // report.
         let own = self.entries.update(entry.owner, |own| {
-            let ttl = if own.holds { own.lease.ttl.max(entry.term) } else { pushed_term(entry.term) };
+            let ttl = if own.holds { own.lease.ttl.max(entry.term) } else { handoff_ttl(entry.term) };
             own.expires_at = own.expires_at.max(now + ttl);
             own.clone()
         });
@@ -165,7 +165,7 @@ impl Store {
         own: &OwnEntry,
         connection: &Arc<Connection>,
     ) -> Result<Arc<Lease>, Failure> {
-        let waiter_ttl = pushed_term(entry.term);
+        let waiter_ttl = handoff_ttl(entry.term);
         let is_suitable = if own.holds {
             own.lease.ttl >= entry.term
         } else {

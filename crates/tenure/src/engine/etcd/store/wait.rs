@@ -21,7 +21,7 @@ use tokio::task::AbortHandle;
 
 use super::Store;
 use crate::base::key::Owner;
-use crate::base::time::pushed_term;
+use crate::base::time::handoff_ttl;
 use crate::contract::{Mode, StoreEvent};
 use crate::engine::etcd::client::Failure;
 use crate::engine::etcd::client::proto::RangeRequest;
@@ -83,7 +83,7 @@ impl Store {
                 return None;
             }
             own.holds = true;
-            let ttl = pushed_term(own.ttl);
+            let ttl = handoff_ttl(own.ttl);
             own.expires_at = now + ttl;
             // The owner counts the validity from its last request that found it waiting, which began before `own.sent`.
             let validity_ms = own.validity_from(own.sent, ttl).as_millis();

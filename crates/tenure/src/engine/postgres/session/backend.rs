@@ -127,7 +127,7 @@ impl Session {
         let minimum = self.minimum;
         let max_queue_length = i32::from(MAX_QUEUE_LENGTH);
         let ttl = micros(ttl);
-        let entry_ttl = micros(queue_entry_ttl(request.term));
+        let entry_ttl = micros(queue_entry_ttl(request.ttl));
         let values: [&(dyn ToSql + Sync); 13] = [
             &attempt,
             &may_take,

@@ -77,7 +77,7 @@ pub(crate) fn guarantees() -> Guarantees {
         converts: false,
         fifo: true,
         wakes: Wakes::Push,
-        notes: true,
+        run_records: true,
         rate_limits: true,
         ends: Ends::Connection,
         token: "the server's clock does not step back across a loss of the token counter; a promoted server's \

@@ -85,7 +85,7 @@ pub(crate) fn parse_reply(value: &Value) -> Result<Reply> {
             if raw >= Token::RAW_END {
                 return Err(tokens_exhausted());
             }
-            Ok(Reply::Granted(Grant { raw, term: Duration::from_millis(ttl), made: *made == Value::Int(1) }))
+            Ok(Reply::Granted(Grant { raw, ttl: Duration::from_millis(ttl), made: *made == Value::Int(1) }))
         }
         (b"k", [ttl]) => Ok(Reply::Kept(parse_millis(ttl))),
         (b"b", [ahead, remaining, holder]) => {
@@ -158,7 +158,7 @@ pub(crate) fn parse_view(reply: &Value, names: Names<'_>, wake: Wake) -> Result<
     holders.sort_by_key(|holder| holder.raw);
     let waiters = waiters.iter().filter_map(Value::parse).collect();
     let note = note.text().map(|record| (Record(record.to_vec()), parse_millis(age)));
-    Ok(View { holders, waiters, note, physical: names.all(), wake })
+    Ok(View { holders, waiters, record: note, physical: names.all(), wake })
 }
 
 /// Parses the reply to `SCAN` into the names and the next cursor.

@@ -10,7 +10,7 @@ use super::scripts::{ACQUIRE, INSPECT, PROBE, RELEASE, RENEW, RENEW_MIGRATING, S
 use super::value::{OWNER_PREFIX_BYTES, hex, owner_prefix};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Owner;
-use crate::base::time::{millis, pushed_term, refresh_interval};
+use crate::base::time::{handoff_ttl, millis, refresh_interval};
 use crate::contract::{AcquireRequest, LockEntry, Mode};
 use crate::engine::redis::connection::Request;
 use crate::engine::redis::identity::Check;
@@ -68,7 +68,7 @@ pub(crate) fn acquire_free(
     let mut out = Encoder::with_capacity(448 + request.value.len() * 2);
     let set = out.range_of(|out| {
         out.command(6).word(b"SET").parts(&names.lock()).parts(value);
-        out.word(b"NX").word(b"PX").number(millis(request.term))
+        out.word(b"NX").word(b"PX").number(millis(request.ttl))
     });
     let queue = out.command(2).word(b"EXISTS").range_of(|out| out.parts(&names.queue()));
     let counter_name = counter.write_increment(&mut out);
@@ -100,8 +100,8 @@ pub(crate) fn acquire(
 ) -> Request {
     let mut out = Encoder::with_capacity(640 + value.len());
     begin_call(&ACQUIRE, &mut out, 10, names, counter);
-    out.word(&owner_prefix(request.owner)).number(millis(request.term)).word(value);
-    out.number(millis(pushed_term(request.term))).number(entry_ttl_ms(request.term)).word(channel);
+    out.word(&owner_prefix(request.owner)).number(millis(request.ttl)).word(value);
+    out.number(millis(handoff_ttl(request.ttl))).number(entry_ttl_ms(request.ttl)).word(channel);
     out.word(if kind == AcquireKind::HolderOnly { b"h" } else { encode_flag(request.join) }).number(minimum);
     out.word(encode_flag(kind == AcquireKind::AfterCreation)).word(encode_mode(request.mode).as_bytes());
     Request { check: Check::Required, repl_id: counter.repl_id, ..Request::script(&ACQUIRE, out) }

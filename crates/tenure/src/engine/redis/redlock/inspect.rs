@@ -15,7 +15,7 @@ impl Voters {
     /// Returns the holder that a majority of the voters reports.
     pub(super) async fn majority_holder(&self, key: &Key) -> Result<Option<Holder>> {
         let majority = self.majority();
-        let answers = self.broadcast(key.clone(), |voter, key| async move { voter.look(&key).await });
+        let answers = self.broadcast(key.clone(), |voter, key| async move { voter.inspect(&key).await });
         // A lock may have a bare majority that includes a slow voter.
         let is_conclusive = |reports: &[Option<Holder>], pending: usize| {
             let holders = || reports.iter().flatten();

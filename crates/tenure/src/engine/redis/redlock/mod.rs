@@ -46,7 +46,7 @@ use async_trait::async_trait;
 use self::answers::no_majority;
 use self::ballots::Ballots;
 pub use self::options::Options;
-use self::protocol::{Bid, Held, Return, Voter};
+use self::protocol::{Bid, Held, Release, Voter};
 use self::tally::{OtherHolder, Tally};
 use self::voters::{VoteLimits, Voters};
 use self::waiters::{POLL_INTERVAL, Waiters, Waiting};
@@ -101,9 +101,9 @@ pub(crate) fn guarantees() -> Guarantees {
         permits: false,
         fifo: false,
         wakes: Wakes::Push,
-        notes: false,
+        run_records: false,
         rate_limits: false,
-        ends: Ends::Term,
+        ends: Ends::Ttl,
         token: "the clocks of a majority of the servers agree to within 10 s, and do not step; no server evicts \
                 keys (a restart without data does no harm, unless `tenure init` follows it); no majority of \
                 the servers is replaced within twice `max_ttl` (a replacement is a server that was already \
@@ -288,12 +288,12 @@ impl Redlock {
                 if kind == BidKind::First {
                     self.record_bid(
                         request.owner,
-                        LastBid { ballot, until: sent_at + request.term, held: true },
+                        LastBid { ballot, until: sent_at + request.ttl, held: true },
                     );
                 } else if let Some(bid) = self.lock().get_mut(&request.owner) {
                     bid.ballot = ballot;
                 }
-                Ok(Answer::Granted(Grant { raw: ballot, term: request.term, made: kind == BidKind::First }))
+                Ok(Answer::Granted(Grant { raw: ballot, ttl: request.ttl, made: kind == BidKind::First }))
             }
             Outcome::Taken { other, was_split } => {
                 self.forget(request.owner);
@@ -358,7 +358,7 @@ impl Redlock {
         let mut last_seen = vec![self.held_ballot(request.owner); self.voters.all.len()];
         let mut previous_ballot = self.last_ballot(request.owner).unwrap_or(0);
         // A grant that arrives after half of its TTL is not worth having.
-        let timeout = (request.term / 2).min(self.voters.timeout);
+        let timeout = (request.ttl / 2).min(self.voters.timeout);
         let mut deadline = self.background.now() + timeout;
         for attempt in 0..MAX_BIDS {
             if attempt > 0 {
@@ -375,16 +375,13 @@ impl Redlock {
                 key: request.key.clone(),
                 owner: request.owner,
                 ballot,
-                term: request.term,
+                ttl: request.ttl,
                 value: request.value.clone(),
                 since_unix_ms: value::unix_ms(),
                 again: is_repeated,
             };
             if !is_repeated {
-                self.record_bid(
-                    request.owner,
-                    LastBid { ballot, until: sent_at + request.term, held: false },
-                );
+                self.record_bid(request.owner, LastBid { ballot, until: sent_at + request.ttl, held: false });
             }
             let tally = self.voters.vote(bid, VoteLimits { deadline, straggler_timeout }).await?;
             if tally.yes >= self.voters.majority() {
@@ -414,9 +411,9 @@ impl Redlock {
                     key: request.key.clone(),
                     owner: request.owner,
                     ballot: Some(ballot),
-                    term: request.term,
+                    ttl: request.ttl,
                 };
-                drop(self.voters.release_everywhere([Return { held, last: ballot }].into()));
+                drop(self.voters.release_everywhere([Release { held, last: ballot }].into()));
             }
             if let Some(outcome) = outcome? {
                 return Ok(outcome);
@@ -459,7 +456,7 @@ impl Redlock {
 
     /// Runs one round of renewals. A lock is kept if a majority of all voters has extended it in this round.
     async fn renew_round(&self, holds: Arc<[Held]>) -> Vec<Renewed> {
-        let shortest = holds.iter().map(|held| held.term).min().unwrap_or_default();
+        let shortest = holds.iter().map(|held| held.ttl).min().unwrap_or_default();
         let timeout = (shortest / 2).min(self.voters.timeout / 2);
         let sent = self.background.now();
         let mut deadline = sent + timeout;
@@ -550,7 +547,7 @@ struct RenewalTally {
 }
 
 fn held(entry: &LockEntry, ballot: Option<u64>) -> Held {
-    Held { key: entry.key.clone(), owner: entry.owner, ballot, term: entry.term }
+    Held { key: entry.key.clone(), owner: entry.owner, ballot, ttl: entry.term }
 }
 
 fn silence_error(remaining: Duration) -> Error {
@@ -619,7 +616,7 @@ impl Engine for Redlock {
         let holders = self.voters.majority_holder(key).await?.into_iter().collect();
         let wake = crate::engine_common::polling::poll_again(&self.background);
         let physical = self.voters.all.iter().map(|voter| format!("{voter:?} {key}")).collect();
-        Ok(View { holders, waiters: Vec::new(), note: None, physical, wake })
+        Ok(View { holders, waiters: Vec::new(), record: None, physical, wake })
     }
 
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page> {

@@ -42,7 +42,7 @@ pub struct Bid {
     /// The proposed fencing token: microseconds since the Unix epoch, by the voters' clocks.
     pub ballot: u64,
     /// The TTL of the lock.
-    pub term: Duration,
+    pub ttl: Duration,
     /// The value that is stored with the lock, and that other clients can read.
     pub value: Vec<u8>,
     /// When the client made the bid, in Unix milliseconds by its own clock. It is used only for display.
@@ -57,13 +57,12 @@ pub struct Votes {
     /// The voter's clock, in microseconds since the Unix epoch.
     pub clock: u64,
     /// One vote for each bid, in order.
-    pub says: Vec<Says>,
+    pub says: Vec<Vote>,
 }
 
 /// A vote on one bid.
-#[doc(alias = "Vote")]
 #[derive(Clone, Debug)]
-pub enum Says {
+pub enum Vote {
     /// The voter has granted the key to the owner.
     Yes,
     /// Another owner holds the key.
@@ -91,7 +90,7 @@ pub enum Says {
 
 /// A voter's report of its silence.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Silent {
+pub struct Silence {
     /// Identifies this period of silence. A later one has a different value.
     pub mark: Vec<u8>,
     /// A lower bound on how long the voter has run without losing data, or `None` if that is unknown.
@@ -109,13 +108,12 @@ pub struct Held {
     /// this ballot and earlier ones.
     pub ballot: Option<u64>,
     /// The TTL that a renewal sets.
-    pub term: Duration,
+    pub ttl: Duration,
 }
 
 /// A request to release a lock.
-#[doc(alias = "Release")]
 #[derive(Clone, Debug)]
-pub struct Return {
+pub struct Release {
     /// The lock, and the ballot up to which it is released.
     pub held: Held,
     /// The owner's greatest ballot that may still be in flight.
@@ -155,14 +153,14 @@ pub enum Notice {
     Unsubscribed,
     /// The key was released, and is free on this voter.
     Released {
-        /// The release's [`Return::last`], which identifies it across voters.
+        /// The release's [`Release::last`], which identifies it across voters.
         ballot: u64,
         /// The number of subscribed clients, including this one.
         waiters: usize,
     },
     /// Like [`Released`](Notice::Released), but a waiter has [reserved](Voter::reserve) the first turn.
     Reserved {
-        /// The release's [`Return::last`].
+        /// The release's [`Release::last`].
         ballot: u64,
         /// The number of subscribed clients, including this one.
         waiters: usize,
@@ -183,7 +181,7 @@ impl Listener {
     }
 
     /// Delivers a notice.
-    pub fn tell(&self, notice: Notice) {
+    pub fn notify(&self, notice: Notice) {
         (self.0)(notice);
     }
 }
@@ -209,15 +207,15 @@ pub trait Voter: fmt::Debug + Send + Sync + 'static {
     /// Fails if the request fails, and while the voter is silent.
     async fn renew(&self, holds: &[Held]) -> Result<Vec<Option<Duration>>>;
 
-    /// Removes locks. The voter then rejects each key's ballots up to [`Return::last`], so that a delayed bid has no
+    /// Removes locks. The voter then rejects each key's ballots up to [`Release::last`], so that a delayed bid has no
     /// effect.
     ///
     /// Returns whether each lock existed, in order, or `None` for a lock whose release failed.
-    async fn release(&self, backs: &[Return]) -> Result<Vec<Option<bool>>>;
+    async fn release(&self, releases: &[Release]) -> Result<Vec<Option<bool>>>;
 
     /// Like [`release`](Voter::release), but also announces each key that is now free to its subscribers. The undo of
     /// a bid, which names its [ballot](Held::ballot), is not announced. The default announces nothing.
-    async fn release_and_announce(&self, releases: &[Return]) -> Result<Vec<Option<Removal>>> {
+    async fn release_and_announce(&self, releases: &[Release]) -> Result<Vec<Option<Removal>>> {
         let existed = self.release(releases).await?;
         Ok(existed.into_iter().map(|existed| Some(Removal::new(existed?, 0))).collect())
     }
@@ -246,7 +244,7 @@ pub trait Voter: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Returns the voter's current silence, or `None` if it is voting.
-    async fn silent(&self) -> Result<Option<Silent>> {
+    async fn silent(&self) -> Result<Option<Silence>> {
         Ok(None)
     }
 
@@ -264,7 +262,7 @@ pub trait Voter: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Returns the key's holder on this voter.
-    async fn look(&self, key: &Key) -> Result<Option<Holder>>;
+    async fn inspect(&self, key: &Key) -> Result<Option<Holder>>;
 
     /// Returns a page of the keys that are held on this voter.
     async fn list(&self, starts_with: &str, after: Option<&str>) -> Result<Page>;

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use super::answers::no_majority;
 use super::ballots::Ballots;
 use super::protocol::{
-    AHEAD, Bid, Held, Listener, REMEMBERED, Removal, Return, Says, Silent, Voter, Votes, silence,
+    AHEAD, Bid, Held, Listener, REMEMBERED, Release, Removal, Silence, Vote, Voter, Votes, silence,
 };
 use super::subscriber::Subscriber;
 use crate::base::background::Background;
@@ -187,7 +187,7 @@ impl Server {
         out.number(micros(AHEAD)).number(millis(REMEMBERED)).number(micros(self.silence));
         let mut value = Vec::new();
         for bid in bids {
-            out.number(bid.ballot).number(if bid.again { 0 } else { millis(bid.term) });
+            out.number(bid.ballot).number(if bid.again { 0 } else { millis(bid.ttl) });
             encode_value(bid, &self.process, &mut value);
             out.word(&value);
         }
@@ -225,22 +225,22 @@ impl Server {
         }
     }
 
-    fn parse_vote(&self, answer: &Value) -> Result<Says> {
+    fn parse_vote(&self, answer: &Value) -> Result<Vote> {
         let unknown = || unexpected(std::slice::from_ref(answer));
         let (tag, rest) = match answer {
-            Value::Int(1) => return Ok(Says::Yes),
+            Value::Int(1) => return Ok(Vote::Yes),
             Value::List(items) => items.split_first().ok_or_else(unknown)?,
             _ => return Err(unknown()),
         };
         Ok(match (tag.text().unwrap_or_default(), rest) {
             (b"held", [remaining, holder]) => {
-                Says::Held { remaining: parse_millis(remaining), holder: holder.text().and_then(describe) }
+                Vote::Held { remaining: parse_millis(remaining), holder: holder.text().and_then(describe) }
             }
-            (b"old", [last]) => Says::Old { last: last.count().unwrap_or(0) },
-            (b"far", []) => Says::Far,
-            (b"silent", [remaining]) => Says::Silent { remaining: parse_millis(remaining) },
+            (b"old", [last]) => Vote::Old { last: last.count().unwrap_or(0) },
+            (b"far", []) => Vote::Far,
+            (b"silent", [remaining]) => Vote::Silent { remaining: parse_millis(remaining) },
             (b"no lock", [kind]) => {
-                Says::Refused(not_a_lock(kind).prefixed(&format!("on {} ", self.address)))
+                Vote::Refused(not_a_lock(kind).prefixed(&format!("on {} ", self.address)))
             }
             _ => return Err(unknown()),
         })
@@ -258,7 +258,7 @@ impl Server {
             }
             for held in batch_holds {
                 out.word(&value::owner_prefix(held.owner));
-                out.number(held.ballot.unwrap_or(0)).number(millis(held.term));
+                out.number(held.ballot.unwrap_or(0)).number(millis(held.ttl));
             }
             batches.push(connection.request(Request::script(&VOTE_RENEW, out).into_renewal()));
         }
@@ -278,17 +278,17 @@ impl Server {
         Ok(found)
     }
 
-    async fn release_batch(&self, releases: &[Return]) -> Result<Vec<Option<Removal>>> {
+    async fn release_batch(&self, releases: &[Release]) -> Result<Vec<Option<Removal>>> {
         let mut out = Encoder::with_capacity(64 + releases.len() * 320);
         VOTE_RELEASE
             .call(&mut out, releases.len() * 2 + 1, releases.len() * 3 + 4)
             .word(&names::voter(&self.prefix));
-        for Return { held, .. } in releases {
+        for Release { held, .. } in releases {
             let names = self.names(&held.key)?;
             out.parts(&names.lock()).parts(&names.ballot());
         }
         out.number(micros(AHEAD)).number(millis(REMEMBERED));
-        for Return { held, last } in releases {
+        for Release { held, last } in releases {
             out.word(&value::owner_prefix(held.owner)).number(held.ballot.unwrap_or(0)).number(*last);
         }
         out.word(self.reservation_prefix.as_bytes());
@@ -403,7 +403,7 @@ impl Voter for Server {
                     clock = Some(votes.clock);
                     says.extend(votes.says);
                 }
-                Err(error) => says.push(Says::Refused(error)),
+                Err(error) => says.push(Vote::Refused(error)),
             }
         }
         clock.map(|clock| Votes { clock, says }).ok_or(batch_error)
@@ -419,12 +419,12 @@ impl Voter for Server {
         Ok(found)
     }
 
-    async fn release(&self, releases: &[Return]) -> Result<Vec<Option<bool>>> {
+    async fn release(&self, releases: &[Release]) -> Result<Vec<Option<bool>>> {
         let removals = self.release_and_announce(releases).await?;
         Ok(removals.into_iter().map(|removal| Some(removal?.existed)).collect())
     }
 
-    async fn release_and_announce(&self, releases: &[Return]) -> Result<Vec<Option<Removal>>> {
+    async fn release_and_announce(&self, releases: &[Release]) -> Result<Vec<Option<Removal>>> {
         match self.release_batch(releases).await {
             Err(error) if releases.len() > 1 && is_caused_by_one_member(&error) => {}
             found => return found,
@@ -457,7 +457,7 @@ impl Voter for Server {
         Moment::from_nanos(self.voting_since.load(Ordering::Acquire))
     }
 
-    async fn silent(&self) -> Result<Option<Silent>> {
+    async fn silent(&self) -> Result<Option<Silence>> {
         let mut commands = command(&[b"GET", &names::voter(&self.prefix)]);
         commands.extend([command(&[b"TIME"]), command(&[b"INFO", b"all"])].concat());
         let answers = self.commands.request(Request::several(commands, 3)).await?;
@@ -468,7 +468,7 @@ impl Voter for Server {
         Ok(match (mark.text(), votes_again_at) {
             // One second is added because the microseconds of TIME were dropped.
             (Some(mark), Some(votes_again_at)) if votes_again_at > (second + 1) * 1_000_000 => {
-                Some(Silent { mark: mark.to_vec(), remembers: lossless_uptime(&info.lossy()) })
+                Some(Silence { mark: mark.to_vec(), remembers: lossless_uptime(&info.lossy()) })
             }
             _ => None,
         })
@@ -481,7 +481,7 @@ impl Voter for Server {
         self.commands.request(Request::script(&VOTE_FORGOT, out)).await?.accepted().map(drop)
     }
 
-    async fn look(&self, key: &Key) -> Result<Option<Holder>> {
+    async fn inspect(&self, key: &Key) -> Result<Option<Holder>> {
         let mut out = Encoder::with_capacity(160);
         VOTE_LOOK.call(&mut out, 1, 0).parts(&self.names(key)?.lock());
         match self.commands.request(Request::script(&VOTE_LOOK, out)).await?.list()? {
@@ -523,7 +523,7 @@ mod tests {
             key: Key::new("k").unwrap(),
             owner: Owner::from_id(0xff),
             ballot: 1_764_500_000_123_456,
-            term: Duration::from_secs(30),
+            ttl: Duration::from_secs(30),
             value: b"hi\n".to_vec(),
             since_unix_ms: 1_764_500_000_007,
             again: false,
@@ -531,7 +531,7 @@ mod tests {
         let text = encoded(&bid);
         let golden = "t1:000000000000000000000000000000ff:7@web-1:1764500000007:aGkK:1764500000123456";
         assert_eq!(text, golden);
-        let holder = decode_value(text.as_bytes(), bid.term);
+        let holder = decode_value(text.as_bytes(), bid.ttl);
         assert_eq!(
             (holder.owner, holder.raw, &holder.value[..]),
             (Some(bid.owner), Some(bid.ballot), &b"hi\n"[..])
@@ -539,11 +539,11 @@ mod tests {
         bid.value.clear();
         let text = encoded(&bid);
         assert!(text.ends_with("::1764500000123456"), "{text}");
-        let holder = decode_value(text.as_bytes(), bid.term);
+        let holder = decode_value(text.as_bytes(), bid.ttl);
         assert_eq!(
             (holder.raw, holder.host.as_deref(), holder.value.len()),
             (Some(bid.ballot), Some("7@web-1"), 0)
         );
-        assert_eq!(decode_value(b"3f9a-secret", bid.term).owner, None);
+        assert_eq!(decode_value(b"3f9a-secret", bid.ttl).owner, None);
     }
 }

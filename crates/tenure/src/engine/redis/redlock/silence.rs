@@ -15,7 +15,7 @@
 
 use std::time::Duration;
 
-use super::protocol::Silent;
+use super::protocol::Silence;
 use super::voters::Voters;
 use crate::base::time::Moment;
 
@@ -56,7 +56,7 @@ impl Voters {
     }
 
     /// Returns the silence of each voter, or `None` if any voter is not silent or does not reply.
-    async fn all_silent(&self, deadline: Moment) -> Option<Vec<Silent>> {
+    async fn all_silent(&self, deadline: Moment) -> Option<Vec<Silence>> {
         let mut answers = self.broadcast((), |voter, ()| async move { voter.silent().await });
         let mut silent = vec![None; self.all.len()];
         while let Some((voter, answer)) = answers.next(deadline).await {
@@ -66,7 +66,7 @@ impl Voters {
     }
 
     /// Tells each voter that any grant it may have lost is at least `age` old.
-    async fn report_age(&self, silent: Vec<Silent>, age: Duration) -> bool {
+    async fn report_age(&self, silent: Vec<Silence>, age: Duration) -> bool {
         let mut marks = silent.into_iter().map(|report| report.mark);
         let replies = self.broadcast(age, |voter, age| {
             let mark = marks.next().unwrap_or_default();

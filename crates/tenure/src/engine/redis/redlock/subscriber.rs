@@ -143,7 +143,7 @@ impl Shared {
             tracing::debug!(server = self.options.address(), %error, "lost the connection for release hints");
             let listeners: Vec<Listener> = self.lock().listeners.values().cloned().collect();
             for listener in listeners {
-                listener.tell(Notice::Unsubscribed);
+                listener.notify(Notice::Unsubscribed);
             }
             if self.background.now().since(opened_at) > MAX_RECONNECT_DELAY {
                 delay = MIN_RECONNECT_DELAY;
@@ -241,7 +241,7 @@ impl Shared {
     fn tell(&self, channel: &Value, notice: Notice) {
         let listener = channel.text().and_then(|channel| self.lock().listeners.get(channel).cloned());
         if let Some(listener) = listener {
-            listener.tell(notice);
+            listener.notify(notice);
         }
     }
 }

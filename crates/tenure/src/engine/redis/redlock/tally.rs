@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::protocol::Says;
+use super::protocol::Vote;
 use crate::base::error::Error;
 
 /// Another owner's lock, as a voter reports it.
@@ -49,23 +49,23 @@ impl Tally {
         self.yes + self.no > voters / 2 && (self.held > 0 || !self.greater_ballots.is_empty())
     }
 
-    pub(super) fn add_vote(&mut self, voter: usize, says: &Says) {
+    pub(super) fn add_vote(&mut self, voter: usize, says: &Vote) {
         match says {
-            Says::Yes => self.yes += 1,
-            Says::Held { remaining, holder } => {
+            Vote::Yes => self.yes += 1,
+            Vote::Held { remaining, holder } => {
                 self.no += 1;
                 self.held += 1;
                 if self.other_holder.as_ref().is_none_or(|longest| *remaining > longest.remaining) {
                     self.other_holder = Some(OtherHolder { remaining: *remaining, holder: holder.clone() });
                 }
             }
-            Says::Old { last } => {
+            Vote::Old { last } => {
                 self.no += 1;
                 self.greater_ballots.push((voter, *last));
             }
-            Says::Far => self.no += 1,
-            Says::Refused(error) => self.add_error(error),
-            Says::Silent { remaining } => {
+            Vote::Far => self.no += 1,
+            Vote::Refused(error) => self.add_error(error),
+            Vote::Silent { remaining } => {
                 self.abstained += 1;
                 self.silent += 1;
                 self.longest_silence = self.longest_silence.max(*remaining);
@@ -75,7 +75,7 @@ impl Tally {
 
     /// Such a voter has stored the ballot, so the caller must undo it and bid again.
     pub(super) fn add_early_vote(&mut self, voter: usize, ballot: u64) {
-        self.add_vote(voter, &Says::Old { last: ballot });
+        self.add_vote(voter, &Vote::Old { last: ballot });
         self.has_early_vote = true;
     }
 

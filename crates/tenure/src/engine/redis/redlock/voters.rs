@@ -25,7 +25,7 @@ use tokio::sync::oneshot;
 use super::answers::{Answers, no_majority};
 use super::ballots::Ballots;
 use super::batch_queue::{BatchQueue, SenderTask};
-use super::protocol::{Bid, Held, Removal, Return, Says, Voter};
+use super::protocol::{Bid, Held, Release, Removal, Vote, Voter};
 use super::tally::Tally;
 use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result, closed};
@@ -133,8 +133,8 @@ impl Voters {
     }
 
     /// Releases locks on all voters. A voter that fails is retried until the locks would have expired.
-    pub(super) fn release_everywhere(&self, releases: Arc<[Return]>) -> Answers<ReleaseReply> {
-        let longest = releases.iter().map(|release| release.held.term).max().unwrap_or_default();
+    pub(super) fn release_everywhere(&self, releases: Arc<[Release]>) -> Answers<ReleaseReply> {
+        let longest = releases.iter().map(|release| release.held.ttl).max().unwrap_or_default();
         let deadline = self.background.now() + longest;
         self.broadcast((releases, self.background.clone()), |voter, (releases, background)| async move {
             let mut is_repeated = false;
@@ -161,7 +161,7 @@ impl Voters {
     /// background. After an error, the caller must retry.
     pub(super) async fn release(self: &Arc<Self>, held: Held, last: u64) -> Result<ReleaseOutcome> {
         let (sender, released) = oneshot::channel();
-        let request = QueuedRelease { release: Return { held, last }, sender };
+        let request = QueuedRelease { release: Release { held, last }, sender };
         self.enqueue(request, |voters| &voters.queued_releases, Voters::release_batch)?;
         released.await.unwrap_or_else(|_| Err(closed().maybe()))
     }
@@ -236,7 +236,7 @@ impl Voters {
             for OpenBid { index, limits, tally, .. } in &mut open {
                 match &answer {
                     Some((voter, Ok(votes))) => match &votes.says[*index] {
-                        Says::Yes if !self.was_voting_at(*voter, sent) => {
+                        Vote::Yes if !self.was_voting_at(*voter, sent) => {
                             tally.add_early_vote(*voter, bids[*index].ballot);
                         }
                         says => tally.add_vote(*voter, says),
@@ -322,7 +322,7 @@ struct OpenBid {
 }
 
 struct QueuedRelease {
-    release: Return,
+    release: Release,
     sender: oneshot::Sender<Result<ReleaseOutcome>>,
 }
 

@@ -44,7 +44,7 @@ impl Transaction<'_> {
         let sql = "SELECT record, stored FROM notes WHERE key = ?1";
         let note = self.one(sql, [key], |row| Ok((Record(row.get(0)?), age(count(row, 1)?)))).optional()?;
         let physical = ["holds", "places", "notes"].map(|table| format!("{table}: {key}")).to_vec();
-        Ok(View { holders, waiters, note, physical, wake: Wake::never() })
+        Ok(View { holders, waiters, record: note, physical, wake: Wake::never() })
     }
 
     pub(in crate::engine::sqlite) fn list(

@@ -22,7 +22,7 @@ impl Transaction<'_> {
     pub(super) fn wait(&mut self, request: &AcquireRequest, has_queue: bool) -> Step<Option<usize>> {
         let key = &request.key;
         let owner = request.owner;
-        if has_queue && let Some(seq) = self.refresh_waiter(key, owner, request.term)? {
+        if has_queue && let Some(seq) = self.refresh_waiter(key, owner, request.ttl)? {
             let sql = "UPDATE places SET value = ?3 WHERE owner = ?2 AND key = ?1";
             self.run(sql, (key.as_str(), owner_bytes(owner), &request.value))?;
             return Ok(Some(self.ahead(key, seq)?));
@@ -48,8 +48,8 @@ impl Transaction<'_> {
             take,
             total,
             self.me.id.0.to_be_bytes(),
-            nanos(request.term),
-            self.deadline(request.term),
+            nanos(request.ttl),
+            self.deadline(request.ttl),
             &self.me.host,
             &request.value,
         );

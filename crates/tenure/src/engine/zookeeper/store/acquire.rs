@@ -9,7 +9,7 @@ use super::Store;
 use super::wait::{OnDrop, Status};
 use crate::Token;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::time::{Moment, pushed_term, refresh_interval};
+use crate::base::time::{Moment, handoff_ttl, refresh_interval};
 use crate::contract::update::not_held;
 use crate::contract::{AcquireRequest, Answer, Busy, Grant, StoreEvent, Wake, update};
 use crate::engine::zookeeper::MAX_WAITERS;
@@ -63,7 +63,7 @@ impl Store {
             Err(error) if !error.may_have_taken_effect() => self.nodes.forget(&node),
             // The caller must release the entry. If it does not, the entry still expires.
             Err(_) => {
-                self.nodes.postpone_expiry(&node, self.now() + request.term);
+                self.nodes.postpone_expiry(&node, self.now() + request.ttl);
             }
             Ok(_) => {}
         }
@@ -85,7 +85,7 @@ impl Store {
     async fn join_queue(self: &Arc<Self>, request: &AcquireRequest, node: &Arc<Node>) -> Result<Answer> {
         let directory = self.options().names.directory(&request.key);
         // No entry exists before `create_entry`, so all earlier errors are definite.
-        let reserving = self.sessions.reserve(request.term, directory.len() + entry::MAX_NAME_BYTES);
+        let reserving = self.sessions.reserve(request.ttl, directory.len() + entry::MAX_NAME_BYTES);
         let session = self.nodes.events.step(request.owner, reserving).await.map_err(Error::surely)?;
         self.nodes.events.step(request.owner, self.sessions.require_acl(&session)).await?;
         // A non-blocking attempt creates no entry if the lock is busy.
@@ -109,7 +109,7 @@ impl Store {
                 self.delete_node(node).await.map_err(Error::maybe)?;
                 return Ok(busy_without_entry(request));
             }
-            self.nodes.postpone_expiry(node, self.now() + pushed_term(request.term));
+            self.nodes.postpone_expiry(node, self.now() + handoff_ttl(request.ttl));
             self.nodes.events.send(StoreEvent::StepAnswered(request.owner));
             match self
                 .watch_blockers(&session, &directory, node, &queue, index)
@@ -149,7 +149,7 @@ impl Store {
         node: &Node,
     ) -> Result<Ordered<Entry>> {
         let name = entry::name_before_sequence(request.owner, request.mode, self.options().layout);
-        let data = self.entry_data(request, request.term, None);
+        let data = self.entry_data(request, request.ttl, None);
         let create = Write::Create(format!("{directory}/{name}"), data, CreateMode::EphemeralSequential);
         let reads = vec![Read::Children(directory.to_owned())];
         let step = Step { dispatch: Dispatch::Batched, writes: vec![create], reads };
@@ -191,10 +191,10 @@ impl Store {
 
     /// Starts the validity of a new entry that holds the lock.
     fn record_grant(&self, node: &Node, session: &Reservation, sent: Moment) -> Grant {
-        let grant = node.update(|state| Grant { raw: state.raw_token, term: state.ttl, made: true });
+        let grant = node.update(|state| Grant { raw: state.raw_token, ttl: state.ttl, made: true });
         // The session was chosen for this TTL, and no move can have begun yet.
-        node.extend_validity(session, sent, grant.term);
-        self.nodes.postpone_expiry(node, self.now() + grant.term);
+        node.extend_validity(session, sent, grant.ttl);
+        self.nodes.postpone_expiry(node, self.now() + grant.ttl);
         grant
     }
 
@@ -237,7 +237,7 @@ impl Store {
             Status::Holds => {
                 let state = node.state();
                 let validity = state.valid_until.since(self.now());
-                Ok(Some(Answer::Granted(Grant { raw: state.raw_token, term: validity, made: false })))
+                Ok(Some(Answer::Granted(Grant { raw: state.raw_token, ttl: validity, made: false })))
             }
             Status::Waits(watches) => {
                 Ok(Some(Answer::Busy(self.busy_reply(node, watches, OnDrop::StayQueued))))
@@ -273,6 +273,6 @@ fn admit(queue: &Ordered<Entry>, request: &AcquireRequest, node: &Node) -> Resul
 
 /// The reply to a non-blocking attempt that found the lock busy, and has left no entry.
 fn busy_without_entry(request: &AcquireRequest) -> Answer {
-    let ask_within = refresh_interval(request.term);
+    let ask_within = refresh_interval(request.ttl);
     Answer::Busy(Busy { ahead: None, wake: Wake::never(), ask_within, holder: None })
 }

@@ -55,7 +55,7 @@ impl Store {
         };
         let physical = vec![directory.clone(), record_path];
         let waiters = queue.waiters().iter().filter_map(Entry::owner).collect();
-        Ok(View { holders, waiters, note, physical, wake: self.next_change(session, directory) })
+        Ok(View { holders, waiters, record: note, physical, wake: self.next_change(session, directory) })
     }
 
     /// Resolves when an entry is added to a queue or removed from it.

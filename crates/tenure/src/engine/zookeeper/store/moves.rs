@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use super::{LOG_TARGET, Store};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::time::{Moment, pushed_term};
+use crate::base::time::{Moment, handoff_ttl};
 use crate::engine::zookeeper::Layout;
 use crate::engine::zookeeper::client::failure::Failure;
 use crate::engine::zookeeper::client::proto::{CreateMode, Read, ReadResult, Stat, Write, code};
@@ -24,7 +24,7 @@ impl Store {
     /// Moves a waiter to a short session in the background. If its client died, the waiters behind it would otherwise
     /// be blocked for a whole TTL.
     pub(super) fn move_waiter_to_short_session(self: &Arc<Self>, node: &Arc<Node>, state: &NodeState) {
-        let ttl = pushed_term(state.ttl);
+        let ttl = handoff_ttl(state.ttl);
         let is_too_long =
             state.session.as_ref().is_some_and(|session| self.sessions.is_too_long(session, ttl));
         if is_too_long && node.request_lock.try_lock().is_ok() {

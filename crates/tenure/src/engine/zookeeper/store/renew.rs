@@ -12,7 +12,7 @@ use super::moves::request_in_progress;
 use super::wait::{OnDrop, Status};
 use super::{MAX_READ_BATCH, Store, run_detached};
 use crate::base::error::{ErrorKind, Result};
-use crate::base::time::{Moment, pushed_term};
+use crate::base::time::{Moment, handoff_ttl};
 use crate::contract::{LockEntry, Renewed};
 use crate::engine::zookeeper::client::failure::{Failure, malformed_reply};
 use crate::engine::zookeeper::client::proto::{Read, ReadResult, Write, code};
@@ -77,7 +77,7 @@ impl Store {
             let state = node.state();
             if !state.holds {
                 // A waiter's expiry is postponed before the reply, so that an outage does not cost it its position.
-                self.nodes.postpone_expiry(&node, sent + pushed_term(lock_entry.term));
+                self.nodes.postpone_expiry(&node, sent + handoff_ttl(lock_entry.term));
             } else if state.valid_until <= sent {
                 // A handoff would otherwise expire while its extension waits for a slow reply.
                 self.nodes.postpone_expiry(&node, sent + lock_entry.term);

@@ -11,7 +11,7 @@ use futures_util::future::{join_all, select_all};
 
 use super::Store;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::time::{pushed_term, refresh_interval};
+use crate::base::time::{handoff_ttl, refresh_interval};
 use crate::contract::{Busy, Grant, Wake, Woken};
 use crate::engine::zookeeper::client::proto::{Read, ReadResult, code};
 use crate::engine::zookeeper::entry::{self, Content, Entry};
@@ -99,7 +99,7 @@ impl Store {
                 }
                 let already_held = node.admit()?;
                 if !already_held {
-                    self.nodes.postpone_expiry(node, self.now() + pushed_term(state.ttl));
+                    self.nodes.postpone_expiry(node, self.now() + handoff_ttl(state.ttl));
                 }
                 return Ok(Status::Holds);
             }
@@ -138,7 +138,7 @@ impl Store {
                 Ok(Status::Holds) => {
                     return Woken::Granted(node.update(|state| Grant {
                         raw: state.raw_token,
-                        term: pushed_term(state.ttl),
+                        ttl: handoff_ttl(state.ttl),
                         made: false,
                     }));
                 }

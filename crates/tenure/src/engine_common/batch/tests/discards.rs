@@ -10,7 +10,8 @@ use tokio::time::{sleep, timeout};
 use crate::base::background::Background;
 use crate::base::unpoisoned::Mutex;
 use crate::contract::{
-    AcquireRequest, Answer, Cursor, Engine, EventListener, LockEntry, Page, Record, Released, Renewed, View,
+    AcquireRequest, Answer, Cursor, Engine, EventListener, LockEntry, Page, Record, Released, RenewRequest,
+    Renewed, View,
 };
 use crate::engine_common::batch::{Batched, Capacity, Database, RenewReply, Reply, Request, Snapshot};
 use crate::{Error, ErrorKind, Guarantees, Key, Lock, Policy, Result, Tenure};
@@ -58,9 +59,7 @@ impl Database for Scripted {
 
     async fn execute(&self, requests: &[Request], _: bool) -> Result<Vec<Reply>> {
         let (verb, reply) = match &requests[0] {
-            Request::Acquire(request) => {
-                ("acquire", Reply::Granted { raw: 1, ttl: request.term, made: true })
-            }
+            Request::Acquire(request) => ("acquire", Reply::Granted { raw: 1, ttl: request.ttl, made: true }),
             Request::Release(_) => ("release", Reply::Released(true)),
         };
         self.requests.lock().push(format!("{verb} {}", requests[0].key().as_str()));

@@ -57,7 +57,7 @@ impl Worker {
             let now = worker.now();
             let _ = done.send(match (reply, worker.hold(lock, owner)) {
                 (Ok(Some(raw)), Some(held)) => {
-                    Ok(Answer::Granted(Grant { raw, term: held.until.since(now), made: false }))
+                    Ok(Answer::Granted(Grant { raw, ttl: held.until.since(now), made: false }))
                 }
                 (Ok(_), _) => Err(not_held()),
                 (Err(error), _) => Err(error),
@@ -94,7 +94,7 @@ impl Worker {
         let ttl = pending.ttl();
         // The owner becomes the lock's taker, unless another owner of this client already is.
         let may_take = *entry.taker.get_or_insert(owner) == owner;
-        self.extend_idle_timeout(request.term);
+        self.extend_idle_timeout(request.ttl);
         let request = |session: Arc<Session>| session.acquire(lock, request, attempt, may_take, ttl);
         self.send(request, move |worker, reply| match reply {
             Ok(reply) => {
@@ -113,8 +113,8 @@ impl Worker {
             // The lock was released when its session ended.
             AcquireReply::Granted { .. } if self.connection.is_none() => Err(session_gone()),
             AcquireReply::Granted { raw } => {
-                let grant = Grant { raw, term: pending.ttl(), made: pending.reply.is_some() };
-                entry.held = Some(Held { owner, key: pending.request.key.clone(), until: now + grant.term });
+                let grant = Grant { raw, ttl: pending.ttl(), made: pending.reply.is_some() };
+                entry.held = Some(Held { owner, key: pending.request.key.clone(), until: now + grant.ttl });
                 let wake = entry.waiting.remove(&owner).and_then(|waiter| waiter.wake);
                 if !grant.made && wake.is_some_and(|wake| wake.send(Woken::Granted(grant)).is_err()) {
                     pending.undo();
@@ -159,7 +159,7 @@ impl Worker {
         }
         let Some(pending) = entry.acquires.get_mut(&owner) else { return };
         let joined = pending.attempt == Attempt::Join;
-        let expires_at = pending.sent + queue_entry_ttl(pending.request.term);
+        let expires_at = pending.sent + queue_entry_ttl(pending.request.ttl);
         let new = || Waiter { request: pending.request.clone(), wake: None, expires_at };
         let waiter = entry.waiting.entry(owner).or_insert_with(new);
         if joined {

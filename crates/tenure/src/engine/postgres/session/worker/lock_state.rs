@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 
 use super::{AnswerSender, Request};
 use crate::base::key::{Key, Owner};
-use crate::base::time::{Moment, pushed_term, refresh_interval};
+use crate::base::time::{Moment, handoff_ttl, refresh_interval};
 use crate::contract::{AcquireRequest, Busy, Wake, Woken};
 use crate::engine::postgres::session::backend::{Attempt, EntryKind};
 use crate::engine_common::batch::Blocker;
@@ -131,7 +131,7 @@ impl Waiter {
     }
 
     pub(super) fn busy(&self, blocker: Blocker, wake: Wake) -> Busy {
-        let ask_within = refresh_interval(self.request.term);
+        let ask_within = refresh_interval(self.request.ttl);
         Busy { ahead: Some(blocker.ahead.unwrap_or_default()), wake, ask_within, holder: blocker.holder }
     }
 }
@@ -155,7 +155,7 @@ impl PendingAcquire {
     /// Returns the TTL to request. A grant that no caller is waiting for is a handoff, which gets a short TTL so that a
     /// dead waiter cannot block the queue for long.
     pub(super) fn ttl(&self) -> Duration {
-        if self.reply.is_some() { self.request.term } else { pushed_term(self.request.term) }
+        if self.reply.is_some() { self.request.ttl } else { handoff_ttl(self.request.ttl) }
     }
 
     /// Schedules the release of whatever this request obtained.

@@ -33,7 +33,7 @@ impl Worker {
             let _ = done.send(Renewed::Lost);
             return;
         };
-        let ttl = queue_entry_ttl(waiter.request.term);
+        let ttl = queue_entry_ttl(waiter.request.ttl);
         // The server may refresh the entry, so keep it until the reply says otherwise.
         waiter.expires_at = waiter.expires_at.max(self.shared.background.now() + ttl);
         self.refreshes.push(Renewal { lock, key: waiter.request.key.clone(), owner, ttl, done });

@@ -2,4 +2,4 @@
 
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| tenure::engine::Url::fuzz(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| tenure::internals::Url::fuzz(data));

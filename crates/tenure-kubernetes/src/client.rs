@@ -99,7 +99,7 @@ async fn refresh_credentials(shared: Arc<Shared>, mut source: Source, mut refres
             Ok((resolved, _)) => resolved.refresh_in,
             Err(error) => {
                 let error = error.clone();
-                tenure::log_off_renewal_thread(move || {
+                tenure::internals::log_off_renewal_thread(move || {
                     tracing::warn!(%error, "the credentials for Kubernetes could not be refreshed");
                 });
                 Some(REFRESH_RETRY_DELAY)

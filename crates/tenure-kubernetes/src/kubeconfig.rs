@@ -19,7 +19,7 @@ pub(crate) fn read(path: &Path) -> Result<Kubeconfig> {
         invalid(format!("the file {path:?} cannot be read: {error}")).advice("name a readable kubeconfig")
     })?;
     let malformed = || invalid(format!("the file {path:?} is not a valid kubeconfig"));
-    let text = tenure::decode_text(&bytes);
+    let text = tenure::internals::decode_text(&bytes);
     if text.contains(char::REPLACEMENT_CHARACTER) {
         return Err(malformed().advice("save it as UTF-8"));
     }

@@ -96,7 +96,7 @@ pub async fn connect(config: kube::Config, options: Options) -> Result<Tenure> {
     let attempt = || {
         CasEngine::connect(LeaseStore::connect(config.clone(), options.timeout), options.clone(), &background)
     };
-    let engine = tenure::engine::after_lookups(&background, attempt).await;
+    let engine = tenure::internals::after_lookups(&background, attempt).await;
     let engine = engine.map_err(|error| error.operation("connect").engine(NAME))?;
     Ok(Tenure::with_background(Arc::new(engine), background))
 }

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use http::{Method, StatusCode};
 use serde_json::json;
 use tenure::Result;
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 
 use crate::api::Api;
 

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 
 pub(crate) struct Pool {
     new_client: Box<dyn Fn() -> kube::Client + Send + Sync>,

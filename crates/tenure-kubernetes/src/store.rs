@@ -10,7 +10,7 @@ use kube::Config;
 use percent_encoding::utf8_percent_encode;
 use tenure::engine::Cursor;
 use tenure::engine::cas::{CellStore, Profile, Reading, Version, Write, Written};
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 use tenure::{Error, ErrorKind, Result};
 
 use crate::api::{Api, ESCAPED, Reply};

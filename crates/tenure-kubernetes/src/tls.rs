@@ -18,7 +18,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
-use tenure::engine::certificate_files::{File, Files, Reloading};
+use tenure::internals::certificate_files::{File, Files, Reloading};
 use tower::{BoxError, Service, ServiceExt};
 
 use crate::failure::{invalid, of_setup};

@@ -29,7 +29,7 @@ use crate::tls::Tls;
 pub(crate) fn create_pool(config: &Config, tls: &Tls) -> Result<Arc<Pool>> {
     // These lookups outlive a request. The connector adds the port.
     let resolver = tower::service_fn(|name: Name| async move {
-        tenure::engine::resolve(name.as_str(), 0).await.map(Vec::into_iter)
+        tenure::internals::resolve(name.as_str(), 0).await.map(Vec::into_iter)
     });
     let mut tcp = HttpConnector::new_with_resolver(resolver);
     tcp.enforce_http(false);

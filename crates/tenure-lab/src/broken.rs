@@ -7,7 +7,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use tenure::engine::Engine;
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 
 use self::engine::{BrokenEngine, State};
 

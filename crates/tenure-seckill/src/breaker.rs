@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 use tokio::time::Instant;
 
 const FAILURES_TO_OPEN: u32 = 5;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use tenure::engine::Url;
+use tenure::internals::Url;
 
 /// Splits the timeout off a URL, because the drivers do not know it. An invalid value stays in the URL and is ignored.
 pub(crate) fn split_off(url: &str) -> (String, Option<Duration>) {

@@ -43,24 +43,3 @@ pub use crate::contract::{
 #[cfg(feature = "_servers")]
 pub use crate::engine_common::credentials::Credentials;
 pub use crate::registry::{Connect, Known, known, register};
-
-// Shared with the project's other crates. These are not part of the public API.
-#[cfg(any(feature = "_tls", feature = "cas"))]
-#[doc(hidden)]
-pub use crate::engine_common::certificate_files;
-#[cfg(any(feature = "postgres", feature = "redis-plain"))]
-#[doc(hidden)]
-pub use crate::engine_common::simulated_network;
-#[cfg(any(feature = "mysql", feature = "postgres"))]
-#[doc(hidden)]
-pub use crate::engine_common::sql::unique_keys::{KeyScope, MissingKeys};
-#[cfg(feature = "_tls")]
-#[doc(hidden)]
-pub use crate::engine_common::tls::tls_settings;
-#[cfg(feature = "_servers")]
-#[doc(hidden)]
-pub use crate::{
-    base::lookup::{after_lookups, resolve},
-    base::url::parse::Url,
-    engine_common::dial::dial,
-};

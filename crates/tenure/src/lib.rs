@@ -99,6 +99,8 @@
 pub mod blocking;
 pub mod engine;
 pub mod fence;
+#[doc(hidden)]
+pub mod internals;
 pub mod testing;
 #[cfg(any(feature = "sqlx-postgres", feature = "sqlx-mysql", feature = "sqlx-sqlite"))]
 pub mod version;
@@ -155,20 +157,6 @@ pub mod reexports {
     #[cfg(feature = "postgres")]
     pub use tokio_postgres;
 }
-
-// Shared with the project's other crates. These are not part of the public API.
-#[cfg(feature = "daily")]
-#[doc(hidden)]
-pub use primitives::once::cron_schedule::CronSchedule;
-#[doc(hidden)]
-pub use {
-    base::background::log_off_renewal_thread,
-    base::key::{escape_controls, quoted},
-    base::text_file::text as decode_text,
-    base::url::{environment::url_in_file, password::check_login, redact, schemes::spelled},
-    base::{duration, unpoisoned},
-    primitives::once::backoff as job_backoff,
-};
 
 /// The examples in the README and the manual run as doctests.
 #[cfg(doctest)]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure::duration::ParseError;
+use tenure::internals::duration::ParseError;
 
 /// Flags are limited to what a `u64` of nanoseconds can represent, because deadlines are computed in that type.
 const MAX_DURATION: Duration = Duration::from_nanos(u64::MAX);
@@ -18,7 +18,7 @@ pub(crate) fn positive(text: &str) -> Result<Duration, String> {
 
 /// Parses a duration that may be zero, such as a wait. Zero needs no unit.
 pub(crate) fn non_negative(text: &str) -> Result<Duration, String> {
-    match tenure::duration::parse(text) {
+    match tenure::internals::duration::parse(text) {
         Ok(duration) if duration <= MAX_DURATION => Ok(duration),
         Ok(_) | Err(ParseError::TooLong) => Err("is too long; it must not exceed 213503 days".to_owned()),
         Err(error) => Err(error.to_string()),

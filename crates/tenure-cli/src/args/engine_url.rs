@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use clap::Args;
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
-use tenure::engine::{Url, sqlite};
-use tenure::{Tenure, redact};
+use tenure::Tenure;
+use tenure::internals::{Url, expand_local, redact};
 
 use crate::args::inheritance::{self, SecretUrl};
 use crate::args::{duration, heading};
@@ -102,7 +102,7 @@ impl EngineArgs {
             return validated(url, URL);
         }
         if let Some(path) = variable(URL_FILE)? {
-            let url = tenure::url_in_file(&path).map_err(|error| error.to_string())?;
+            let url = tenure::internals::url_in_file(&path).map_err(|error| error.to_string())?;
             let url = validated(url, URL_FILE).map_err(|reason| format!("{reason} (in {})", path.trim()))?;
             return Ok(EngineUrl { file: Some(path.trim().to_owned()), ..url });
         }
@@ -210,14 +210,14 @@ impl EngineUrl {
 }
 
 fn validated(url: String, source: &'static str) -> Result<EngineUrl, String> {
-    let url = tenure::spelled(url.trim());
+    let url = tenure::internals::spelled(url.trim());
     if url.is_empty() {
         return Err(format!("{source} contains no URL"));
     }
     // Subcommands that open the file themselves then need to know only `sqlite:`.
-    let url = sqlite::expand_local(&url).map_err(|error| format!("{source}: {error}"))?;
+    let url = expand_local(&url).map_err(|error| format!("{source}: {error}"))?;
     cloud::check_built(&url).map_err(|reason| format!("{source}: {reason}"))?;
-    tenure::check_login(&url).map_err(|error| format!("{source}: {error}"))?;
+    tenure::internals::check_login(&url).map_err(|error| format!("{source}: {error}"))?;
     if let Some(warning) = redact::fragment_warning(&url) {
         log::notice(warning);
     }

@@ -25,7 +25,7 @@ pub(crate) fn parse<T: FromArgMatches>(
 ) -> Result<T, clap::Error> {
     let arguments: Vec<OsString> = arguments.into_iter().map(Into::into).collect();
     let matches = command.try_get_matches_from_mut(&arguments).map_err(|error| {
-        let printable = tenure::redact::arguments(arguments).into_iter();
+        let printable = tenure::internals::redact::arguments(arguments).into_iter();
         let printable = printable.map(|argument| escape_for_terminal(&argument.to_string_lossy()));
         command.try_get_matches_from_mut(printable).err().unwrap_or_else(|| clap::Error::new(error.kind()))
     })?;

@@ -6,10 +6,10 @@ use std::time::Duration;
 use futures_util::TryFutureExt as _;
 use sqlx::sqlite::SqliteConnectOptions;
 use sqlx::{ConnectOptions, Connection, MySql, MySqlConnection, Sqlite, SqliteConnection};
-use tenure::engine::mysql::{self, Mysql};
-use tenure::engine::postgres::{self, AdminConnection, Postgres};
-use tenure::engine::{KeyScope, MissingKeys, Url};
-use tenure::fence::sql::{Dialect, Fence, PostgresMarks, Shown, script};
+use tenure::engine::mysql::{Mysql, Options as MysqlOptions};
+use tenure::engine::postgres::{self, Postgres};
+use tenure::fence::sql::{Dialect, Fence, Shown, script};
+use tenure::internals::{AdminConnection, KeyScope, MissingKeys, PostgresMarks, Url, mysql};
 use tenure::{Error, ErrorKind, Result};
 
 use crate::args::engine_url::{request_timeout, sqlite_path};
@@ -22,7 +22,7 @@ const LOGIN_STEPS: u32 = 5;
 /// A database, parsed from its URL. No connection is made until it is opened.
 pub(crate) enum Database {
     Postgres { options: Box<postgres::Options>, schema: Option<String> },
-    Mysql { options: Box<mysql::Options>, connect_timeout: Duration },
+    Mysql { options: Box<MysqlOptions>, connect_timeout: Duration },
     Sqlite(Box<SqliteConnectOptions>),
 }
 
@@ -87,7 +87,7 @@ impl Database {
                 ),
             })
         };
-        tenure::engine::after_lookups(&tenure::Background::on_this_runtime(0), open).await
+        tenure::internals::after_lookups(&tenure::Background::on_this_runtime(0), open).await
     }
 }
 

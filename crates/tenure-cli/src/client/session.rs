@@ -56,7 +56,7 @@ impl Session {
         }
         if is_verbose {
             log::message(&format!("engine {url} (from {})", url.source));
-            let ignored = tenure::redact::ignored_parameters(url.secret()).join(", ");
+            let ignored = tenure::internals::redact::ignored_parameters(url.secret()).join(", ");
             if !ignored.is_empty() {
                 log::message(&format!("ignoring these parameters of another driver: {ignored}"));
             }

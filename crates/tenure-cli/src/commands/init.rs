@@ -2,8 +2,8 @@
 
 use clap::{Args, ValueEnum};
 use serde::Serialize;
-use tenure::engine::KeyScope;
 use tenure::engine::redis::redlock::Redlock;
+use tenure::internals::KeyScope;
 use tenure::{Background, ErrorKind, Ready};
 
 use crate::args::engine_url::{EngineUrl, UrlArgs};
@@ -118,7 +118,7 @@ async fn initialize(args: &Init, url: &EngineUrl) -> tenure::Result<Outcome> {
         let background = Background::threads()?;
         let options = Redlock::options(url.secret())?;
         let connect = || options.clone().connect(&background);
-        tenure::engine::after_lookups(&background, connect).await?.declare_new().await?;
+        tenure::internals::after_lookups(&background, connect).await?.declare_new().await?;
         return Ok(Outcome::Ready("locks"));
     }
     if tenure::init_script(url.secret())?.is_some() {

@@ -1,6 +1,6 @@
 //! Formats keys and host names so that they are safe to show on a terminal and to paste into a shell.
 
-pub(crate) use tenure::{escape_controls, quoted};
+pub(crate) use tenure::internals::{escape_controls, quoted};
 
 /// Whether a character controls a terminal, or changes the direction of the text around it.
 pub(crate) fn is_control(character: char) -> bool {

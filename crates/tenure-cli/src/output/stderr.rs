@@ -15,7 +15,7 @@ use std::time::Duration;
 use nix::sys::signal::{SigSet, Signal};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
-use tenure::unpoisoned::{Mutex, ignore_poison};
+use tenure::internals::unpoisoned::{Mutex, ignore_poison};
 use tokio::sync::Notify;
 
 /// Further messages are dropped while this many bytes are unwritten.

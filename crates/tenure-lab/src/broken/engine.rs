@@ -14,7 +14,7 @@ use tenure::engine::{
     AcquireRequest, Answer, Busy, Engine, Grant, LockEntry, Mode, Owner, Released, RenewRequest, Renewed,
     View, Wake, Woken, handoff_ttl, refresh_interval,
 };
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 use tenure::{Error, Key, Result};
 use tokio::sync::oneshot;
 use tokio::time::Instant;

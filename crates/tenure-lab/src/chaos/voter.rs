@@ -5,10 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use tenure::engine::redis::redlock::protocol::{
-    Bid, Held, Listener, Release, Removal, Silence, Voter, Votes,
-};
 use tenure::engine::{Holder, Page};
+use tenure::internals::redlock::{Bid, Held, Listener, Release, Removal, Silence, Voter, Votes};
 use tenure::{Key, Result};
 use tokio::time::sleep;
 

@@ -8,7 +8,7 @@
 
 use std::sync::{Arc, MutexGuard};
 
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 
 use super::stall::Held;
 use super::{Direction, Message, Protocol, Stall};

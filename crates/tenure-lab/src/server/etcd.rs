@@ -12,7 +12,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 
 pub use self::cluster::EtcdCluster;
 use super::Data;

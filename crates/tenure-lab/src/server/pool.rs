@@ -1,6 +1,6 @@
 //! A pool of idle servers, because starting a server takes longer than most tests.
 
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 
 /// The idle servers of one kind.
 #[derive(Debug)]

@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::os::fd::OwnedFd;
 
 use rand::RngExt;
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 
 /// These ports are below the range that the kernel uses for outgoing connections.
 const PORTS: Range<u16> = 20_000..32_000;

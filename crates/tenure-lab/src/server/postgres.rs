@@ -7,7 +7,7 @@ use std::process::Command;
 use rustix::process::Signal;
 use sqlx::postgres::{PgConnectOptions, PgConnection, PgSslMode};
 use sqlx::{AssertSqlSafe, Executor as _, Row as _, ValueRef as _};
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 
 use super::instance::Server;
 use super::process::run;

@@ -13,7 +13,7 @@ use std::sync::{LazyLock, OnceLock};
 
 use rustix::process::Signal;
 use sqlx::{Column as _, Connection as _, Row};
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 use tokio::runtime::{Builder, Runtime};
 
 pub use self::database::Database;

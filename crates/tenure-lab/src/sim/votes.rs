@@ -15,7 +15,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tenure::engine::redis::redlock::protocol::REMEMBERED;
+use tenure::internals::redlock::REMEMBERED;
 
 pub use self::channels::Channels;
 pub use self::mistakes::Wrong;

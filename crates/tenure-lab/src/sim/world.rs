@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use tenure::engine::memory::{Census, Memory};
 use tenure::engine::{Engine, Owner};
 use tenure::fence::Mark;
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 use tenure::{Background, Key, Tenure};
 
 use super::Setup;

@@ -59,7 +59,7 @@ impl Audit {
 
 /// Returns a URL of the same database with which SQLite creates no file.
 fn only_existing(db: &str) -> String {
-    let url = tenure::spelled(db);
+    let url = tenure::internals::spelled(db);
     if !url.starts_with("sqlite:") {
         return db.to_owned();
     }

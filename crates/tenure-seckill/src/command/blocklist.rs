@@ -108,7 +108,7 @@ impl Row {
 
 /// `column` is the heading of the buyers' column, if the operator has named it.
 fn parse(bytes: &[u8], column: Option<&str>) -> Result<Option<HashSet<Name>>, String> {
-    let text = &tenure::decode_text(bytes).replace("\r\n", "\n").replace('\r', "\n");
+    let text = &tenure::internals::decode_text(bytes).replace("\r\n", "\n").replace('\r', "\n");
     let declared = declared_delimiter(text);
     let mut reader = csv::ReaderBuilder::new()
         .has_headers(false)

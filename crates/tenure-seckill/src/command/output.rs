@@ -4,7 +4,7 @@ use std::io::{self, Write};
 use std::sync::LazyLock;
 
 use clap::Parser;
-use tenure::redact::{self, Redactor};
+use tenure::internals::redact::{self, Redactor};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::Directive;
 
@@ -20,7 +20,7 @@ static REDACTOR: LazyLock<Redactor> = LazyLock::new(|| {
     for word in std::env::args_os().skip(1).chain(variables) {
         let word = word.to_string_lossy();
         let value = word.strip_prefix("--").and_then(|option| option.split_once('='));
-        redactor.add_url(&tenure::spelled(value.map_or(&word, |(_, value)| value)));
+        redactor.add_url(&tenure::internals::spelled(value.map_or(&word, |(_, value)| value)));
         redactor.add_argument(&word);
     }
     redactor

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
-use tenure::redact;
+use tenure::internals::redact;
 use tenure_seckill::admission::{Admission, Network, Rules};
 use tenure_seckill::cache::{Cache, MemoryCache, RedisCache};
 use tenure_seckill::database::{Database, Guard};
@@ -227,7 +227,7 @@ impl Serve {
     fn log_stores(&self, database: &str) {
         let shown = |store: &str| match store {
             "memory" | "none" => store.to_owned(),
-            url => redact::url(&tenure::spelled(url)),
+            url => redact::url(&tenure::internals::spelled(url)),
         };
         tracing::info!(
             database = %shown(database),

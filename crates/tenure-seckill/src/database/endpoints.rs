@@ -11,10 +11,10 @@ use std::time::Duration;
 use sqlx::any::AnyConnectOptions;
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{ConnectOptions, Error};
-use tenure::engine::Url as LockUrl;
 use tenure::engine::mysql::Mysql;
 use tenure::engine::postgres::Postgres;
-use tenure::redact::Redactor;
+use tenure::internals::Url as LockUrl;
+use tenure::internals::redact::Redactor;
 use url::{Url, form_urlencoded};
 
 use super::schema::Dialect;
@@ -45,14 +45,14 @@ impl Endpoints {
     /// # Errors
     /// If the URL is invalid. The message contains no secret.
     pub(super) fn of(text: &str) -> Result<Endpoints, Error> {
-        let text = &tenure::spelled(text);
+        let text = &tenure::internals::spelled(text);
         let unknown = || {
             Error::Configuration("--db or SECKILL_DB must start with postgres://, mysql:// or sqlite:".into())
         };
         let dialect = Dialect::of(text).ok_or_else(unknown)?;
         let wrong = |error: tenure::Error| Error::Configuration(error.into());
-        tenure::check_login(text).map_err(wrong)?;
-        if let Some(warning) = tenure::redact::fragment_warning(text) {
+        tenure::internals::check_login(text).map_err(wrong)?;
+        if let Some(warning) = tenure::internals::redact::fragment_warning(text) {
             tracing::warn!("{warning}");
         }
         let redactor = Redactor::new(text);

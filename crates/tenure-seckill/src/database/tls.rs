@@ -3,7 +3,7 @@
 use sqlx::ConnectOptions as _;
 use sqlx::mysql::MySqlConnectOptions;
 use sqlx::postgres::PgConnectOptions;
-use tenure::engine::Url as LockUrl;
+use tenure::internals::Url as LockUrl;
 use tenure::{Error, ErrorKind};
 use url::{Url, form_urlencoded};
 

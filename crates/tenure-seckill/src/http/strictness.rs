@@ -11,7 +11,7 @@ use axum::body::HttpBody;
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 
 use super::{Answer, Problem};
 

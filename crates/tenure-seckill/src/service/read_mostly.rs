@@ -1,7 +1,7 @@
 //! A lock for what every rejection reads. Readers on different threads lock different shards, and a writer locks all.
 
 use crossbeam_utils::sync::{ShardedLock, ShardedLockReadGuard, ShardedLockWriteGuard};
-use tenure::unpoisoned::ignore_poison;
+use tenure::internals::unpoisoned::ignore_poison;
 
 #[derive(Default)]
 pub(super) struct ReadMostly<T>(ShardedLock<T>);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 use tokio::time::Instant;
 
 /// For how long a failed order outweighs successful probes in the node's reports.

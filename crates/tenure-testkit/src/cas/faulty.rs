@@ -15,7 +15,7 @@ use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
 use tenure::engine::Cursor;
 use tenure::engine::cas::{Cell, CellStore, Profile, Reading, Version, Write, Written};
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 use tenure::{Error, ErrorKind, Result};
 use tokio::time::{Instant, sleep};
 

@@ -22,7 +22,7 @@ use std::time::{Duration, SystemTime};
 use async_trait::async_trait;
 use tenure::engine::cas::{CasEngine, Cell, CellStore, Profile, Reading, StoreUrl, Version, Write, Written};
 use tenure::engine::{Cursor, Engine};
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 use tenure::{Background, Error, ErrorKind, Result};
 
 const NAME: &str = "cells";

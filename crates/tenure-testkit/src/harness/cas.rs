@@ -14,7 +14,7 @@ use rand::RngExt;
 use serde_json::{Value, json};
 use tenure::engine::cas::cell_name;
 use tenure::engine::{Connect, Engine};
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 use tenure::{Background, ErrorKind, Guarantees, Key, Tenure};
 use tenure_lab::patience::{HANG, pause};
 use tenure_lab::proxy::{Opaque, Proxy};

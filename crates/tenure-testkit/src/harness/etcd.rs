@@ -7,7 +7,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use rand::RngExt;
 use serde_json::{Value, json};
-use tenure::engine::{Engine, etcd};
+use tenure::engine::Engine;
+use tenure::internals::open_engine;
 use tenure::{Guarantees, Key};
 use tenure_lab::proxy::{Opaque, Proxy};
 use tenure_lab::server::etcd::{bytes, end_of, number, text};
@@ -167,7 +168,7 @@ impl Harness for EtcdHarness {
     }
 
     async fn engine(&self) -> Arc<dyn Engine> {
-        etcd::open(&with_case_timeout(&self.url()), &background())
+        open_engine(&with_case_timeout(&self.url()), &background())
             .await
             .unwrap_or_else(|error| panic!("{error}"))
     }

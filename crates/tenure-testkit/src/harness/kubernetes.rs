@@ -10,7 +10,7 @@ use std::sync::{Arc, Condvar, LazyLock};
 use serde_json::{Value, json};
 use tenure::Guarantees;
 use tenure::engine::Connect;
-use tenure::unpoisoned::{Mutex, ignore_poison};
+use tenure::internals::unpoisoned::{Mutex, ignore_poison};
 use tenure_lab::server::{Data, KubernetesServer};
 
 use super::{CasDeployment, RawCell, RawHolder, guarantees_of};

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use rand::RngExt;
-use tenure::engine::{Engine, mysql};
+use tenure::engine::Engine;
+use tenure::internals::open_engine;
 use tenure::{Guarantees, Key};
 use tenure_lab::proxy::{Opaque, Proxy};
 use tenure_lab::server::{Data, MariadbOptions, MariadbServer, percent};
@@ -62,7 +63,7 @@ impl MysqlHarness {
         std::thread::scope(|scope| {
             let init = scope.spawn(|| {
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-                runtime.expect("a runtime").block_on(mysql::init(&url))
+                runtime.expect("a runtime").block_on(tenure::init(&url))
             });
             init.join().expect("no panic").unwrap_or_else(|error| panic!("{error}"));
         });
@@ -115,7 +116,7 @@ impl Harness for MysqlHarness {
     }
 
     async fn engine(&self) -> Arc<dyn Engine> {
-        mysql::open(&with_case_timeout(&self.url()), &background())
+        open_engine(&with_case_timeout(&self.url()), &background())
             .await
             .unwrap_or_else(|error| panic!("{error}"))
     }

@@ -7,7 +7,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use rand::RngExt;
 use sqlx::Connection as _;
-use tenure::engine::{Engine, postgres};
+use tenure::engine::Engine;
+use tenure::internals::open_engine;
 use tenure::{Guarantees, Key};
 use tenure_lab::proxy::{Opaque, Pg, Proxy};
 use tenure_lab::server::{Data, PgBouncer, PostgresOptions, PostgresServer, percent};
@@ -135,7 +136,9 @@ impl PostgresHarness {
 
 /// The script that creates a schema.
 pub(super) fn script(schema: &str) -> String {
-    postgres::script(&format!("postgres://localhost/any?schema={schema}"))
+    tenure::init_script(&format!("postgres://localhost/any?schema={schema}"))
+        .transpose()
+        .expect("the engine has a schema")
         .unwrap_or_else(|error| panic!("{error}"))
 }
 
@@ -170,7 +173,7 @@ impl Harness for PostgresHarness {
     }
 
     async fn engine(&self) -> Arc<dyn Engine> {
-        postgres::open(&with_case_timeout(&self.url()), &background())
+        open_engine(&with_case_timeout(&self.url()), &background())
             .await
             .unwrap_or_else(|error| panic!("{error}"))
     }

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use sqlx::postgres::PgConnection;
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _};
-use tenure::engine::{Engine, postgres};
+use tenure::engine::Engine;
+use tenure::internals::open_engine;
 use tenure::{Guarantees, Key};
 use tenure_lab::patience::HANG;
 use tenure_lab::proxy::Proxy;
@@ -108,7 +109,7 @@ impl Harness for PostgresSessionHarness {
 
     async fn engine(&self) -> Arc<dyn Engine> {
         let url = with_case_timeout(&self.url());
-        postgres::open(&url, &background()).await.unwrap_or_else(|error| panic!("{error}"))
+        open_engine(&url, &background()).await.unwrap_or_else(|error| panic!("{error}"))
     }
 
     fn renewal_permissions(&self) -> Vec<Permission<'_>> {

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use tenure::engine::{Engine, redis};
+use tenure::engine::Engine;
+use tenure::internals::open_engine;
 use tenure::{Guarantees, Key};
 use tenure_lab::proxy::{Opaque, Proxy, Resp};
 use tenure_lab::raw::redis::{Raw, Value};
@@ -182,13 +183,7 @@ impl Harness for RedisHarness {
     }
 
     async fn engine(&self) -> Arc<dyn Engine> {
-        let url = self.url();
-        let background = background();
-        let engine = if self.is_cluster() {
-            redis::cluster::open(&with_case_timeout(&url), &background).await
-        } else {
-            redis::open(&with_case_timeout(&url), &background).await
-        };
+        let engine = open_engine(&with_case_timeout(&self.url()), &background()).await;
         engine.unwrap_or_else(|error| panic!("{error}"))
     }
 

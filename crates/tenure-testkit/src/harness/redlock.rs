@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use tenure::engine::Engine;
-use tenure::engine::redis::redlock;
+use tenure::internals::open_engine;
 use tenure::{Guarantees, Key, Tenure};
 use tenure_lab::proxy::{Proxy, Resp};
 use tenure_lab::raw::redis::{Raw, Value};
@@ -123,7 +123,7 @@ impl Harness for RedlockHarness {
     }
 
     async fn engine(&self) -> Arc<dyn Engine> {
-        redlock::open(&with_case_timeout(&self.url()), &background())
+        open_engine(&with_case_timeout(&self.url()), &background())
             .await
             .unwrap_or_else(|error| panic!("{error}"))
     }

@@ -9,7 +9,8 @@ use rand::RngExt;
 use rusqlite::Connection;
 use tempfile::TempDir;
 use tenure::engine::{Engine, Moment, sqlite};
-use tenure::unpoisoned::Mutex;
+use tenure::internals::open_engine;
+use tenure::internals::unpoisoned::Mutex;
 use tenure::{Guarantees, Key, Tenure};
 
 use super::{Harness, OldJob, background, connect_client, guarantees_of};
@@ -101,7 +102,7 @@ impl Harness for SqliteHarness {
     }
 
     async fn engine(&self) -> Arc<dyn Engine> {
-        sqlite::open(&self.url(), &background()).await.unwrap_or_else(|error| panic!("{error}"))
+        open_engine(&self.url(), &background()).await.unwrap_or_else(|error| panic!("{error}"))
     }
 
     async fn tenure(&self) -> Tenure {

@@ -8,8 +8,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use async_trait::async_trait;
 use rustix::time::{ClockId, clock_gettime};
 use tenure::engine::Engine;
-use tenure::engine::zookeeper::{self, Zookeeper};
-use tenure::unpoisoned::Mutex;
+use tenure::engine::zookeeper::Zookeeper;
+use tenure::internals::open_engine;
+use tenure::internals::unpoisoned::Mutex;
 use tenure::{Guarantees, Key};
 use tenure_lab::proxy::{Jute, Opaque, Proxy};
 use tenure_lab::raw::zookeeper::{Lives, Zk};
@@ -225,7 +226,7 @@ impl Harness for ZookeeperHarness {
     }
 
     async fn engine(&self) -> Arc<dyn Engine> {
-        zookeeper::open(&with_case_timeout(&self.url()), &background())
+        open_engine(&with_case_timeout(&self.url()), &background())
             .await
             .unwrap_or_else(|error| panic!("{error}"))
     }

@@ -7,7 +7,7 @@ use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use tenure::engine::{Mode, Owner};
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 use tenure::{Begun, Error, Key, Lease, Lock, Once, Run};
 use tenure_lab::judge::{Annotation, Attempt, LeaseId, Outcome, Recorder, What};
 use tokio::time::sleep;

@@ -19,7 +19,7 @@ use super::ledger::Role;
 use super::tap::Tap;
 use crate::harness::{Harness, IS_ANSWERED};
 
-/// Opens the engine that a URL names, such as `|url, background| Box::pin(etcd::open(url, background))`.
+/// Opens the engine that a URL names, such as `|url, background| Box::pin(open_engine(url, background))`.
 pub type Open = for<'a> fn(&'a str, &'a Background) -> BoxFuture<'a, Result<Arc<dyn Engine>>>;
 
 /// Starts a dedicated proxy, and returns it with the URL that leads through it.

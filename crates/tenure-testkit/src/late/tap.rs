@@ -13,7 +13,7 @@ use tenure::engine::{
     AcquireRequest, Answer, Demand, Engine, Grant, Interest, LockEntry, Owner, Record, Released,
     RenewRequest, Renewed,
 };
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 use tenure::{Error, ErrorKind, Key, Result};
 use tenure_lab::forward_to_inner;
 use tenure_lab::proxy::{Direction, Proxy, Stall};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tenure::engine::Record;
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 use tenure::{ErrorKind, Once, Run, RunState, Tenure};
 use tenure_lab::patience::HANG;
 use tokio::task::JoinSet;

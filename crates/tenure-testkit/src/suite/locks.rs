@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 use tenure::{ErrorKind, Released};
 use tenure_lab::patience::{HANG, check_bound, rounds};
 use tenure_lab::proxy::{Direction, Verdict};

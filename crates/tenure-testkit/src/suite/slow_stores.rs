@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use tenure::engine::{Ends, Moment};
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 use tenure::{ErrorKind, Lease, Retry, Tenure};
 use tenure_lab::patience::HANG;
 use tenure_lab::proxy::{Direction, Proxy, Verdict};

@@ -34,7 +34,7 @@ use std::io;
 use std::sync::Arc;
 
 use tenure::engine::Moment;
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 use tenure_lab::broken::Broken;
 
 pub use self::checks::Script;

@@ -11,7 +11,7 @@ use std::task::ready;
 use std::time::Duration;
 
 use tenure::engine::{Clock, Moment};
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 use tenure_lab::sim::SimClock;
 use tokio::time::{Instant, sleep};
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use tenure::engine::redis::redlock::protocol::{AHEAD, silence};
 use tenure::engine::refresh_interval;
+use tenure::internals::redlock::{AHEAD, silence};
 use tenure_lab::broken::Broken;
 use tenure_lab::chaos::Faults;
 use tenure_lab::judge::Expectations;

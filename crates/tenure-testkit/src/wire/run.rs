@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tenure::engine::Engine;
 use tenure::engine::redis::redlock::Redlock;
-use tenure::engine::simulated_network::simulate_network;
-use tenure::engine::{Engine, postgres, redis};
-use tenure::unpoisoned::Mutex;
+use tenure::internals::open_engine;
+use tenure::internals::simulated_network::simulate_network;
+use tenure::internals::unpoisoned::Mutex;
 use tenure::{Background, Result};
 use tenure_lab::broken::Side;
 use tenure_lab::judge::{History, What};
@@ -89,11 +90,10 @@ async fn connect(plan: &Plan, client: u32, background: &Background) -> Result<Ar
     let timeout = format!("timeout={}ms", plan.timeout().as_millis());
     match plan.deployment {
         Deployment::Redis => {
-            redis::open(&format!("redis://{hosts}?restart_wait=0&{timeout}"), background).await
+            open_engine(&format!("redis://{hosts}?restart_wait=0&{timeout}"), background).await
         }
         Deployment::Cluster => {
-            redis::cluster::open(&format!("redis+cluster://{hosts}?restart_wait=0&{timeout}"), background)
-                .await
+            open_engine(&format!("redis+cluster://{hosts}?restart_wait=0&{timeout}"), background).await
         }
         Deployment::Redlock => {
             let options = Redlock::options(&format!("redlock://{hosts}?{timeout}"))?;
@@ -108,7 +108,7 @@ async fn connect(plan: &Plan, client: u32, background: &Background) -> Result<Ar
             let connections = if plan.has_one_connection { "&connections=1" } else { "" };
             // With a password in the URL, the client does not look for one in the user's files.
             let url = format!("postgres://wire:unused@{hosts}/wire?sslmode=disable&{timeout}{connections}");
-            postgres::open(&url, background).await
+            open_engine(&url, background).await
         }
     }
 }

@@ -315,7 +315,7 @@ async fn zookeeper_follows_renewed_files() {
 /// The builder of the value stands in for a file system that hangs.
 #[tokio::test]
 async fn a_read_that_hangs_delays_only_the_first_attempt() {
-    use tenure::engine::certificate_files::{self, File, Reloading};
+    use tenure::internals::certificate_files::{self, File, Reloading};
 
     let files = Files::new();
     files.write("ca", "old");

@@ -24,7 +24,7 @@ async fn client(server: &MariadbServer) -> sqlx::Result<MySqlConnection> {
 
 async fn with_schema(options: MariadbOptions) -> MariadbServer {
     let server = MariadbServer::start(options).unwrap();
-    tenure::engine::mysql::init(&server.url()).await.unwrap();
+    tenure::init(&server.url()).await.unwrap();
     server
 }
 
@@ -293,15 +293,15 @@ async fn init_leaves_the_objects_of_other_applications_alone() {
 async fn init_can_be_repeated_and_run_concurrently() {
     let server = MariadbServer::start(MariadbOptions::default()).unwrap();
     let url = server.url();
-    let (one, other) = tokio::join!(tenure::engine::mysql::init(&url), tenure::engine::mysql::init(&url));
+    let (one, other) = tokio::join!(tenure::init(&url), tenure::init(&url));
     one.unwrap();
     other.unwrap();
     let mut open = client(&server).await.unwrap();
     send(&mut open, &[claim("a", 1, ALONE, true)]).await.unwrap();
-    tenure::engine::mysql::init(&url).await.unwrap();
+    tenure::init(&url).await.unwrap();
     assert_eq!(server.value("select count(*) from tenure_held").as_deref(), Some("1"));
     server.sql("update tenure_meta set version = 2");
-    let error = tenure::engine::mysql::init(&url).await.unwrap_err();
+    let error = tenure::init(&url).await.unwrap_err();
     assert!(error.to_string().contains("but this release of Tenure supports version"), "{error}");
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tenure::Key;
 use tenure::engine::{AcquireRequest, Answer, Mode, Owner, Released};
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 use tenure_lab::patience::{HANG, until};
 use tenure_lab::server::{EtcdServer, PostgresServer, RedisServer, can_run};
 use tenure_testkit::harness::{EtcdHarness, Harness, PostgresHarness, RedisHarness};

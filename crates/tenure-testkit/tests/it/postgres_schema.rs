@@ -33,7 +33,7 @@ const USED_UP: i16 = 9;
 const LONG: i64 = 3_600_000_000;
 
 fn script() -> String {
-    tenure::engine::postgres::script("postgres://localhost/any").unwrap()
+    tenure::init_script("postgres://localhost/any").unwrap().unwrap()
 }
 
 fn server_with(options: PostgresOptions) -> PostgresServer {

@@ -200,7 +200,7 @@ fn nothing_outlives_a_run_that_is_killed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_writable_one_of_several_hosts_is_found() {
     let (server, silent) = (server(), server());
-    tenure::engine::postgres::init(&server.url()).await.unwrap();
+    tenure::init(&server.url()).await.unwrap();
     let replica = server.standby().unwrap();
     silent.pause().unwrap();
     for (other, limit) in [(silent.address(), ""), (replica.address(), "?timeout=60s")] {
@@ -247,7 +247,7 @@ async fn session_locks_work_without_the_log_position() {
     let server = PostgresServer::start(options).unwrap();
     server.sql("revoke execute on function pg_current_wal_lsn() from public");
     let url = format!("{}?hold=session&timeout=60s", server.url());
-    tenure::engine::postgres::init(&url).await.unwrap();
+    tenure::init(&url).await.unwrap();
     let tenure = connect(url).await;
     let token = take_a_turn(tenure.mutex("k")).await;
     assert!(tenure.mutex("k").acquire().await.unwrap().token() > token);
@@ -256,7 +256,7 @@ async fn session_locks_work_without_the_log_position() {
 /// A client with session locks. Its workers run on this runtime: on one thread, only while the test waits.
 async fn session_client_on_this_runtime(server: &PostgresServer) -> Tenure {
     let url = format!("{}?hold=session&timeout=60s&application_name=beside", server.url());
-    tenure::engine::postgres::init(&server.url()).await.unwrap();
+    tenure::init(&server.url()).await.unwrap();
     Tenure::builder().url(url).current_runtime().connect().await.unwrap()
 }
 

@@ -7,7 +7,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tenure::engine::Owner;
 use tenure::engine::redis::redlock::Redlock;
-use tenure::engine::redis::redlock::protocol::{Bid, Held, Release, Vote, Voter};
+use tenure::internals::redlock::{Bid, Held, Release, Vote, Voter};
 use tenure::{Background, Key};
 use tenure_lab::patience::HANG;
 use tenure_lab::sim::votes;

@@ -13,7 +13,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tenure::engine::{self, LockEntry, Mode, Owner};
+use tenure::engine::{LockEntry, Mode, Owner};
+use tenure::internals::open_engine;
 use tenure::{Background, Key, Lease, Tenure};
 use tenure_lab::judge::{MachineClock, Recorder, Watched, What};
 use tenure_lab::patience::{HANG, until};
@@ -37,7 +38,7 @@ async fn postgres_leaves_no_lease_without_a_lock() {
     let proxy = Proxy::start(harness.server().address(), Pg).unwrap();
     let rival = connect(format!("{}?timeout=60s", harness.server().url())).await;
     let url = harness.server().url_at(proxy.address());
-    let open: Open = |url, background| Box::pin(engine::postgres::open(url, background));
+    let open: Open = |url, background| Box::pin(open_engine(url, background));
     Stage { harness: &harness, proxy, url, open, rival }.play().await;
     harness.passed();
 }
@@ -53,7 +54,7 @@ async fn etcd_leaves_no_lease_without_a_lock() {
     let proxy = Proxy::start(harness.server().address(), Http2::new()).unwrap();
     let rival = connect(format!("etcd://{}?timeout=60s", harness.server().address())).await;
     let url = format!("etcd://{}", proxy.address());
-    let open: Open = |url, background| Box::pin(engine::etcd::open(url, background));
+    let open: Open = |url, background| Box::pin(open_engine(url, background));
     Stage { harness: &harness, proxy, url, open, rival }.play().await;
 }
 

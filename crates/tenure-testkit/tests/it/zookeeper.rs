@@ -13,7 +13,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tenure::engine::{AcquireRequest, Answer, Engine, LockEntry, Mode, Renewed, zookeeper};
+use tenure::engine::{AcquireRequest, Answer, Engine, LockEntry, Mode, Renewed};
+use tenure::internals::open_engine;
 use tenure::{Background, ErrorKind, Key, Tenure};
 use tenure_lab::patience::{HANG, check_bound, miss_bound, until};
 use tenure_lab::proxy::{Direction, Jute, Proxy, Verdict};
@@ -34,7 +35,7 @@ async fn client(server: &ZookeeperServer, path: &str) -> Tenure {
 /// Like [`client`], but returns only the engine.
 async fn engine(address: SocketAddr) -> (Arc<dyn Engine>, impl Fn(&str) -> AcquireRequest) {
     let background = Background::threads().unwrap();
-    let engine = zookeeper::open(&format!("zk://{address}/locks?timeout=60s"), &background).await.unwrap();
+    let engine = open_engine(&format!("zk://{address}/locks?timeout=60s"), &background).await.unwrap();
     (engine, move |key: &str| new_request(&background, key))
 }
 

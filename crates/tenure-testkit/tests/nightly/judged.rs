@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 use tempfile::TempDir;
-use tenure::engine::redis::{self, cluster, redlock};
-use tenure::engine::{etcd, refresh_interval, zookeeper};
+use tenure::engine::refresh_interval;
+use tenure::internals::open_engine;
 use tenure::{Background, Tenure};
 use tenure_lab::judge::{Event, Expectations, MachineClock, Recorder, Watched, What, judge};
 use tenure_lab::proxy::{Direction, Jute, Opaque, Proxy, Resp};
@@ -52,13 +52,7 @@ impl Clients {
         let number = self.count();
         tokio::spawn(stalls::record(self.recorder.clone(), number..number + 1));
         let background = Background::threads().unwrap();
-        let engine = match url.split("://").next() {
-            Some("etcd") => etcd::open(url, &background).await,
-            Some("zk") => zookeeper::open(url, &background).await,
-            Some("redlock") => redlock::open(url, &background).await,
-            Some("redis+cluster") => cluster::open(url, &background).await,
-            _ => redis::open(url, &background).await,
-        };
+        let engine = open_engine(url, &background).await;
         let engine = Arc::new(Watched::new(engine.unwrap(), &self.recorder, number));
         let tenure = Tenure::with_background(engine, background);
         for key in keys {

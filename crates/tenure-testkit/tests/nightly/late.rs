@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::sync::{Arc, MutexGuard};
 
-use tenure::engine;
-use tenure::unpoisoned::Mutex;
+use tenure::internals::open_engine;
+use tenure::internals::unpoisoned::Mutex;
 use tenure_lab::broken::Broken;
 use tenure_lab::proxy::{Http2, Jute, Opaque, Pg, Protocol, Proxy, Resp};
 use tenure_testkit::cas::CellServer;
@@ -73,7 +73,7 @@ fn cas() {
 fn redis() {
     let harness = Arc::new(RedisHarness::plain());
     let server = harness.server().address();
-    let open: Open = |url, background| Box::pin(engine::redis::open(url, background));
+    let open: Open = |url, background| Box::pin(open_engine(url, background));
     check_server(harness, server, Resp, |proxy| format!("redis://{proxy}?restart_wait=0"), open);
 }
 
@@ -87,7 +87,7 @@ fn cluster() {
         let url = format!("redis+cluster://{}?restart_wait=0", proxy.address());
         (proxy, url)
     };
-    let open: Open = |url, background| Box::pin(engine::redis::cluster::open(url, background));
+    let open: Open = |url, background| Box::pin(open_engine(url, background));
     check(Sweep::from_env().through_proxy(harness, route, open));
 }
 
@@ -101,7 +101,7 @@ fn redlock() {
         // All clients must agree on `max_ttl`, so this is the harness's value.
         (proxy, format!("redlock://{}?max_ttl=3h", hosts.join(",")))
     };
-    let open: Open = |url, background| Box::pin(engine::redis::redlock::open(url, background));
+    let open: Open = |url, background| Box::pin(open_engine(url, background));
     check(Sweep::from_env().through_proxy(harness, route, open));
 }
 
@@ -109,7 +109,7 @@ fn redlock() {
 fn postgres() {
     let harness = Arc::new(PostgresHarness::plain());
     let server = harness.server().address();
-    let open: Open = |url, background| Box::pin(engine::postgres::open(url, background));
+    let open: Open = |url, background| Box::pin(open_engine(url, background));
     check_server(harness.clone(), server, Pg, move |proxy| harness.server().url_at(proxy), open);
 }
 
@@ -117,7 +117,7 @@ fn postgres() {
 fn postgres_session() {
     let harness = Arc::new(PostgresSessionHarness::plain());
     let server = harness.server().address();
-    let open: Open = |url, background| Box::pin(engine::postgres::open(url, background));
+    let open: Open = |url, background| Box::pin(open_engine(url, background));
     check_server(
         harness.clone(),
         server,
@@ -131,7 +131,7 @@ fn postgres_session() {
 fn mysql() {
     let harness = Arc::new(MysqlHarness::plain());
     let server = harness.server().address();
-    let open: Open = |url, background| Box::pin(engine::mysql::open(url, background));
+    let open: Open = |url, background| Box::pin(open_engine(url, background));
     check_server(harness.clone(), server, Opaque, move |proxy| harness.server().url_at(proxy), open);
 }
 
@@ -139,7 +139,7 @@ fn mysql() {
 fn etcd() {
     let harness = Arc::new(EtcdHarness::plain());
     let server = harness.server().address();
-    let open: Open = |url, background| Box::pin(engine::etcd::open(url, background));
+    let open: Open = |url, background| Box::pin(open_engine(url, background));
     check_server(harness, server, Http2::new(), |proxy| format!("etcd://{proxy}"), open);
 }
 
@@ -147,7 +147,7 @@ fn etcd() {
 fn zookeeper() {
     let harness = Arc::new(ZookeeperHarness::plain());
     let server = harness.server().address();
-    let open: Open = |url, background| Box::pin(engine::zookeeper::open(url, background));
+    let open: Open = |url, background| Box::pin(open_engine(url, background));
     check_server(harness, server, Jute, |proxy| format!("zk://{proxy}/locks"), open);
 }
 
@@ -168,7 +168,7 @@ fn mysql_pairs() {
 
 #[test]
 fn postgres_pairs() {
-    let open: Open = |url, background| Box::pin(engine::postgres::open(url, background));
+    let open: Open = |url, background| Box::pin(open_engine(url, background));
     check_pairs(|count| sweep_postgres_pairs(Sweep::from_env(), count, open));
 }
 
@@ -177,9 +177,9 @@ fn postgres_pairs() {
 fn postgres_pairs_catch_a_client_that_believes_a_stale_grant() {
     let _running = one_at_a_time();
     let open: Open = |url, background| {
-        Box::pin(async move {
-            Ok(Broken::ValidityAfterReply.plot().wrap(engine::postgres::open(url, background).await?))
-        })
+        Box::pin(
+            async move { Ok(Broken::ValidityAfterReply.plot().wrap(open_engine(url, background).await?)) },
+        )
     };
     let is_caught = |_| {
         let sweep = Sweep::from_env().only("Acquire/Mutex/Reply0/Request0/Long/InOrder");

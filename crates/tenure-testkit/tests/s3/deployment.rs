@@ -6,6 +6,7 @@ use std::sync::{Arc, LazyLock};
 
 use tenure::Guarantees;
 use tenure::engine::{Connect, known, s3};
+use tenure::internals::open_engine;
 use tenure_lab::proxy::{Http1, Proxy};
 use tenure_lab::server::{Data, MinioOptions, MinioServer};
 use tenure_testkit::harness::{CasDeployment, RawCell, RawHolder};
@@ -69,7 +70,7 @@ impl CasDeployment for Minio {
     }
 
     fn open(&self) -> Connect {
-        |url, background| Box::pin(s3::open(url, background))
+        |url, background| Box::pin(open_engine(url, background))
     }
 
     fn get(&self, name: &str) -> Option<RawCell> {

@@ -33,7 +33,7 @@ use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use libtest_mimic::{Arguments, Failed, Trial};
-use tenure::unpoisoned::ignore_poison;
+use tenure::internals::unpoisoned::ignore_poison;
 use tenure::{Error, ErrorKind, Released, Tenure};
 use tenure_lab::server::MinioServer;
 

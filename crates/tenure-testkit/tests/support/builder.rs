@@ -7,7 +7,7 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use tenure::engine::{Url, tls_settings};
+use tenure::internals::{Url, tls_settings};
 use tenure::{Builder, Credentials, ErrorKind, Retry, Tenure};
 use tenure_lab::patience::{HANG, until};
 

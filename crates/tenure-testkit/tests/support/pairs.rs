@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use tenure::engine;
+use tenure::internals::open_engine;
 use tenure_lab::proxy::{Http2, Jute, Opaque, Protocol, Proxy};
 use tenure_testkit::harness::{EtcdHarness, Harness, MysqlHarness, ZookeeperHarness};
 use tenure_testkit::late::{Open, PairReport, Sweep};
@@ -32,21 +32,21 @@ pub(crate) fn sweep(
 pub(crate) fn etcd(count: usize) -> PairReport {
     let harness = Arc::new(EtcdHarness::plain());
     let server = (harness.server().address(), Http2::new());
-    let open: Open = |url, background| Box::pin(engine::etcd::open(url, background));
+    let open: Open = |url, background| Box::pin(open_engine(url, background));
     sweep(Sweep::from_env(), count, harness, server, |proxy| format!("etcd://{proxy}"), open)
 }
 
 pub(crate) fn zookeeper(count: usize) -> PairReport {
     let harness = Arc::new(ZookeeperHarness::plain());
     let server = (harness.server().address(), Jute);
-    let open: Open = |url, background| Box::pin(engine::zookeeper::open(url, background));
+    let open: Open = |url, background| Box::pin(open_engine(url, background));
     sweep(Sweep::from_env(), count, harness, server, |proxy| format!("zk://{proxy}/locks"), open)
 }
 
 pub(crate) fn mysql(count: usize) -> PairReport {
     let harness = Arc::new(MysqlHarness::plain());
     let server = (harness.server().address(), Opaque);
-    let open: Open = |url, background| Box::pin(engine::mysql::open(url, background));
+    let open: Open = |url, background| Box::pin(open_engine(url, background));
     sweep(
         Sweep::from_env(),
         count,

@@ -125,16 +125,6 @@ struct Inner {
 
 impl Error {
     /// Creates an error in which `what` describes the cause. It is meant for tests and for the authors of engines.
-    ///
-    /// An engine adds details with these setters, each of which consumes and returns the error:
-    ///
-    /// | Setter | Sets |
-    /// | --- | --- |
-    /// | `maybe()` | That the request [may have taken effect](Error::may_have_taken_effect) |
-    /// | `crowded()` | That the store is [at its connection limit](Error::is_at_connection_limit) |
-    /// | `advice(text)` | What the reader should do |
-    /// | `operation(name)`, `key(&key)`, `engine(name)` | That part of the [context](Error::context), unless it is already set |
-    /// | `source_error(error)` | The underlying error |
     #[must_use]
     pub fn new(kind: ErrorKind, what: impl Into<String>) -> Error {
         Error(Arc::new(Inner {
@@ -163,7 +153,6 @@ impl Error {
     }
 
     /// Marks that the request may have reached the store and taken effect.
-    #[doc(hidden)]
     #[must_use]
     pub fn maybe(self) -> Error {
         self.with(|inner| inner.maybe = true)
@@ -175,9 +164,8 @@ impl Error {
     }
 
     /// Marks that the store is [at its connection limit](Error::is_at_connection_limit).
-    #[doc(hidden)]
     #[must_use]
-    pub fn crowded(self) -> Error {
+    pub fn at_connection_limit(self) -> Error {
         self.with(|inner| inner.at_connection_limit = true)
     }
 
@@ -281,7 +269,6 @@ impl Error {
     }
 
     /// Sets the advice, which tells the reader what to do.
-    #[doc(hidden)]
     #[must_use]
     pub fn advice(self, advice: impl Into<String>) -> Error {
         self.with(|inner| inner.advice = Some(advice.into()))
@@ -371,7 +358,6 @@ impl Error {
     }
 
     /// Sets the underlying error.
-    #[doc(hidden)]
     #[must_use]
     pub fn source_error(self, source: impl StdError + Send + Sync + 'static) -> Error {
         self.with(|inner| inner.source = Some(Arc::new(source)))
@@ -395,7 +381,7 @@ impl Error {
     }
 
     /// Returns the part of the message that tells the reader what to do, if there is one.
-    #[doc(alias("advice", "hint", "help"))]
+    #[doc(alias("hint", "help"))]
     #[must_use]
     pub fn get_advice(&self) -> Option<&str> {
         self.0.advice.as_deref()

@@ -112,7 +112,6 @@ impl fmt::Debug for Key {
 }
 
 /// Quotes a name for a message, so that it can be pasted into a shell.
-#[doc(hidden)]
 #[must_use]
 pub fn quoted(key: &str) -> String {
     let key = &*printable(key);
@@ -139,7 +138,6 @@ pub fn quoted(key: &str) -> String {
 }
 
 /// Escapes the characters that a terminal would interpret or hide, and quotes and backslashes.
-#[doc(hidden)]
 #[must_use]
 pub fn escape_controls(name: &str) -> String {
     let mut escaped = String::with_capacity(name.len());
@@ -244,19 +242,15 @@ pub struct Token(u64);
 
 impl Token {
     /// The number of low bits that count local handoffs.
-    #[doc(hidden)]
     pub const TURN_BITS: u32 = 10;
     /// The number of distinct tokens that one grant can yield.
-    #[doc(hidden)]
     pub const TURNS: u64 = 1 << Token::TURN_BITS;
     /// The token of a degraded lease.
     pub(crate) const DEGRADED: Token = Token(0);
     /// The exclusive upper bound of a raw token.
-    #[doc(hidden)]
     pub const RAW_END: u64 = 1 << 53;
 
     /// Combines a raw token and a turn. Returns `None` if either is out of range.
-    #[doc(hidden)]
     #[must_use]
     pub const fn new(raw: u64, turn: u64) -> Option<Token> {
         if raw < Token::RAW_END && turn < Token::TURNS {

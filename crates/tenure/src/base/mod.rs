@@ -4,7 +4,6 @@ pub(crate) mod background;
 #[cfg(feature = "_servers")]
 pub(crate) mod callback;
 pub(crate) mod callback_text;
-#[doc(hidden)]
 pub mod duration;
 pub(crate) mod error;
 pub(crate) mod guarantees;
@@ -18,6 +17,5 @@ pub(crate) mod shared_outage;
 pub(crate) mod shutdown;
 pub(crate) mod text_file;
 pub(crate) mod time;
-#[doc(hidden)]
 pub mod unpoisoned;
 pub(crate) mod url;

@@ -46,11 +46,9 @@ pub async fn init(url: impl AsRef<str>) -> Result<Ready> {
 pub(super) async fn init_with(url: &str, settings: &Settings, background: &Background) -> Result<Ready> {
     let created = match scheme(url) {
         #[cfg(feature = "postgres")]
-        "postgres" => {
-            crate::engine::postgres::init_with(url, settings, background).await.map(|()| Ready::Schema)
-        }
+        "postgres" => crate::engine::postgres::init(url, settings, background).await.map(|()| Ready::Schema),
         #[cfg(feature = "mysql")]
-        "mysql" => crate::engine::mysql::init_with(url, settings, background).await.map(|()| Ready::Schema),
+        "mysql" => crate::engine::mysql::init(url, settings, background).await.map(|()| Ready::Schema),
         _ => find(url).map(|_| Ready::NothingNeeded),
     };
     created.map_err(|error| crate::base::url::redact::Redactor::new(url).error(error).operation("init"))

@@ -60,7 +60,7 @@ mod tests {
             "b:2",
             &Error::new(ErrorKind::Unavailable, "b:2 is silent").advice("check the port"),
         );
-        let error = errors.describe(refused.crowded());
+        let error = errors.describe(refused.at_connection_limit());
         assert_eq!(
             error.to_string(),
             "a:1: wrong password; b:2 is silent; c:3: refused; check it; check the port"

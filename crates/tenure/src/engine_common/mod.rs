@@ -4,7 +4,6 @@ pub(crate) mod admission;
 #[cfg(any(feature = "etcd", feature = "mysql", feature = "postgres"))]
 pub(crate) mod batch;
 #[cfg(any(feature = "_tls", feature = "cas"))]
-#[doc(hidden)]
 pub mod certificate_files;
 #[cfg(feature = "_servers")]
 pub(crate) mod credentials;
@@ -48,7 +47,6 @@ pub(crate) mod renewal_connections;
 pub(crate) mod requests;
 pub(crate) mod settings;
 #[cfg(any(feature = "postgres", feature = "redis-plain"))]
-#[doc(hidden)]
 pub mod simulated_network;
 #[cfg(any(feature = "mysql", feature = "postgres"))]
 pub(crate) mod sql;

@@ -138,6 +138,14 @@ pub fn known() -> Vec<Known> {
     rows().map(|row| Known { urls: row.urls, guarantees: (row.guarantees)() }).collect()
 }
 
+/// Opens the engine that a URL names, without a client.
+///
+/// # Errors
+/// As for [`connect`](crate::connect).
+pub async fn open_engine(url: &str, background: &Background) -> Result<Arc<dyn Engine>> {
+    open(url, &Settings::default(), background).await
+}
+
 /// Connects to the store that a URL names. Errors are redacted, so that they cannot reveal a secret from the URL.
 pub(crate) async fn open(url: &str, settings: &Settings, background: &Background) -> Result<Arc<dyn Engine>> {
     let row = find(url)?;

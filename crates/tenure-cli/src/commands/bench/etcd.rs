@@ -9,7 +9,7 @@ use h2::client::{SendRequest, handshake};
 use h2::{RecvStream, SendStream};
 use http::HeaderMap;
 use prost::Message;
-use tenure::engine::dial;
+use tenure::internals::dial;
 
 use super::Result;
 use super::load::{Load, closed_loop, delivery_time, shared};

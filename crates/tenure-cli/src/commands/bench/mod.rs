@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use tenure::Tenure;
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 use tokio::runtime::Builder;
 use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure::engine::{Url, dial};
+use tenure::internals::{Url, dial};
 use tenure_lab::raw::resp;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

@@ -186,7 +186,7 @@ mod tests {
         let target = Target::of("redis://u:p%40w@127.0.0.1:7000/3?prefix=a%3A&ttl=5s");
         let Some(Store::Redis(server)) = target.store else { panic!("it is a Redis server") };
         assert!(server.prefix.starts_with("a:tenure-bench:"), "{}", server.prefix);
-        let read = tenure::engine::Url::read(&server.url).unwrap();
+        let read = tenure::internals::Url::read(&server.url).unwrap();
         assert_eq!((read.parameter("ttl"), read.parameter("prefix")), (Some("5s"), Some(&*server.prefix)));
         assert!(target.url.starts_with("redis://u:p%40w@127.0.0.1:7000/3?"));
     }

@@ -9,9 +9,9 @@
 
 use std::time::{Duration, SystemTime};
 
-use tenure::CronSchedule;
 use tenure::engine::Moment;
-use tenure::job_backoff::{self, SHORT_DELAY};
+use tenure::internals::CronSchedule;
+use tenure::internals::job_backoff::{self, SHORT_DELAY};
 
 use super::attempt::{ClockReading, Outcome, Report};
 use super::crontab::Job;

@@ -3,8 +3,7 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use serde_json::{Value, json};
-use tenure::engine::Url;
-use tenure::engine::etcd::revokes_renewed_leases;
+use tenure::internals::{Url, revokes_renewed_leases};
 use tenure::{ErrorKind, Key, Tenure};
 use tenure_lab::raw::http::{Reply, Request};
 

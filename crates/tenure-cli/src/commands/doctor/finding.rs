@@ -2,7 +2,7 @@
 
 use clap::ValueEnum;
 use serde::Serialize;
-use tenure::engine::Url;
+use tenure::internals::Url;
 
 use super::check::Check;
 use super::server::Server;

@@ -24,7 +24,7 @@ use std::time::Duration;
 use clap::Args;
 use rand::RngExt;
 use serde::Serialize;
-use tenure::redact::{self, Redactor};
+use tenure::internals::redact::{self, Redactor};
 use tenure::{Error, Tenure};
 
 use self::check::Check;
@@ -110,7 +110,7 @@ async fn examine(url: &EngineUrl, ttl: Option<Duration>) -> Result<Report, Error
     };
     let mut findings = check_store(url.secret(), &tenure).await;
     findings.extend(sql::unique_keys(url.secret()).await);
-    if tenure::engine::Url::read(url.secret()).is_ok_and(|url| url.parameter("verify") == Some("no")) {
+    if tenure::internals::Url::read(url.secret()).is_ok_and(|url| url.parameter("verify") == Some("no")) {
         let why =
             "An attacker on the network can impersonate the server, read the password and grant any lock.";
         let advice =

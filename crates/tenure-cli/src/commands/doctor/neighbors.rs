@@ -1,6 +1,6 @@
 //! Finds out whether another application keeps its keys in the Redis database of the locks.
 
-use tenure::engine::Url;
+use tenure::internals::Url;
 use tenure_lab::raw::redis::{Raw, Value};
 
 use super::Result;

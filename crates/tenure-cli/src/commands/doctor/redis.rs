@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use tenure::engine::Url;
+use tenure::internals::Url;
 use tenure_lab::raw::redis::{Raw, Value};
 
 use super::check::Check;

@@ -6,9 +6,8 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::os::unix::net::UnixStream;
 
-use tenure::engine::Url;
-use tenure::engine::tls_settings;
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
+use tenure::internals::{Url, tls_settings};
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{ClientConnection, StreamOwned};
 

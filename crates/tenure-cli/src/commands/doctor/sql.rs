@@ -4,9 +4,9 @@ use std::time::{Duration, Instant};
 
 use sqlx::{MySqlConnection, Row};
 use tenure::Guarantees;
-use tenure::engine::mysql::Installation;
-use tenure::engine::postgres::AdminConnection;
-use tenure::engine::{KeyScope, Wakes};
+use tenure::engine::Wakes;
+use tenure::internals::mysql::Installation;
+use tenure::internals::{AdminConnection, KeyScope};
 
 use super::check::Check;
 use super::clock::Reading;

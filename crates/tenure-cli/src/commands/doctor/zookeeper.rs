@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure::engine::Url;
+use tenure::internals::Url;
 use tenure_lab::raw::zookeeper::{Zk, word_over};
 
 use super::Result;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use tenure::engine::{Holder, Moment};
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 use tenure::{Key, Lock, Tenure};
 use tokio::time;
 

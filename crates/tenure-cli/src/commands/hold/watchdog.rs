@@ -26,7 +26,7 @@ use std::time::Duration;
 use futures_util::future::select_all;
 use rustix::process::Signal;
 use tenure::engine::Moment;
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 use tenure::{Lease, LeaseEnd, LeaseWatch, LossCause};
 use tokio::runtime::{self, Handle};
 use tokio::task::JoinHandle;

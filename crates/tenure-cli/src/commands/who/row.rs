@@ -171,7 +171,7 @@ pub(super) mod tests {
         assert!(!row(&first).is_equivalent(&row(&later)));
         assert!(!row(&first).is_equivalent(&row(&first).free()));
         later = view();
-        later.note = Some((Record(b"run1 failed 5000 42@db-1 7".to_vec()), Duration::from_secs(60)));
+        later.record = Some((Record(b"run1 failed 5000 42@db-1 7".to_vec()), Duration::from_secs(60)));
         assert!(!row(&first).is_equivalent(&row(&later)));
     }
 }

@@ -10,7 +10,7 @@ use std::sync::{Arc, MutexGuard};
 
 use tenure::Key;
 use tenure::engine::{Clock, Moment, Owner};
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 
 use super::{Event, History, What};
 use crate::judge::Annotation;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 
 use super::{Etcd, EtcdOptions, EtcdServer, bytes, end_of};
 use crate::proxy::{Direction, Message, Opaque, Proxy, Verdict};

@@ -6,11 +6,9 @@ use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use tenure::engine::redis::redlock::protocol::{
-    Bid, Held, Listener, Notice, Release, Removal, Silence, Voter, Votes,
-};
 use tenure::engine::{Holder, Page};
-use tenure::unpoisoned::Mutex;
+use tenure::internals::redlock::{Bid, Held, Listener, Notice, Release, Removal, Silence, Voter, Votes};
+use tenure::internals::unpoisoned::Mutex;
 use tenure::{Key, Result};
 use tokio::time::Instant;
 

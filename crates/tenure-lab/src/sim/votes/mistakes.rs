@@ -7,9 +7,9 @@ use std::fmt;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use tenure::engine::redis::redlock::protocol::{Bid, Held, Release, Silence, Vote, Voter, Votes};
 use tenure::engine::{Holder, Owner, Page};
-use tenure::unpoisoned::Mutex;
+use tenure::internals::redlock::{Bid, Held, Release, Silence, Vote, Voter, Votes};
+use tenure::internals::unpoisoned::Mutex;
 use tenure::{Key, Result};
 use tokio::time::timeout;
 

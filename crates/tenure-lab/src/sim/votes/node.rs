@@ -9,11 +9,9 @@ use std::sync::MutexGuard;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use tenure::engine::redis::redlock::protocol::{
-    AHEAD, Bid, Held, Release, Silence, Vote, Voter, Votes, silence,
-};
 use tenure::engine::{Holder, Mode, Owner, Page};
-use tenure::unpoisoned::Mutex;
+use tenure::internals::redlock::{AHEAD, Bid, Held, Release, Silence, Vote, Voter, Votes, silence};
+use tenure::internals::unpoisoned::Mutex;
 use tenure::{Error, ErrorKind, Key, Result};
 use tokio::time::Instant;
 

@@ -10,7 +10,7 @@ use rand::{RngExt, SeedableRng};
 use tenure::Key;
 use tenure::engine::Owner;
 use tenure::engine::memory::Census;
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::Wrong;

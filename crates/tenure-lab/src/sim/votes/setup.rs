@@ -9,8 +9,8 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tenure::engine::redis::redlock::Redlock;
-use tenure::engine::redis::redlock::protocol::Voter;
-use tenure::unpoisoned::Mutex;
+use tenure::internals::redlock::Voter;
+use tenure::internals::unpoisoned::Mutex;
 
 use super::mistakes::WrongVoter;
 use super::node::{Crash, Node};

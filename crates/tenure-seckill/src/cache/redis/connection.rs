@@ -9,8 +9,8 @@ use redis::aio::{ConnectionManager, ConnectionManagerConfig};
 use redis::{
     Client, ClientTlsConfig, Cmd, FromRedisValue, RedisError, Script, ScriptInvocation, TlsCertificates,
 };
-use tenure::engine::certificate_files::{File, Files, Reloading};
-use tenure::unpoisoned::Mutex;
+use tenure::internals::certificate_files::{File, Files, Reloading};
+use tenure::internals::unpoisoned::Mutex;
 use tenure::{Error, ErrorKind};
 use url::Url;
 
@@ -197,12 +197,12 @@ fn is_from_replica(error: &RedisError) -> bool {
 /// Creates a client that follows its certificate files. Certificates are named as in the URL of a lock store.
 pub(super) fn clients_of(text: &str) -> Result<Reloading<Client>, CacheError> {
     let failed = |error: &dyn Display| CacheError(error.to_string());
-    let text = tenure::spelled(text);
-    tenure::check_login(&text).map_err(|error| failed(&error))?;
+    let text = tenure::internals::spelled(text);
+    tenure::internals::check_login(&text).map_err(|error| failed(&error))?;
     if !text.starts_with("redis://") && !text.starts_with("rediss://") {
         return Client::open(text).map(Reloading::fixed).map_err(unusable_url);
     }
-    let ours = tenure::engine::Url::read(&text).map_err(|error| failed(&error))?;
+    let ours = tenure::internals::Url::read(&text).map_err(|error| failed(&error))?;
     ours.check_security().map_err(|error| failed(&error))?;
     // The same URL as the driver reads it.
     let mut url = text.parse::<Url>().map_err(|error| failed(&error))?;

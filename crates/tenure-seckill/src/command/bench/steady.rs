@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use axum::http::Method;
 use serde_json::{Value, json};
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 use tenure_measure::cpu::named_threads_seconds;
 use tenure_measure::plot::{BLUE, GREEN, LineChart, ORANGE};
 use tenure_seckill::database::Guard;

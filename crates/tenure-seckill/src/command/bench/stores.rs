@@ -2,7 +2,7 @@
 
 use sqlx::any::AnyPoolOptions;
 use sqlx::{AnyPool, AssertSqlSafe};
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 use tenure_seckill::cache::{Cache, RedisCache};
 use tenure_seckill::database::{Database, Guard};
 use tenure_seckill::now_ms;

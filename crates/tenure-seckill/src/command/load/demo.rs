@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use axum::http::Method;
 use serde_json::Value;
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 use tenure_seckill::now_ms;
 use tokio::time::sleep;
 

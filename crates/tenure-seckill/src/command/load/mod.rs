@@ -13,7 +13,7 @@ use std::time::Instant;
 
 use clap::Args;
 use serde_json::{Value, json};
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 use tenure_seckill::http::Secrets;
 use tenure_seckill::now_ms;
 

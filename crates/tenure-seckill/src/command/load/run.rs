@@ -10,7 +10,7 @@ use futures_util::future::try_join_all;
 use rand::distr::Distribution;
 use rand::distr::weighted::WeightedIndex;
 use serde_json::{Value, json};
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, sleep_until};
 

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use tenure::Result;
 use tenure::engine::Cursor;
 use tenure::engine::cas::{CellStore, Profile, Reading, Write, Written};
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 
 use crate::cas::FaultyStore;
 

@@ -14,7 +14,7 @@ use tenure::engine::cas::{CasEngine, CellStore, Options, Profile, Reading, Write
 use tenure::engine::{
     AcquireRequest, Answer, Cursor, Engine, LockEntry, Owner, Released, RenewRequest, Renewed, View,
 };
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 use tenure::{Background, Key, Result};
 use tenure_lab::forward_to_inner;
 use tokio::time::Instant;

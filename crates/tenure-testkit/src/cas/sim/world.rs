@@ -10,7 +10,7 @@ use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 use tenure::engine::cas::Cell;
 use tenure::engine::{Clock, Moment};
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 use tenure::{Background, Tenure};
 use tenure_lab::judge::Recorder;
 use tokio::time::Instant;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tenure::Tenure;
-use tenure::engine::Url;
+use tenure::internals::Url;
 use tenure_lab::patience::figures_count;
 use tenure_lab::proxy::{Proxy, Verdict};
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use libtest_mimic::{Completion, Failed};
 use tenure::Error;
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 use tenure_lab::patience::{figures_count, miss_bound};
 use tenure_lab::server::tail;
 

@@ -76,8 +76,10 @@ pub(super) struct Postgres {
 
 impl Postgres {
     pub(super) fn start() -> io::Result<Postgres> {
-        let script =
-            tenure::engine::postgres::script("postgres://localhost/wire").map_err(io::Error::other)?;
+        let script = tenure::init_script("postgres://localhost/wire")
+            .transpose()
+            .expect("the engine has a schema")
+            .map_err(io::Error::other)?;
         // A session stays open if the network loses its client's close, and some runs have dozens of clients.
         let options =
             PostgresOptions { extra: vec!["max_connections=1000".to_owned()], ..PostgresOptions::default() };

@@ -3,9 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tenure::engine::{
-    AcquireRequest, Answer, Engine, LockEntry, Mode, Record, RenewRequest, Renewed, Woken, etcd,
-};
+use tenure::engine::{AcquireRequest, Answer, Engine, LockEntry, Mode, Record, RenewRequest, Renewed, Woken};
+use tenure::internals::open_engine;
 use tenure::{Background, Key};
 use tenure_lab::patience::{HANG, until};
 use tenure_lab::server::etcd::text;
@@ -31,7 +30,7 @@ impl Scene {
         let server = server(EtcdOptions::default())?;
         let relay = Relay::start(server.address()).await;
         let background = Background::threads().unwrap();
-        let open = async |address| etcd::open(&format!("etcd://{address}?timeout=60s"), &background).await;
+        let open = async |address| open_engine(&format!("etcd://{address}?timeout=60s"), &background).await;
         let client = open(relay.address).await.unwrap();
         let rival = open(server.address()).await.unwrap();
         Some(Scene { server, relay, background, client, rival })

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use serde_json::json;
-use tenure::engine::{AcquireRequest, Answer, Engine, Mode, etcd};
+use tenure::engine::{AcquireRequest, Answer, Engine, Mode};
+use tenure::internals::open_engine;
 use tenure::{Background, Key, Released};
 use tenure_lab::proxy::{Direction, Http2, Proxy, Verdict};
 use tenure_lab::server::etcd::bytes;
@@ -29,7 +30,7 @@ impl Scene {
         let proxy = Proxy::start(server.address(), Http2::new()).unwrap();
         let background = Background::current_runtime().unwrap();
         let client =
-            etcd::open(&format!("etcd://{}?timeout=60s", proxy.address()), &background).await.unwrap();
+            open_engine(&format!("etcd://{}?timeout=60s", proxy.address()), &background).await.unwrap();
         Some(Scene { server, proxy, background, client })
     }
 

@@ -13,7 +13,7 @@ impl Procedures {
     pub(super) const ALL: [Procedures; 2] = [Procedures::Current, Procedures::FirstRevision];
 
     pub(super) fn statements(self) -> Vec<String> {
-        let script = tenure::engine::mysql::script("mysql://localhost/any").unwrap();
+        let script = tenure::init_script("mysql://localhost/any").unwrap().unwrap();
         let body = match self {
             Procedures::Current => {
                 let (_, body) = script.split_once("delimiter //\n").unwrap();

@@ -1,6 +1,7 @@
 //! The entries in a key's queue: their tokens, the entries of other programs, and expired sessions.
 
 use tenure::engine::{Clock, Moment, RenewRequest};
+use tenure::internals::open_engine;
 use tenure_lab::proxy::Kind;
 
 use super::ensemble::Ensemble;
@@ -23,7 +24,7 @@ async fn r6_no_two_entries_share_a_token() {
     // Nothing refreshes the waiters' entries, so a client with a running clock would delete them after 3 s.
     let background = Background::on_this_runtime_with(1, Arc::new(StoppedClock));
     let url = format!("zk://{}/locks?timeout=60s", server.address());
-    let engine = in_time(zookeeper::open(&url, &background)).await.unwrap();
+    let engine = in_time(open_engine(&url, &background)).await.unwrap();
     for (key, modes) in [
         ("a0", [Mode::Shared, Mode::Shared]),
         ("a1", [Mode::Shared, Mode::Exclusive]),

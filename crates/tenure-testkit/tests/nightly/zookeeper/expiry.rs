@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use tenure::engine::{AcquireRequest, Mode, RenewRequest, Renewed, zookeeper};
+use tenure::engine::{AcquireRequest, Mode, RenewRequest, Renewed};
+use tenure::internals::open_engine;
 use tenure::{Background, Key};
 use tenure_lab::patience::{HANG, until};
 use tenure_lab::proxy::{Direction, Jute, Proxy};
@@ -19,7 +20,7 @@ async fn a_deletion_is_retried_after_the_renewal_that_began_it_has_returned() {
     let proxy = Proxy::start(server.address(), Jute).unwrap();
     let background = Background::current_runtime().unwrap();
     let engine =
-        zookeeper::open(&format!("zk://{}/locks?timeout=8s", proxy.address()), &background).await.unwrap();
+        open_engine(&format!("zk://{}/locks?timeout=8s", proxy.address()), &background).await.unwrap();
     let waiter = AcquireRequest::new(
         Key::new("k").unwrap(),
         background.owner(),

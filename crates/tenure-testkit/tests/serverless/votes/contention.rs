@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tenure::engine::redis::redlock::Redlock;
-use tenure::engine::redis::redlock::protocol::Voter;
+use tenure::internals::redlock::Voter;
 use tenure::{Background, Tenure};
 use tenure_lab::chaos::{ChaosVoter, Faults};
 use tenure_lab::sim::votes::{self, Channels};

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tenure::engine::redis::redlock::Redlock;
-use tenure::engine::redis::redlock::protocol::{Bid, Held, Listener, Release, Vote, Voter, Votes};
 use tenure::engine::{AcquireRequest, Answer, Holder, Mode, Owner, Page};
+use tenure::internals::redlock::{Bid, Held, Listener, Release, Vote, Voter, Votes};
 use tenure::{Background, Error, ErrorKind, Key, Result, Tenure};
 use tenure_lab::sim::votes::{self, Channels};
 use tokio::time::sleep;

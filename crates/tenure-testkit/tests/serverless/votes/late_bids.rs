@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tenure::Key;
 use tenure::engine::Owner;
-use tenure::engine::redis::redlock::protocol::{AHEAD, Bid, Held, Release, Vote, Voter as _, Votes};
+use tenure::internals::redlock::{AHEAD, Bid, Held, Release, Vote, Voter as _, Votes};
 use tenure_lab::sim::votes::{self, Crash, Node};
 use tokio::time::sleep;
 

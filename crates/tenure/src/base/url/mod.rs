@@ -18,6 +18,5 @@ mod file;
 pub(crate) mod parse;
 pub(crate) mod password;
 pub(crate) mod query;
-#[doc(hidden)]
 pub mod redact;
 pub(crate) mod schemes;

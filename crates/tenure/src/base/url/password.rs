@@ -45,13 +45,12 @@ const PARAMETERS_ALLOWING_AT: [&str; 26] = [
 ///
 /// # Examples
 /// ```
-/// assert!(tenure::check_login("redis://app:57?pw@host").is_err());
-/// assert!(tenure::check_login("redis://app:57%3Fpw@host").is_ok());
+/// assert!(tenure::internals::check_login("redis://app:57?pw@host").is_err());
+/// assert!(tenure::internals::check_login("redis://app:57%3Fpw@host").is_ok());
 /// ```
 ///
 /// # Errors
 /// `Invalid`, with a message that repeats nothing of the URL.
-#[doc(hidden)]
 pub fn check_login(url: &str) -> Result<()> {
     let Some((_, rest)) = url.split_once("://") else { return Ok(()) };
     let end = rest.find(['/', '?', '#']).unwrap_or(rest.len());

@@ -26,7 +26,7 @@ mod options;
 mod queue;
 mod record;
 mod store;
-mod version_check;
+pub(crate) mod version_check;
 mod watches;
 
 use std::fmt;
@@ -38,8 +38,6 @@ use async_trait::async_trait;
 use self::options::MAX_TTL;
 pub use self::options::{DEFAULT_REQUEST_LIMIT, Options};
 use self::store::Store;
-#[doc(hidden)]
-pub use self::version_check::revokes_renewed_leases;
 use crate::base::background::Background;
 use crate::base::error::{Error, Result};
 use crate::base::guarantees::{Ends, Guarantees, Wakes};
@@ -59,15 +57,6 @@ const MAX_WAITERS: usize = 512;
 
 /// The syntax of this engine's URLs.
 pub(crate) const URLS: &[&str] = &["etcd://[user:password@]host[:port][,host[:port]]", "etcds://…"];
-
-/// Opens the engine that a URL names.
-///
-/// # Errors
-/// `Invalid` if the URL is malformed, and otherwise as for [`Options::connect`].
-#[doc(hidden)]
-pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>> {
-    Ok(Arc::new(Etcd::options(url)?.connect(background).await?))
-}
 
 /// The engine's default guarantees. A connected engine reports the TTL bounds of its server and of `max_ttl`.
 pub(crate) fn guarantees() -> Guarantees {

@@ -14,7 +14,6 @@ use crate::base::error::{Error, ErrorKind, Result};
 pub(super) const RISK: &str = "lease-revocation";
 
 /// Whether a stalled leader with this version of etcd revokes renewed leases. An unknown format counts as safe.
-#[doc(hidden)]
 #[must_use]
 pub fn revokes_renewed_leases(version: &str) -> bool {
     let numbers = version.split(['.', '-', '+']).take(3).map_while(|number| number.parse().ok());

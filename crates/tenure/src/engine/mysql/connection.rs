@@ -45,7 +45,6 @@ fn request_settings(timeout: Duration) -> String {
 ///
 /// # Errors
 /// As for [`Options::log_in`].
-#[doc(hidden)]
 pub async fn open_session(options: &Options) -> Result<MySqlConnection> {
     let mut connection = options.log_in().await?;
     connection

@@ -105,7 +105,7 @@ fn server_error(number: u16, message: &str) -> Error {
         error = error.request_timeout();
     }
     if [1040, 1203, 1226].contains(&number) {
-        error = error.crowded();
+        error = error.at_connection_limit();
     }
     if MISSING_OBJECT.contains(&number) {
         error = error.schema_missing();

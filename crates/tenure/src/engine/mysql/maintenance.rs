@@ -143,8 +143,7 @@ pub(super) async fn prune_batch(options: Options, idle: Duration) -> Result<Prun
 ///
 /// # Errors
 /// `Unavailable` if the server is read-only or does not reply, and `Unsupported` if the schema is missing.
-#[doc(hidden)]
-pub async fn prune(connection: &mut MySqlConnection, idle_micros: i64, max_keys: i32) -> Result<i64> {
+pub(super) async fn prune(connection: &mut MySqlConnection, idle_micros: i64, max_keys: i32) -> Result<i64> {
     let mut retry = MissingProcedureRetry::new(DEFAULT_REQUEST_LIMIT);
     let mut conflicts = 0;
     loop {

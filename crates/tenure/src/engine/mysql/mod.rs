@@ -7,38 +7,27 @@
 //! `mysql://` URL to [`connect`](crate::connect), and need [`Options`] only for settings that a URL cannot express. The
 //! manual describes the engine in `docs/engines/mysql.md`.
 
-mod connection;
+pub(crate) mod connection;
 mod failure;
 mod maintenance;
 mod options;
 mod retry;
-mod revision;
+pub(crate) mod revision;
 mod schema;
 mod tables;
 mod tunnel;
-mod unique_keys;
-mod writable;
+pub(crate) mod unique_keys;
+pub(crate) mod writable;
 
 use std::sync::Arc;
 
 use self::connection::MysqlDriver;
-#[doc(hidden)]
-pub use self::connection::open_session;
-#[doc(hidden)]
-pub use self::maintenance::prune;
 pub use self::options::{DEFAULT_REQUEST_LIMIT, Options};
-#[doc(hidden)]
-pub use self::revision::Installation;
 use self::tables::{BATCH, RENEW, RENEW_ALONE, Tables};
-#[doc(hidden)]
-pub use self::unique_keys::missing_keys;
-#[doc(hidden)]
-pub use self::writable::check_writable;
 use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::{Guarantees, Wakes};
 use crate::base::unpoisoned::Mutex;
-use crate::contract::Engine;
 pub use crate::engine_common::batch::Batched;
 use crate::engine_common::batch::OptionalRoutine;
 pub use crate::engine_common::credentials::Credentials;
@@ -54,28 +43,9 @@ const ENGINE: &str = "mysql";
 /// The syntax of this engine's URLs.
 pub(crate) const URLS: &[&str] = &["mysql://[user[:password]@]host[:port]/database"];
 
-/// Opens the engine that a URL names.
-///
-/// # Errors
-/// `Invalid` if the URL is malformed, and otherwise as for [`Options::connect`].
-#[doc(hidden)]
-pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>> {
-    let options = Options::from_url(url).map_err(with_context("connect"))?;
-    Ok(Arc::new(options.connect(background).await?))
-}
-
 /// Creates the tables and procedures that the engine needs, or updates outdated procedures. Sends no DDL if all are
 /// current.
-///
-/// # Errors
-/// As for [`Options::connect`], and `Denied` if the user may not create the schema or replace outdated procedures.
-#[doc(hidden)]
-pub async fn init(url: &str) -> Result<()> {
-    init_with(url, &Settings::default(), &Background::threads()?).await
-}
-
-/// Like [`init`], with the choices of a builder.
-pub(crate) async fn init_with(url: &str, settings: &Settings, background: &Background) -> Result<()> {
+pub(crate) async fn init(url: &str, settings: &Settings, background: &Background) -> Result<()> {
     let options = Options::with_settings(url, settings).map_err(with_context("init"))?;
     let run = maintenance::init(options.clone());
     let done = match pool::run_on(background.requests(), run).await {
@@ -95,8 +65,7 @@ pub(crate) async fn init_with(url: &str, settings: &Settings, background: &Backg
 ///
 /// # Errors
 /// `Invalid` if the URL is malformed.
-#[doc(hidden)]
-pub fn script(url: &str) -> Result<String> {
+pub(crate) fn script(url: &str) -> Result<String> {
     let _checked = Options::from_url(url).map_err(with_context("init"))?;
     Ok(schema::script())
 }

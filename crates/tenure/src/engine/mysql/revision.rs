@@ -13,7 +13,6 @@ pub(super) const PROCEDURES: &str = "select routine_name, routine_comment, defin
                           where routine_schema = database() and routine_type = 'PROCEDURE'";
 
 /// The state of Tenure's schema in a database.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Installation {

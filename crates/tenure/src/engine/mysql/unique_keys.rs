@@ -89,7 +89,6 @@ pub(super) fn missing_keys_expression() -> String {
 ///
 /// # Errors
 /// `Unavailable` if the server does not reply.
-#[doc(hidden)]
 pub async fn missing_keys(connection: &mut MySqlConnection, scope: KeyScope) -> Result<MissingKeys> {
     let listed = list(connection, scope).await.map_err(|error| failure(&error).surely())?;
     let lock_keys: &[UniqueKey] = if scope == KeyScope::All { &LOCK_KEYS } else { &[] };

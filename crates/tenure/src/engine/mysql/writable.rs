@@ -36,7 +36,6 @@ pub(super) use guarded_call;
 ///
 /// # Errors
 /// `Unavailable` if the server is read-only or does not reply.
-#[doc(hidden)]
 pub async fn check_writable(connection: &mut MySqlConnection) -> Result<()> {
     if is_read_only(connection).await.map_err(|error| failure(&error).surely())? {
         return Err(read_only());

@@ -110,7 +110,7 @@ fn server_error(db_error: &DbError) -> Error {
         error = error.source_error(ReadOnly);
     }
     if *code == SqlState::TOO_MANY_CONNECTIONS {
-        error = error.crowded();
+        error = error.at_connection_limit();
     }
     if [SqlState::LOCK_NOT_AVAILABLE, SqlState::QUERY_CANCELED].contains(code) {
         error = error.request_timeout();

@@ -9,7 +9,7 @@
 //! URL to [`connect`](crate::connect), and need [`Options`] only for settings that a URL cannot express. The manual
 //! describes the engine in `docs/engines/postgres.md`.
 
-mod admin;
+pub(crate) mod admin;
 mod connection;
 mod driver;
 mod failure;
@@ -30,8 +30,6 @@ mod tables;
 
 use std::sync::Arc;
 
-#[doc(hidden)]
-pub use self::admin::AdminConnection;
 use self::connection::{Connection, ECHO_TIMEOUT};
 use self::driver::PostgresDriver;
 pub use self::options::{DEFAULT_REQUEST_LIMIT, Hold, Options};
@@ -58,26 +56,8 @@ const ENGINE: &str = "postgres";
 /// The syntax of this engine's URLs.
 pub(crate) const URLS: &[&str] = &["postgres://[user[:password]@]host[:port]/database"];
 
-/// Opens the engine that a URL names.
-///
-/// # Errors
-/// `Invalid` if the URL is malformed, and otherwise as for [`Options::connect`].
-#[doc(hidden)]
-pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>> {
-    Postgres::options(url)?.connect(background).await
-}
-
 /// Creates the schema that the engine needs, or updates its outdated functions. Sends no DDL if the schema is current.
-///
-/// # Errors
-/// As for [`Options::connect`], and `Denied` if the user may not create the schema or replace outdated functions.
-#[doc(hidden)]
-pub async fn init(url: &str) -> Result<()> {
-    init_with(url, &Settings::default(), &Background::threads()?).await
-}
-
-/// Like [`init`], with the choices of a builder.
-pub(crate) async fn init_with(url: &str, settings: &Settings, background: &Background) -> Result<()> {
+pub(crate) async fn init(url: &str, settings: &Settings, background: &Background) -> Result<()> {
     let options = Options::with_settings(url, settings).map_err(with_context("init"))?;
     let run = revision::init(options.clone());
     let done = match pool::run_on(background.requests(), run).await {
@@ -96,8 +76,7 @@ pub(crate) async fn init_with(url: &str, settings: &Settings, background: &Backg
 ///
 /// # Errors
 /// `Invalid` if the URL is malformed.
-#[doc(hidden)]
-pub fn script(url: &str) -> Result<String> {
+pub(crate) fn script(url: &str) -> Result<String> {
     Ok(schema::script(&Options::from_url(url).map_err(with_context("init"))?.schema))
 }
 

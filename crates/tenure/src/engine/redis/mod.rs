@@ -86,15 +86,6 @@ const MAX_WAITERS: usize = 4096;
 /// How often the acquire script is run before a token that stays too small becomes an error.
 const MAX_TOKEN_ATTEMPTS: usize = 3;
 
-/// Opens the engine that a URL names.
-///
-/// # Errors
-/// `Invalid` if the URL is malformed, and otherwise as for [`Options::connect`].
-#[doc(hidden)]
-pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>> {
-    Ok(Arc::new(Redis::options(url)?.connect(background).await?))
-}
-
 /// The engine for a single Redis primary. See [`Options`] for an example.
 #[doc(alias = "Valkey", alias = "Sentinel")]
 pub struct Redis {

@@ -70,16 +70,6 @@ pub(crate) fn guarantees() -> Guarantees {
     PROFILE.guarantees()
 }
 
-/// Connects to the bucket that a URL names, and returns the engine. Most programs use [`connect`](crate::connect()).
-///
-/// # Errors
-/// As for [`S3Store::open`] and [`S3Store::check`].
-#[doc(hidden)]
-pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>> {
-    let engine = open_with(url, &Settings::default(), background).await;
-    engine.map_err(|error| Redactor::new(url).error(error))
-}
-
 pub(crate) async fn open_with(
     url: &str,
     settings: &Settings,

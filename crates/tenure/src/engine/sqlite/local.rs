@@ -12,7 +12,6 @@ use crate::base::error::{Error, ErrorKind, Result};
 ///
 /// # Errors
 /// `Invalid` if the URL has a host or a path, or if the directory is unknown or cannot be created.
-#[doc(hidden)]
 pub fn expand_local(url: &str) -> Result<String> {
     let Some(parameters) = url.strip_prefix("local:") else { return Ok(url.to_owned()) };
     if !parameters.is_empty() && !parameters.starts_with('?') {

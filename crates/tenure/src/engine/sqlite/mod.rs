@@ -13,7 +13,7 @@ mod clock;
 mod database;
 mod failure;
 mod filesystem;
-mod local;
+pub(crate) mod local;
 mod options;
 mod queue;
 mod shared;
@@ -36,7 +36,7 @@ use tokio::task::JoinSet;
 
 use self::clock::Boot;
 use self::failure::Step;
-pub use self::local::expand_local;
+use self::local::expand_local;
 use self::options::Options;
 pub use self::options::url_of;
 use self::queue::Priority;
@@ -74,8 +74,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 ///
 /// # Errors
 /// `Invalid` if the URL is malformed, and otherwise as for [`Sqlite::at`].
-#[doc(hidden)]
-pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>> {
+pub(crate) async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>> {
     let options = expand_local(url).and_then(|url| Options::from_url(&url)).map_err(connect_error)?;
     Ok(Arc::new(Sqlite::connect(options, background).await?))
 }

@@ -53,15 +53,6 @@ pub(crate) const URLS: &[&str] = &[
     "zks://[user:password@]host[:port][,host[:port]...][/path]",
 ];
 
-/// Opens the engine that a URL names.
-///
-/// # Errors
-/// `Invalid` if the URL is malformed, and otherwise as for [`Options::connect`].
-#[doc(hidden)]
-pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>> {
-    Ok(Arc::new(Zookeeper::options(url)?.connect(background).await?))
-}
-
 /// The engine's default guarantees. A connected engine reports the TTL bounds of its server and of `max_ttl`.
 pub(crate) fn guarantees() -> Guarantees {
     Guarantees {

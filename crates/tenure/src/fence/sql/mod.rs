@@ -33,15 +33,12 @@
 mod check;
 mod column;
 #[cfg(any(feature = "sqlx-postgres", feature = "sqlx-mysql", feature = "sqlx-sqlite"))]
-mod guard;
+pub(crate) mod guard;
 mod text;
 mod verdict;
 
 pub use check::Check;
 pub use column::{Fragment, TokenColumn};
-#[cfg(all(feature = "postgres", feature = "sqlx-postgres"))]
-#[doc(hidden)]
-pub use guard::PostgresMarks;
 #[cfg(any(feature = "sqlx-postgres", feature = "sqlx-mysql", feature = "sqlx-sqlite"))]
 pub(crate) use guard::is_contention;
 #[cfg(any(feature = "sqlx-postgres", feature = "sqlx-mysql", feature = "sqlx-sqlite"))]

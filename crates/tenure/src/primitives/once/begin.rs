@@ -422,7 +422,7 @@ fn lose_after(lease: &Lease, limit: Duration) {
 
 /// A caller that a fault has put behind a later tick must not skip its own in silence.
 fn overtaken(skip: &Skip) -> Error {
-    let tick = crate::quoted(skip.last.tick.as_deref().unwrap_or_default());
+    let tick = crate::base::key::quoted(skip.last.tick.as_deref().unwrap_or_default());
     let what = format!("this caller lost its place in the queue, and the later tick {tick} has run first");
     Error::new(ErrorKind::Unavailable, what)
         .advice("rewind the job if this tick must still run")

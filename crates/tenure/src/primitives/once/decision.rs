@@ -18,7 +18,7 @@ use super::record::{Details, LastRun, RunState, StoredRun};
 use super::schedule::{PERIOD_SLACK_DIVISOR, Rule, Schedule, is_comparable};
 use super::{ScheduledTime, tick};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::quoted;
+use crate::base::key::quoted;
 
 /// What a caller asks for.
 #[derive(Clone, Debug, Default)]

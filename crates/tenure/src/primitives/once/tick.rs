@@ -21,7 +21,7 @@ use std::cmp::Ordering;
 
 pub(super) use self::certainty::check_precedes;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::quoted;
+use crate::base::key::quoted;
 
 /// The maximum number of digits of a major version that is not marked as one. A longer number is probably a time.
 const MAX_MAJOR_DIGITS: usize = 4;

@@ -1,6 +1,6 @@
 //! The syntax of one line. No error quotes a command or a value, because either may contain a secret.
 
-use tenure::CronSchedule;
+use tenure::internals::CronSchedule;
 
 use crate::output::names::quoted;
 use crate::supervisor::executable;

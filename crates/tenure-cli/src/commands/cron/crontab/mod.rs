@@ -13,7 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tenure::CronSchedule;
+use tenure::internals::CronSchedule;
 
 use self::line::{Entry, Line};
 pub(crate) use self::options::JOB_OPTIONS;
@@ -94,7 +94,7 @@ impl Crontab {
         if read.map_err(|error| invalid(&format!("the crontab cannot be read: {error}")))? > MAX_FILE_BYTES {
             return Err(invalid("a crontab must have at most 1 MiB"));
         }
-        let text = tenure::decode_text(&bytes);
+        let text = tenure::internals::decode_text(&bytes);
         let zone = zone::of_machine();
         let mut crontab = Crontab::parse(&text, zone.clone());
         if let Some(line) = crontab.first_local_job

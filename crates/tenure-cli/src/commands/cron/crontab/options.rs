@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args as _;
 use tenure::DEFAULT_TTL;
-use tenure::job_backoff::DEFAULT_CATCH_UP;
+use tenure::internals::job_backoff::DEFAULT_CATCH_UP;
 
 use crate::args;
 use crate::client::session::validate_key;

@@ -2,7 +2,7 @@
 
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 use jiff::{SignedDuration, Timestamp};
-use tenure::CronSchedule;
+use tenure::internals::CronSchedule;
 
 const UTC: &str = "UTC";
 const LOCAL_FILE: &str = "/etc/localtime";

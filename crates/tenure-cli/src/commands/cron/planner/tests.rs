@@ -35,7 +35,7 @@ impl Replica {
         let job = Job {
             line: 1,
             key: "k".to_owned(),
-            schedule: tenure::CronSchedule::parse(schedule).unwrap(),
+            schedule: tenure::internals::CronSchedule::parse(schedule).unwrap(),
             catch_up: Duration::from_secs(300),
             retry_failed,
             change_tz: false,

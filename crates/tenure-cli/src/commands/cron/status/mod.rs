@@ -12,7 +12,7 @@ mod views;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 
 use super::attempt::{Outcome, Report};
 use super::crontab::Job;

@@ -81,7 +81,7 @@ fn check_encryption(records: &Records<'_>) -> Option<Finding> {
         if bucket.is_encrypted() {
             return Some(Finding::ok(Check::ConnectionSecurity, "encrypted"));
         }
-        let endpoint = tenure::engine::Url::read(bucket.address().split(',').next()?).ok()?;
+        let endpoint = tenure::internals::Url::read(bucket.address().split(',').next()?).ok()?;
         return Some(Finding::tls(&endpoint, "Use an endpoint that begins with https://."));
     }
     None

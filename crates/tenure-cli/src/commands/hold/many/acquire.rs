@@ -303,7 +303,11 @@ pub(super) fn validate_schedule(key: &str, fields: &JobFields) -> Result<(), Pro
     // The full message would name the wrong engine.
     validated.map_err(|error| {
         let advice = error.get_advice().map(|advice| format!("; {advice}")).unwrap_or_default();
-        Problem::invalid(format!("the job {} is invalid: {}{advice}", tenure::quoted(key), error.what()))
+        Problem::invalid(format!(
+            "the job {} is invalid: {}{advice}",
+            tenure::internals::quoted(key),
+            error.what()
+        ))
     })
 }
 

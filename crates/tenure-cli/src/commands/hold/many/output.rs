@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use rustix::io::Errno;
 use serde::Serialize;
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 use tokio::net::unix::pipe;
 use tokio::sync::{Notify, watch};
 use tokio::time;

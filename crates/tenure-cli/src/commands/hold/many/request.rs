@@ -163,7 +163,11 @@ fn finish(fields: &Fields) -> Result<(), String> {
 
 /// Quotes a name that the client sent, unless it is too long for a message.
 fn brief(name: &str) -> String {
-    if name.len() > 100 { format!("with a name of {} bytes", name.len()) } else { tenure::quoted(name) }
+    if name.len() > 100 {
+        format!("with a name of {} bytes", name.len())
+    } else {
+        tenure::internals::quoted(name)
+    }
 }
 
 fn operation(name: &str, fields: &mut Fields) -> Result<Operation, String> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tenure::engine::Moment;
-use tenure::unpoisoned::Mutex;
+use tenure::internals::unpoisoned::Mutex;
 use tenure::{Tenure, testing};
 use tokio::time;
 

@@ -49,15 +49,6 @@ const MAX_RENEWAL_ROUNDS: usize = 3;
 pub(crate) const URLS: &[&str] =
     &["redis+cluster://[USER:PASSWORD@]HOST[:PORT][,HOST[:PORT]…]", "rediss+cluster://… (over TLS)"];
 
-/// Opens the engine that a URL names.
-///
-/// # Errors
-/// `Invalid` if the URL is malformed, and otherwise as for [`Options::connect`].
-#[doc(hidden)]
-pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn crate::contract::Engine>> {
-    Ok(Arc::new(Cluster::options(url)?.connect(background).await?))
-}
-
 pub(crate) fn guarantees() -> Guarantees {
     Guarantees {
         engine: ENGINE,

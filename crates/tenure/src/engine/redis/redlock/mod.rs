@@ -26,8 +26,7 @@ mod batch_queue;
 mod bid_delay;
 mod inspect;
 mod options;
-#[doc(hidden)]
-pub mod protocol;
+pub(crate) mod protocol;
 mod server;
 mod silence;
 mod subscriber;
@@ -83,15 +82,6 @@ const REBID_DELAY: std::ops::Range<Duration> = Duration::from_millis(0)..Duratio
 /// The engine's URL forms.
 pub(crate) const URLS: &[&str] =
     &["redlock://[user:password@]host[:port],host[:port],host[:port]", "redlocks://…"];
-
-/// Opens the engine that a URL names.
-///
-/// # Errors
-/// `Invalid` if the URL is malformed, and otherwise as for [`Options::connect`].
-#[doc(hidden)]
-pub async fn open(url: &str, background: &Background) -> Result<Arc<dyn Engine>> {
-    Ok(Arc::new(Redlock::options(url)?.connect(background).await?))
-}
 
 pub(crate) fn guarantees() -> Guarantees {
     Guarantees {

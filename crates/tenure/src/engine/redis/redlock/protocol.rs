@@ -4,8 +4,6 @@
 //! carries a *ballot*: a timestamp by the voters' clocks. A voter accepts a bid only if its ballot is greater than
 //! every ballot that it has seen for the key. Any two majorities share a voter, so the ballot can serve as the
 //! fencing token. The manual's page `docs/internals/redlock.md` has the full safety argument.
-//!
-//! Applications do not need this module. It is public so that tests and simulations can call or implement [`Voter`].
 
 use std::fmt;
 use std::sync::Arc;

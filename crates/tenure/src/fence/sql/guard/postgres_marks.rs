@@ -7,7 +7,7 @@ use super::failure::classify;
 use super::statements::Statements;
 use super::{CREATE, MAX_LISTED, RESET, SHOW, Shown, stored_token, with_prefix};
 use crate::base::error::{ErrorKind, Result};
-use crate::engine::postgres::AdminConnection;
+use crate::engine::postgres::admin::AdminConnection;
 use crate::fence::sql::Dialect;
 use crate::fence::sql::verdict::{ENTER, lock_of, unconfirmed};
 use crate::fence::{FenceError, Mark, Stamp};

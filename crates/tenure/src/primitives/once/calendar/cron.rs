@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use super::daily::{DEFAULT_SLACK, ceil_seconds};
 use super::zone::Zone;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::quoted;
+use crate::base::key::quoted;
 
 /// The name of each field, and its values.
 const FIELDS: [(&str, &str); 5] = [

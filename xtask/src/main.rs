@@ -9,16 +9,16 @@ mod check;
 mod dependencies;
 #[cfg(test)]
 mod first_command;
-mod full_check;
 mod package;
 mod process;
+mod runner;
 mod sale;
 mod steady;
 mod store;
 mod tidy;
 
-use self::full_check::{nightly, release};
 use self::process::{Step, clean_command, run_steps};
+use self::runner::{nightly, release};
 
 const HELP: &str = "\
 Usage: cargo xtask TASK

@@ -193,9 +193,9 @@ impl Scripted {
     }
 
     /// Runs a stage. Dropping the result interrupts the check.
-    fn run(&self, inputs: u64) -> Runner<'_> {
+    fn run(&self, inputs: u64) -> Run<'_> {
         let journal = Journal::open(&self.folder.path().join("journal"), inputs, 7).unwrap();
-        let mut runner = Runner::new(&self.root, journal, Duration::ZERO);
+        let mut runner = Run::new(&self.root, journal, Duration::ZERO);
         let stage = Stage { name: "quick", summary: "", concurrency: 2, plan: |_| Vec::new() };
         runner.run_stage(&stage, &[Tests::all_of(&self.program).together(2)]).unwrap();
         runner

@@ -35,7 +35,7 @@ struct Row {
     omitted: u64,
 }
 
-pub(super) struct Runner<'a> {
+pub(super) struct Run<'a> {
     root: &'a Path,
     journal: Journal,
     rows: Vec<Row>,
@@ -43,12 +43,12 @@ pub(super) struct Runner<'a> {
     failures: Vec<String>,
 }
 
-impl<'a> Runner<'a> {
-    pub(super) fn new(root: &'a Path, journal: Journal, build_time: Duration) -> Runner<'a> {
+impl<'a> Run<'a> {
+    pub(super) fn new(root: &'a Path, journal: Journal, build_time: Duration) -> Run<'a> {
         let verb = if journal.is_continued() { "continuing an interrupted check" } else { "starting" };
         println!("{verb} with TENURE_FIRST_SEED={}", journal.first_seed);
         let rows = vec![Row { stage: "build", elapsed: build_time, ..Row::default() }];
-        Runner { root, journal, rows, repetitions: Vec::new(), failures: Vec::new() }
+        Run { root, journal, rows, repetitions: Vec::new(), failures: Vec::new() }
     }
 
     pub(super) fn run_stage(&mut self, stage: &Stage, jobs: &[Job<'_>]) -> Result<(), String> {

@@ -1,6 +1,6 @@
 //! The two full checks: `cargo xtask nightly` and `cargo xtask release`.
 //!
-//! A check builds all test [programs] once, and divides their tests and some scripts into [jobs](job). The [runner]
+//! A check builds all test [programs] once, and divides their tests and some scripts into [jobs](job). A [run]
 //! executes them stage by stage, and writes each result to a [journal], from which an interrupted check continues.
 
 use std::collections::BTreeSet;
@@ -11,7 +11,7 @@ use std::time::Instant;
 use self::job::Job;
 use self::journal::Journal;
 use self::programs::Program;
-use self::runner::Runner;
+use self::run::Run;
 use self::selection::Selection;
 use crate::process::{Step, run_steps};
 
@@ -20,7 +20,7 @@ mod journal;
 pub(crate) mod nightly;
 mod programs;
 pub(crate) mod release;
-mod runner;
+mod run;
 mod selection;
 mod servers;
 
@@ -93,7 +93,7 @@ impl Check {
         let _only_check = lock(root)?;
         run_steps(root, &Vec::from_iter(preparations))?;
 
-        let mut runner = Runner::new(root, Journal::open(&folder, inputs, first_seed)?, started.elapsed());
+        let mut runner = Run::new(root, Journal::open(&folder, inputs, first_seed)?, started.elapsed());
         for (stage, jobs) in &stages {
             runner.run_stage(stage, jobs)?;
         }

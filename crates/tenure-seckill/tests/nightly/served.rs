@@ -170,20 +170,14 @@ fn a_log_on_a_full_disk_changes_no_outcome() {
     assert_eq!(served.buy("ann").unwrap().0, 201);
 }
 
-/// `load` repeats a cancellation for 30 s. Among other tests, a slow machine can take longer for a hundred of them.
-mod alone {
-    use super::*;
-
-    /// The rate limit admits only the click that arrives first, which can be either.
-    #[test]
-    fn a_buyer_of_load_cancels_the_order_whichever_click_has_won() {
-        let database = TestDatabase::sqlite();
-        let options = ["--dev", "--patience", "60", "--per-buyer", "1"];
-        let served = Served::ready(serve(&database.url(), "memory").args(options));
-        let mut load =
-            seckill(&["load", &served.url, "--stock", "100", "--buyers", "100", "--rate", "10000"]);
-        let printed = report(&load.args(["--twice", "100", "--give-up", "100"]).output().unwrap());
-        assert!(printed["outcomes"]["too-often"].as_u64() > Some(0), "{printed}");
-        assert_eq!(printed["given_up"], 100, "{printed}");
-    }
+/// The rate limit admits only the click that arrives first, which can be either.
+#[test]
+fn a_buyer_of_load_cancels_the_order_whichever_click_has_won() {
+    let database = TestDatabase::sqlite();
+    let options = ["--dev", "--patience", "60", "--per-buyer", "1"];
+    let served = Served::ready(serve(&database.url(), "memory").args(options));
+    let mut load = seckill(&["load", &served.url, "--stock", "100", "--buyers", "100", "--rate", "10000"]);
+    let printed = report(&load.args(["--twice", "100", "--give-up", "100"]).output().unwrap());
+    assert!(printed["outcomes"]["too-often"].as_u64() > Some(0), "{printed}");
+    assert_eq!(printed["given_up"], 100, "{printed}");
 }

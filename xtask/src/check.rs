@@ -1,5 +1,6 @@
 //! `cargo xtask check`: the checks that are not tests.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use serde_json::Value;
@@ -45,20 +46,14 @@ pub(crate) const ALL_FEATURES: [&str; 3] = [
     "--features=tenure-cli/kubernetes,tenure-cli/s3,tenure-testkit/s3,tenure-testkit/mysql-async",
 ];
 
-/// Selects the features of the quick tests.
-const WITHOUT_CLOUD: [&str; 3] = [ALL_FEATURES[0], ALL_FEATURES[1], "--exclude=tenure-kubernetes"];
-/// The targets with `test = false` that need no other features.
-const TARGETS_WITHOUT_CLOUD: [&str; 9] = [
-    "--test=it*",
-    "--test=languages",
-    "--test=nightly",
-    "--test=peers",
-    "--test=recovery",
-    "--test=simulators",
-    "--test=suite",
-    "--test=suite_nightly",
-    "--test=suite_release",
-];
+/// Selects the features of the quick tests. The engines for Kubernetes and S3 take long to build.
+pub(crate) const QUICK_FEATURES: [&str; 3] =
+    [ALL_FEATURES[0], ALL_FEATURES[1], "--exclude=tenure-kubernetes"];
+
+/// The checks of CI that need Cargo's locks, for which they would wait during a build.
+pub(crate) const CARGO_LINTS: [&str; 2] = ["clippy", "dependencies"];
+/// The other checks of CI.
+pub(crate) const OTHER_LINTS: [&str; 4] = ["python", "node", "format", "tidy"];
 
 /// The features that need no C compiler.
 const MUSL_FEATURES: [&str; 1] = ["--features=daily,etcd,mysql,postgres,redis,zookeeper"];
@@ -71,15 +66,8 @@ const DENY_WARNINGS: [&str; 2] = ["--", "-Dwarnings"];
 
 /// Runs the named checks, or those of CI. It continues after a failure, so that one run reports all failures.
 pub(crate) fn run(root: &Path, names: &[&str]) -> Result<(), String> {
-    if !names.is_empty() {
-        return merge_errors(names.iter().map(|name| run_one(root, name)));
-    }
-    // Cargo locks its target folder, but the other tools can run alongside it.
-    std::thread::scope(|scope| {
-        let others = scope.spawn(|| run(root, &["format", "python", "node"]));
-        let with_cargo = run(root, &["clippy", "tidy", "dependencies"]);
-        merge_errors([with_cargo, others.join().expect("checks do not panic")])
-    })
+    let names = if names.is_empty() { &[&CARGO_LINTS[..], &OTHER_LINTS].concat() } else { names };
+    merge_errors(names.iter().map(|name| run_one(root, name)))
 }
 
 fn run_one(root: &Path, name: &str) -> Result<(), String> {
@@ -89,7 +77,11 @@ fn run_one(root: &Path, name: &str) -> Result<(), String> {
         return steady::run(root, parse_runs(runs)?);
     }
     match name {
-        "clippy" => run_steps(root, &lint_workspace(&WITHOUT_CLOUD, &TARGETS_WITHOUT_CLOUD)),
+        "clippy" => {
+            let targets = targets_without_cloud(root)?;
+            let targets: Vec<&str> = targets.iter().map(String::as_str).collect();
+            run_steps(root, &lint_workspace(&QUICK_FEATURES, &targets))
+        }
         "minimal" => run_steps(root, &lint_minimal_builds()),
         "cloud" => run_steps(root, &lint_workspace(&ALL_FEATURES, &["--test=*"])),
         "determinism" => run_steps(root, &[lint_determinism(root)]),
@@ -110,7 +102,7 @@ fn run_one(root: &Path, name: &str) -> Result<(), String> {
             script("scripts/packages.sh", &["windows"]).and_then(|()| run_steps(root, &[windows_lint()]))
         }
         "macos" => script("scripts/check-macos.sh", &[]),
-        "posix" => run_steps(root, &posix_tests()),
+        "posix" => script("scripts/packages.sh", &["nightly"]).and_then(|()| run_steps(root, &posix_tests())),
         "advisories" => run_steps(root, &[cargo_deny(&["advisories"])]),
         "flakes" => steady::run(root, 10),
         _ => Err(format!("there is no check named {name}; `cargo xtask check --help` lists them")),
@@ -122,6 +114,30 @@ fn lint_workspace(features: &[&str], other_targets: &[&str]) -> [Step; 2] {
     [&["--all-targets"], other_targets].map(|targets| {
         Step::cargo(&["clippy", "--workspace", "--locked"]).args(targets).args(features).args(&DENY_WARNINGS)
     })
+}
+
+/// Selects the test targets with `test = false` that need neither Kubernetes nor S3.
+fn targets_without_cloud(root: &Path) -> Result<BTreeSet<String>, String> {
+    let packages = workspace_packages(root)?;
+    let included = packages.iter().filter(|package| package["name"] != "tenure-kubernetes");
+    let targets = included.filter_map(|package| package["targets"].as_array()).flatten();
+    Ok(targets
+        .filter(|target| target["kind"][0] == "test" && target["test"] == false)
+        .filter(|target| target["required-features"].as_array().is_none_or(|features| !needs_cloud(features)))
+        .filter_map(|target| Some(format!("--test={}", target["name"].as_str()?)))
+        .collect())
+}
+
+fn needs_cloud(features: &[Value]) -> bool {
+    features.iter().any(|feature| feature == "kubernetes" || feature == "s3")
+}
+
+fn workspace_packages(root: &Path) -> Result<Vec<Value>, String> {
+    let arguments = ["metadata", "--locked", "--no-deps", "--format-version=1"];
+    let metadata = output(clean_command("cargo").args(arguments).current_dir(root))?;
+    let metadata: Value =
+        serde_json::from_str(&metadata).map_err(|error| format!("cargo metadata: {error}"))?;
+    metadata["packages"].as_array().cloned().ok_or_else(|| "cargo metadata lists no packages".to_owned())
 }
 
 fn lint_determinism(root: &Path) -> Step {
@@ -150,12 +166,8 @@ fn lint_library(features: &str) -> Step {
 /// A program that depends on the library by its path sees the library's warnings, and most programs enable few
 /// features.
 fn single_features(root: &Path) -> Result<Vec<Step>, String> {
-    let arguments = ["metadata", "--locked", "--no-deps", "--format-version=1"];
-    let metadata = output(clean_command("cargo").args(arguments).current_dir(root))?;
-    let metadata: Value =
-        serde_json::from_str(&metadata).map_err(|error| format!("cargo metadata: {error}"))?;
-    let library =
-        metadata["packages"].as_array().into_iter().flatten().find(|package| package["name"] == "tenure");
+    let packages = workspace_packages(root)?;
+    let library = packages.iter().find(|package| package["name"] == "tenure");
     let features = library.and_then(|package| package["features"].as_object());
     let names = features.ok_or("cargo metadata does not list the library's features")?.keys();
     // Programs must not enable the features whose names start with an underscore.
@@ -179,13 +191,14 @@ fn windows_lint() -> Step {
 }
 
 fn posix_tests() -> [Step; 2] {
-    // The time bounds are those of the backend for Linux, so only the deadlines of safety are enforced.
     let test = || {
-        let test = Step::new("scripts/posix.sh", &["scripts/test.sh", "--workspace"]);
-        test.env("TENURE_FIGURES", "safety")
+        let test = Step::new("scripts/posix.sh", &["scripts/ram-disk.sh", "cargo", "test", "--workspace"]);
+        // With the features of the release check, only the workspace's own crates are built again. The time bounds are
+        // those of the backend for Linux, so only the deadlines of safety are enforced.
+        test.args(&["--locked", "--no-fail-fast"]).args(&ALL_FEATURES).env("TENURE_FIGURES", "safety")
     };
     [
-        test().args(&["--lib", "--bin=tenure", "--test=it", "--test=it_sqlite"]),
+        test().args(&["--lib", "--bin=tenure", "--test=it", "--test=it_sqlite", "--", "--test-threads=12"]),
         test().args(&["--test=suite", "--test=suite_nightly", "--", "sqlite"]),
     ]
 }
@@ -220,12 +233,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_tests_and_the_lints_use_the_same_features() {
-        let script = include_str!("../../scripts/test.sh");
-        let tested = script.lines().filter_map(|line| line.trim().strip_prefix("features"));
-        let tested: Vec<&str> = tested.map(|list| list.trim_start_matches(['+', '=', ','])).collect();
-        let linted: Vec<&str> =
-            ALL_FEATURES.iter().filter_map(|option| option.strip_prefix("--features=")).collect();
-        assert_eq!(tested, linted);
+    fn ci_lints_the_slow_tests_that_its_features_can_build() {
+        let targets = targets_without_cloud(&crate::root()).unwrap();
+        for (name, is_linted) in [("it", true), ("nightly", true), ("cloud", false), ("kubernetes", false)] {
+            assert_eq!(targets.contains(&format!("--test={name}")), is_linted, "{name}");
+        }
     }
 }

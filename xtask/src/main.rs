@@ -17,13 +17,14 @@ mod steady;
 mod store;
 mod tidy;
 
-use self::process::{Step, clean_command, run_steps};
-use self::runner::{nightly, release};
+use self::process::{clean_command, run_steps};
+use self::runner::{nightly, quick, release};
 
 const HELP: &str = "\
 Usage: cargo xtask TASK
 
-  ci        Run the quick tests and the checks, as CI does
+  test      Run the quick tests
+  ci        Run the quick tests and the linters, as CI does
   check     Run the linters, or other checks
   nightly   Run every test in its strict form, with new seeds
   release   Check the packages, and what else the nightly run omits
@@ -44,15 +45,16 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let root = root();
     let outcome = match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-        ["help" | "--help" | "-h"] | ["ci" | "manual", "--help" | "-h"] => print_help(HELP),
+        ["help" | "--help" | "-h"] | ["manual", "--help" | "-h"] => print_help(HELP),
+        ["test", "--help" | "-h"] => print_help(&quick::TESTS.help()),
+        ["ci", "--help" | "-h"] => print_help(&quick::CI.help()),
         ["check", "--help" | "-h"] => print_help(check::HELP),
         ["nightly", "--help" | "-h"] => print_help(&nightly::CHECK.help()),
         ["release", "--help" | "-h"] => print_help(&release::CHECK.help()),
         ["package", "--help" | "-h"] => print_help(package::HELP),
         ["sale", "--help" | "-h"] => print_help(sale::HELP),
-        ["ci"] => {
-            run_steps(&root, &[Step::new("scripts/test.sh", &[])]).and_then(|()| check::run(&root, &[]))
-        }
+        ["test", ref arguments @ ..] => quick::TESTS.run(&root, arguments),
+        ["ci", ref arguments @ ..] => quick::CI.run(&root, arguments),
         ["check", ref names @ ..] => check::run(&root, names),
         ["nightly", ref arguments @ ..] => nightly::CHECK.run(&root, arguments),
         ["release", ref arguments @ ..] => release::CHECK.run(&root, arguments),

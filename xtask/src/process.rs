@@ -59,6 +59,13 @@ impl Step {
         self
     }
 
+    /// Returns this step behind `nice`, so that it yields the processors to all other work.
+    pub(crate) fn at_lowest_priority(&self) -> Step {
+        let mut nice = Step::new("nice", &["-n", "19", &self.program]);
+        nice.arguments.extend_from_slice(&self.arguments);
+        Step { variables: self.variables.clone(), ..nice }
+    }
+
     pub(crate) fn command(&self, root: &Path) -> Command {
         let program =
             if self.program.contains('/') { root.join(&self.program) } else { (&self.program).into() };

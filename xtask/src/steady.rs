@@ -1,12 +1,12 @@
 //! Finds flaky tests by running the quick tests repeatedly on a loaded machine.
 
 use std::collections::BTreeMap;
-use std::io::{self, BufRead, BufReader, Read, Seek, Write};
+use std::io::{self, Read, Seek, Write};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
-use crate::process::clean_command;
+use crate::runner::{failed_tests, quick};
 
 /// The task with which xtask starts itself to keep one core busy.
 pub(crate) const CPU_LOAD_TASK: &str = "cpu-load";
@@ -24,14 +24,15 @@ pub(crate) fn run(root: &Path, runs: u32) -> Result<(), String> {
     let mut failed_runs = 0;
     for run in 1..=runs {
         let started = Instant::now();
-        let outcome = run_quick_tests(root).map_err(|error| format!("scripts/test.sh: {error}"))?;
-        let verdict = if outcome.passed { "passed" } else { "FAILED" };
+        let outcome = quick::TESTS.run(root, &[]);
+        let verdict = if outcome.is_ok() { "passed" } else { "FAILED" };
         eprintln!("steady: run {run} of {runs}: {verdict} after {} s", started.elapsed().as_secs());
-        if !outcome.passed {
+        if let Err(failures) = outcome {
+            eprintln!("{failures}");
             failed_runs += 1;
-        }
-        for name in outcome.failed_tests {
-            *failures_by_test.entry(name).or_default() += 1;
+            for name in failed_tests(&failures) {
+                *failures_by_test.entry(name.to_owned()).or_default() += 1;
+            }
         }
     }
     drop(load);
@@ -39,29 +40,6 @@ pub(crate) fn run(root: &Path, runs: u32) -> Result<(), String> {
         eprintln!("steady: {name} failed in {failures} of {runs} runs");
     }
     if failed_runs == 0 { Ok(()) } else { Err(format!("{failed_runs} of {runs} runs failed")) }
-}
-
-struct Outcome {
-    /// A run can fail without a failed test, for example if the build fails.
-    passed: bool,
-    failed_tests: Vec<String>,
-}
-
-fn run_quick_tests(root: &Path) -> io::Result<Outcome> {
-    let mut script =
-        clean_command(root.join("scripts/test.sh")).current_dir(root).stdout(Stdio::piped()).spawn()?;
-    let stdout = script.stdout.take().expect("standard output is piped");
-    let mut failed_tests = Vec::new();
-    for line in BufReader::new(stdout).lines() {
-        let line = line?;
-        println!("{line}");
-        if let Some(rest) = line.strip_prefix("test ")
-            && let Some(name) = rest.trim_end().strip_suffix("... FAILED")
-        {
-            failed_tests.push(name.trim_end().to_owned());
-        }
-    }
-    Ok(Outcome { passed: script.wait()?.success(), failed_tests })
 }
 
 /// A process that generates load. It ends when this value is dropped, or when its parent exits.

@@ -4,6 +4,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
+use crate::check::QUICK_FEATURES;
 use crate::process::{clean_command, output};
 
 /// The path of the launcher in the output folder.
@@ -44,11 +45,10 @@ pub(crate) fn run(root: &Path, arguments: &[&str]) -> Result<(), String> {
 
 /// Builds the launcher, with further arguments for Cargo. Returns the output folder.
 pub(crate) fn build(root: &Path, arguments: &[&str]) -> Result<PathBuf, String> {
-    // The profile and the features are those of scripts/test.sh, so that both share one build.
+    // The profile and the features are those of the quick tests, so that both share one build.
     let mut build = clean_command("cargo");
     build.args(["build", "--locked", "--profile=test", "--example=store"]).args(arguments);
-    build.args(["--workspace", "--exclude=tenure-kubernetes", "--no-default-features"]);
-    build.arg("--features=tenure/full,tenure/tls-ring,tenure-cli/lab,tenure-cli/_server-tests");
+    build.arg("--workspace").args(QUICK_FEATURES);
     output(build.current_dir(root).stdin(Stdio::null()))?;
 
     // The test profile and xtask's own profile have the same output folder.

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 
-/// Builds the examples and returns their folder. That is quick after `scripts/test.sh`, which has built them already.
+/// Builds the examples and returns their folder. Under `cargo xtask`, the runner has built them already.
 ///
 /// # Panics
 /// If they cannot be built.
@@ -13,7 +13,7 @@ pub fn folder() -> &'static Path {
     static FOLDER: OnceLock<PathBuf> = OnceLock::new();
     FOLDER.get_or_init(|| {
         let built = profile_folder();
-        // The nightly run has built them with other features, and allows no build alongside its tests.
+        // The runner may have used other features, and allows no build alongside its tests.
         if std::env::var_os("TENURE_EXAMPLES_BUILT").is_some() {
             return built.join("examples");
         }

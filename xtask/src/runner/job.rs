@@ -1,10 +1,12 @@
-//! A job is one process of a full check: a script, or some tests of one program.
+//! A job is one process of a check: a script, or some tests of one program.
 
 use std::path::Path;
 use std::process::Command;
 
 use super::Workspace;
+use super::pool::Share;
 use super::programs::{Kind, Program, top_module};
+use super::turns::stable_hash;
 use crate::process::{Step, clean_command};
 
 /// Detects a test program that hangs.
@@ -12,16 +14,18 @@ const TIMEOUT: &str = "60m";
 
 #[derive(Clone)]
 pub(super) struct Job<'a> {
+    /// Empty until the job is selected.
+    pub(super) stage: &'static str,
     /// Unique within a stage.
     pub(super) name: String,
-    /// Whether no other job may run meanwhile.
-    pub(super) is_alone: bool,
+    pub(super) share: Share,
     work: Work<'a>,
 }
 
 #[derive(Clone)]
 enum Work<'a> {
     Script(Step),
+    Doctests(Step),
     Tests(Tests<'a>),
 }
 
@@ -58,31 +62,34 @@ impl<'a> Tests<'a> {
     }
 
     /// Returns one job, whose tests can share servers.
-    pub(super) fn together(self, threads: usize) -> Job<'a> {
-        Tests { threads, ..self }.into_job(None)
+    pub(super) fn together(self, threads: usize, share: Share) -> Job<'a> {
+        Tests { threads, ..self }.into_job(None, share)
     }
 
-    /// Returns one job for each deployment of the conformance suite.
-    pub(super) fn by_deployment(self, threads: usize) -> Vec<Job<'a>> {
+    /// Returns one job for each deployment of the conformance suite. Each job runs its large cases one at a time.
+    pub(super) fn by_deployment(self) -> Vec<Job<'a>> {
         let deployments = self.names.chunk_by(|one, next| top_module(one) == top_module(next));
         let job = |names: &[&'a str]| {
-            Tests { names: names.to_vec(), threads, ..self }.into_job(Some(top_module(names[0])))
+            let tests = Tests { names: names.to_vec(), threads: 8, ..self };
+            tests.into_job(Some(top_module(names[0])), Share::Third)
         };
         deployments.map(job).collect()
     }
 
     /// Returns one job for each test.
-    pub(super) fn separately(self) -> Vec<Job<'a>> {
-        self.names.iter().map(|name| Tests { names: vec![name], ..self }.into_job(Some(name))).collect()
+    fn separately(self, share: Share) -> Vec<Job<'a>> {
+        let job = |name: &&'a str| Tests { names: vec![*name], ..self }.into_job(Some(name), share);
+        self.names.iter().map(job).collect()
     }
 
-    fn into_job(self, part: Option<&str>) -> Job<'a> {
+    fn into_job(self, part: Option<&str>, share: Share) -> Job<'a> {
         let Program { package, target, .. } = self.program;
         let words = [Some(package.as_str()), Some(target), part, self.server];
         let name = words.into_iter().flatten().collect::<Vec<_>>().join(" ");
-        // An API server can use a whole core. Alongside other jobs it gets a quarter of one, which is too little to
-        // renew a short TTL, or to start in time.
-        Job { name, is_alone: self.program.starts_kubernetes(), work: Work::Tests(self) }
+        // An API server can use a whole core. With less, it cannot renew a short TTL, or start in time.
+        let needs_a_core = self.program.starts_kubernetes() && share != Share::Alone;
+        let share = if needs_a_core { Share::ThreeQuarters } else { share };
+        Job { stage: "", name, share, work: Work::Tests(self) }
     }
 
     fn download(&self) -> Option<&'static str> {
@@ -111,24 +118,35 @@ impl<'a> Tests<'a> {
 }
 
 impl<'a> Job<'a> {
-    pub(super) fn script(step: Step) -> Job<'a> {
-        Job { name: step.to_string(), is_alone: false, work: Work::Script(step) }
+    pub(super) fn script(step: Step, share: Share) -> Job<'a> {
+        Job { stage: "", name: step.to_string(), share, work: Work::Script(step) }
     }
 
-    pub(super) fn xtask(arguments: &[&str]) -> Job<'a> {
-        Job::script(Step::cargo(&["xtask"]).args(arguments))
+    pub(super) fn xtask(arguments: &[&str], share: Share) -> Job<'a> {
+        // `cargo xtask` would wait for the lock of a build.
+        let xtask = std::env::current_exe().expect("failed to locate xtask");
+        let step = Step::new(&xtask.to_string_lossy(), arguments);
+        Job { name: format!("xtask {}", arguments.join(" ")), ..Job::script(step, share) }
     }
 
-    pub(super) fn alone(self) -> Job<'a> {
-        Job { is_alone: true, ..self }
+    /// Returns the job that runs `cargo xtask check NAME` in the background.
+    pub(super) fn lint(name: &str) -> Job<'a> {
+        Job::xtask(&["check", name], Share::Background)
+    }
+
+    /// The doctests run alone, because they would otherwise wait for Cargo's lock behind a lint in the background.
+    pub(super) fn doctests(features: &[&str]) -> Job<'a> {
+        let step =
+            Step::cargo(&["test", "--doc", "--workspace", "--locked", "--no-fail-fast"]).args(features);
+        Job { stage: "", name: "doctests".to_owned(), share: Share::Alone, work: Work::Doctests(step) }
     }
 
     /// Returns a job for each test that needs the machine alone, and this job with the other tests.
     pub(super) fn split_off_alone(mut self) -> Vec<Job<'a>> {
         let Work::Tests(tests) = &mut self.work else { return vec![self] };
         let alone = tests.names.extract_if(.., |name| tests.program.is_alone(name)).collect();
-        let alone = Tests { names: alone, ..*tests }.separately();
-        alone.into_iter().map(Job::alone).chain([self]).collect()
+        let alone = Tests { names: alone, ..*tests }.separately(Share::Alone);
+        alone.into_iter().chain([self]).collect()
     }
 
     /// Keeps only the selected tests, or all if the job's own name is selected. Returns whether anything remains.
@@ -141,14 +159,24 @@ impl<'a> Job<'a> {
     /// Returns the job for one of this job's tests.
     pub(super) fn single_test(&self, test: &str) -> Option<Job<'a>> {
         let Work::Tests(tests) = &self.work else { return None };
-        tests.only(|name| name == test)?.separately().pop()
+        let job = tests.only(|name| name == test)?.separately(Share::Alone).pop()?;
+        Some(Job { stage: self.stage, ..job })
     }
 
     /// Returns the names of the job's tests. A script has none.
     pub(super) fn tests(&self) -> &[&'a str] {
         match &self.work {
-            Work::Script(_) => &[],
+            Work::Script(_) | Work::Doctests(_) => &[],
             Work::Tests(tests) => &tests.names,
+        }
+    }
+
+    /// Returns how many tests must run at least.
+    pub(super) fn expected_tests(&self) -> u64 {
+        match &self.work {
+            Work::Script(_) => 0,
+            Work::Doctests(_) => 1,
+            Work::Tests(tests) => tests.names.len() as u64,
         }
     }
 
@@ -163,8 +191,23 @@ impl<'a> Job<'a> {
 
     pub(super) fn command(&self, root: &Path) -> Command {
         match &self.work {
-            Work::Script(step) => step.command(root),
+            Work::Script(step) if self.share == Share::Background => step.at_lowest_priority().command(root),
+            Work::Script(step) | Work::Doctests(step) => step.command(root),
             Work::Tests(tests) => tests.command(root),
         }
     }
+}
+
+/// A long job that started last would leave the machine almost idle.
+pub(super) fn largest_first<'a>(jobs: impl Iterator<Item = Job<'a>>) -> Vec<Job<'a>> {
+    let mut jobs: Vec<_> = jobs.collect();
+    jobs.sort_by_key(|job| std::cmp::Reverse(job.tests().len()));
+    jobs
+}
+
+/// Returns a job for each test, in a fixed order that keeps the similar tests of a module apart.
+pub(super) fn shuffled<'a>(tests: impl Iterator<Item = Tests<'a>>, share: Share) -> Vec<Job<'a>> {
+    let mut jobs: Vec<_> = tests.flat_map(|tests| tests.separately(share)).collect();
+    jobs.sort_by_key(|job| stable_hash(&job.name));
+    jobs
 }

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
+use super::output::Counts;
 use crate::tidy::tracked_files;
 
 const UNFINISHED: &str = "unfinished.jsonl";
@@ -25,8 +26,7 @@ const MAX_FILE_NAME: usize = 240;
 #[derive(Clone, Debug)]
 pub(super) struct Outcome {
     pub(super) failure: Option<String>,
-    pub(super) passed: u64,
-    pub(super) omitted: u64,
+    pub(super) counts: Counts,
     pub(super) seconds: f64,
 }
 
@@ -39,8 +39,9 @@ pub(super) struct Journal {
 }
 
 impl Journal {
-    /// Continues the unfinished check in a folder if it had the same inputs. Otherwise, it empties the folder.
-    pub(super) fn open(folder: &Path, inputs: u64, first_seed: u64) -> Result<Journal, String> {
+    /// Continues the unfinished check in a folder if it had the same inputs. Otherwise, or if the inputs are not known,
+    /// it empties the folder.
+    pub(super) fn open(folder: &Path, inputs: Option<u64>, first_seed: u64) -> Result<Journal, String> {
         let path = folder.join(UNFINISHED);
         let lines = unfinished(folder, inputs);
         if lines.is_empty() {
@@ -61,8 +62,16 @@ impl Journal {
     }
 
     pub(super) fn record(&self, job: &str, outcome: &Outcome) -> Result<(), String> {
-        let Outcome { failure, passed, omitted, seconds } = outcome;
-        let line = json!({ "job": job, "failure": failure, "passed": passed, "omitted": omitted, "seconds": seconds });
+        let Outcome { failure, counts, seconds } = outcome;
+        let line = json!({
+            "job": job,
+            "failure": failure,
+            "passed": counts.passed,
+            "failed": counts.failed,
+            "omitted": counts.omitted,
+            "skipped": counts.skipped,
+            "seconds": seconds,
+        });
         // The line break comes first, in case the previous line was cut short.
         (&self.file).write_all(format!("\n{line}").as_bytes()).map_err(|error| at(&self.folder, &error))
     }
@@ -80,7 +89,8 @@ impl Journal {
 }
 
 /// Returns the lines of the unfinished check in a folder, or none if it had other inputs.
-fn unfinished(folder: &Path, inputs: u64) -> Vec<Value> {
+fn unfinished(folder: &Path, inputs: Option<u64>) -> Vec<Value> {
+    let Some(inputs) = inputs else { return Vec::new() };
     let text = std::fs::read_to_string(folder.join(UNFINISHED)).unwrap_or_default();
     let lines: Vec<Value> = text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
     if lines.first().is_some_and(|header| header["inputs"] == inputs) { lines } else { Vec::new() }
@@ -97,15 +107,19 @@ fn start(folder: &Path, header: &Value) -> io::Result<()> {
 fn parse_result(line: &Value) -> Option<(String, Outcome)> {
     let outcome = Outcome {
         failure: line["failure"].as_str().map(str::to_owned),
-        passed: line["passed"].as_u64()?,
-        omitted: line["omitted"].as_u64()?,
+        counts: Counts {
+            passed: line["passed"].as_u64()?,
+            failed: line["failed"].as_u64()?,
+            omitted: line["omitted"].as_u64()?,
+            skipped: line["skipped"].as_u64()?,
+        },
         seconds: line["seconds"].as_f64()?,
     };
     Some((line["job"].as_str()?.to_owned(), outcome))
 }
 
 /// Returns the seed of the check that would be continued, or else a new one.
-pub(super) fn first_seed(folder: &Path, inputs: u64) -> Result<u64, String> {
+pub(super) fn first_seed(folder: &Path, inputs: Option<u64>) -> Result<u64, String> {
     if let Some(seed) = unfinished(folder, inputs).first().and_then(|header| header["first_seed"].as_u64()) {
         return Ok(seed);
     }

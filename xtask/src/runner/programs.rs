@@ -4,17 +4,23 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use crate::check::ALL_FEATURES;
+use super::Depth;
+use crate::check::{ALL_FEATURES, QUICK_FEATURES};
 use crate::process::{clean_command, output};
+
+/// The modules of the flash sale's nightly target that start a browser, or wait for long.
+const LONG_SALE_TESTS: [&str; 4] = ["buyer_page", "dashboard", "dead_node", "slow_database"];
 
 /// The executable of a test target.
 pub(super) struct Program {
     pub(super) package: String,
     /// The name of an integration test's target, or the kind and the name of a target with unit tests.
     pub(super) target: String,
-    /// Whether `scripts/test.sh` runs the target by default.
+    /// Whether the target has unit tests or quick integration tests.
     pub(super) is_quick: bool,
     pub(super) path: PathBuf,
+    /// The file with the target's root module.
+    pub(super) source: PathBuf,
     /// The package's folder, in which the tests expect to run.
     pub(super) folder: PathBuf,
     pub(super) tests: Vec<String>,
@@ -28,6 +34,8 @@ pub(super) enum Kind {
     Quick,
     Suite,
     Faults,
+    /// The flash sale's short tests that CI leaves to the nightly run.
+    Sale,
     Network,
     Load,
     Search,
@@ -54,6 +62,9 @@ impl Program {
             (_, "compatibility") => Kind::Compatibility,
             (_, "other_servers") => Kind::OtherServers,
             (_, "release") => Kind::Release,
+            ("nightly", module) if self.package == "tenure-seckill" && !LONG_SALE_TESTS.contains(&module) => {
+                Kind::Sale
+            }
             _ => Kind::Faults,
         }
     }
@@ -86,13 +97,14 @@ impl Program {
             target: if kind == "test" { name.to_owned() } else { format!("{kind}-{name}") },
             is_quick: message["target"]["test"] == true || name.starts_with("it"),
             path: message["executable"].as_str()?.into(),
+            source: message["target"]["src_path"].as_str()?.into(),
             folder: folder.to_owned(),
             tests: Vec::new(),
             marked_alone: Vec::new(),
         })
     }
 
-    fn list_tests(&mut self) -> Result<(), String> {
+    pub(super) fn list_tests(&mut self) -> Result<(), String> {
         let listing = output(clean_command(&self.path).arg("--list").current_dir(&self.folder))?;
         for line in listing.lines().filter_map(|line| line.strip_suffix(": test")) {
             // A kind in brackets may precede the name. Before the download of the test's server, it also says why the
@@ -113,24 +125,25 @@ pub(super) fn top_module(test: &str) -> &str {
     test.split_once("::").map_or(test, |(module, _)| module)
 }
 
-/// Builds all programs, examples and tests, with all engines.
-pub(super) fn build(root: &Path) -> Result<Vec<Program>, String> {
-    let cargo = |arguments: &[&str]| {
-        let mut cargo = clean_command("cargo");
-        cargo.args(arguments).args(["--locked", "--profile=test", "--workspace"]).args(ALL_FEATURES);
-        output(cargo.arg("--message-format=json-render-diagnostics").current_dir(root))
+/// Builds the test programs and the examples. Their tests are not listed yet.
+pub(super) fn build(root: &Path, depth: Depth) -> Result<Vec<Program>, String> {
+    let (features, other_targets): (_, &[&str]) = match depth {
+        Depth::Quick => (QUICK_FEATURES, &["--test=it*", "--test=suite"]),
+        Depth::Full => (ALL_FEATURES, &["--test=*"]),
     };
-    // `--tests` would select only the quick targets, and `cargo test` would build the examples as tests.
-    let messages = cargo(&["test", "--no-run", "--lib", "--bins", "--test=*"])?;
-    cargo(&["build", "--examples"])?;
     let mut programs = Vec::new();
-    for line in messages.lines() {
-        let message = serde_json::from_str(line).map_err(|error| format!("cargo test: {error}"))?;
-        if let Some(mut program) = Program::from_message(&message) {
-            program.list_tests()?;
-            programs.push(program);
+    // The default targets are the examples, and the tests without `test = false`. They need a call of their own,
+    // because `--lib` and `--bins` would also build the programs that have no tests.
+    for targets in [&[], other_targets] {
+        let mut cargo = clean_command("cargo");
+        cargo.args(["test", "--no-run", "--locked", "--workspace"]).args(features).args(targets);
+        let messages = output(cargo.arg("--message-format=json-render-diagnostics").current_dir(root))?;
+        for line in messages.lines() {
+            let message = serde_json::from_str(line).map_err(|error| format!("cargo test: {error}"))?;
+            programs.extend(Program::from_message(&message));
         }
     }
     programs.sort_by_key(|program| (program.package.clone(), program.target.clone()));
+    programs.dedup_by(|one, other| one.path == other.path);
     Ok(programs)
 }

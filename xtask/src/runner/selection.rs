@@ -1,6 +1,7 @@
-//! The command line of a full check, and the jobs that it selects.
+//! The command line of a check, and the jobs that it selects.
 
 use super::job::Job;
+use super::turns::Turns;
 use super::{Check, Stage, Workspace};
 
 /// Engines whose tests are also named after a server.
@@ -11,6 +12,8 @@ const SERVERS_OF_ENGINES: [(&str, &str); 2] = [("mysql", "mariadb"), ("redis", "
 pub(super) struct Selection<'a> {
     stages: Vec<&'a str>,
     words: Vec<&'a str>,
+    /// The words that have selected no job so far.
+    unmatched: Vec<&'a str>,
     pub(super) only_lists: bool,
 }
 
@@ -22,10 +25,11 @@ impl<'a> Selection<'a> {
                 selection.only_lists = true;
             } else if argument.is_empty() || argument.starts_with('-') {
                 return Err(format!("unexpected argument {argument:?}\n\n{}", check.help()));
-            } else if check.stages.iter().any(|stage| stage.name == argument) {
+            } else if check.all_stages().any(|stage| stage.name == argument) {
                 selection.stages.push(argument);
             } else {
                 selection.words.push(argument);
+                selection.unmatched.push(argument);
             }
         }
         Ok(selection)
@@ -37,36 +41,45 @@ impl<'a> Selection<'a> {
         if arguments.is_empty() { "all".to_owned() } else { super::journal::file_name(&arguments) }
     }
 
-    /// Returns each stage that has selected jobs, with those jobs.
+    pub(super) fn turns(&self, seed: u64) -> Turns {
+        Turns { seed, runs_all: !self.words.is_empty() }
+    }
+
+    /// Returns the selected jobs of these stages.
     pub(super) fn plan<'w>(
-        &self,
-        check: &Check,
+        &mut self,
+        stages: &[Stage],
         workspace: &'w Workspace,
-    ) -> Result<Vec<(&'static Stage, Vec<Job<'w>>)>, String> {
-        let mut unmatched = self.words.clone();
+    ) -> Result<Vec<Job<'w>>, String> {
         let mut is_selected = |name: &str| {
-            unmatched.retain(|word| !selects(word, name));
+            self.unmatched.retain(|word| !selects(word, name));
             self.words.is_empty() || self.words.iter().any(|word| selects(word, name))
         };
-        let mut stages = Vec::new();
-        for stage in check.stages {
+        let mut selected = Vec::new();
+        for stage in stages {
             if !self.stages.is_empty() && !self.stages.contains(&stage.name) {
                 continue;
             }
-            let mut jobs: Vec<_> =
-                (stage.plan)(workspace).into_iter().flat_map(Job::split_off_alone).collect();
+            let jobs = (stage.plan)(workspace);
             if jobs.is_empty() {
                 return Err(format!("the build lacks tests of the stage {}", stage.name));
             }
-            jobs.retain_mut(|job| job.restrict(&mut is_selected));
-            if !jobs.is_empty() {
-                stages.push((stage, jobs));
+            for mut job in jobs.into_iter().flat_map(Job::split_off_alone) {
+                job.stage = stage.name;
+                if job.restrict(&mut is_selected) {
+                    selected.push(job);
+                }
             }
         }
-        if let Some(word) = unmatched.first() {
-            return Err(format!("{word:?} is not a stage, and selects no test\n\n{}", check.help()));
+        Ok(selected)
+    }
+
+    /// Fails if a word has selected nothing in the stages that were planned.
+    pub(super) fn require_matches(&self, check: &Check) -> Result<(), String> {
+        match self.unmatched.first() {
+            Some(word) => Err(format!("{word:?} is not a stage, and selects no test\n\n{}", check.help())),
+            None => Ok(()),
         }
-        Ok(stages)
     }
 }
 

@@ -61,18 +61,19 @@ static PRODUCTS: [Product; 7] = [
 const SERVER_GROUPS: [&str; 8] =
     ["admission", "claims", "maintenance", "owners", "queues", "renewals", "security", "startup"];
 
-/// Returns the tests that depend on the server, for every version.
-pub(super) fn on_every_version(workspace: &Workspace) -> impl Iterator<Item = Tests<'_>> {
-    let all = other_versions().flat_map(|(product, version)| product.tests(workspace, version));
+/// Returns the tests that depend on the server, for the oldest and the newest version of each product.
+pub(super) fn on_outer_versions(workspace: &Workspace) -> impl Iterator<Item = Tests<'_>> {
+    let versions = other_versions().filter(|(product, version)| product.is_outer(version));
+    let all = versions.flat_map(|(product, version)| product.tests(workspace, version));
     all.filter_map(|tests| tests.only(|name| depends_on_server(tests.program, name)))
 }
 
 /// Returns the remaining tests, for the version that the seed selects.
 pub(super) fn in_rotation(workspace: &Workspace) -> impl Iterator<Item = Tests<'_>> {
-    let versions: Vec<_> = other_versions().collect();
-    let (product, version) = versions[usize::try_from(workspace.first_seed).unwrap_or(0) % versions.len()];
+    let (product, version) = workspace.turns.pick(&Vec::from_iter(other_versions()));
+    let is_outer = product.is_outer(version);
     let all = product.tests(workspace, version);
-    all.filter_map(|tests| tests.only(|name| !depends_on_server(tests.program, name)))
+    all.filter_map(move |tests| tests.only(|name| !(is_outer && depends_on_server(tests.program, name))))
 }
 
 fn depends_on_server(program: &Program, test: &str) -> bool {
@@ -90,11 +91,17 @@ fn other_versions() -> impl Iterator<Item = (&'static Product, &'static str)> {
 }
 
 impl Product {
+    fn is_outer(&self, version: &str) -> bool {
+        self.versions.first() == Some(&version) || self.versions.last() == Some(&version)
+    }
+
     /// Returns all tests of the engine, for one version.
     fn tests<'w>(&self, workspace: &'w Workspace, version: &'static str) -> impl Iterator<Item = Tests<'w>> {
         let programs =
             workspace.programs.iter().filter(|program| self.targets.contains(&program.target.as_str()));
-        programs.map(Tests::all_of).chain(workspace.tests(Kind::OtherServers)).filter_map(move |mut tests| {
+        let sale = workspace.tests(Kind::Sale).filter(|_| self.targets.contains(&"it_sale"));
+        let all = programs.map(Tests::all_of).chain(sale).chain(workspace.tests(Kind::OtherServers));
+        all.filter_map(move |mut tests| {
             tests.server = Some(version);
             tests.only(|name| name.contains(self.engine))
         })

@@ -1,11 +1,11 @@
-//! The plans of both checks, and the runner with shell scripts as its test programs.
+//! The plans of the checks, and the runner with shell scripts as its test programs.
 
 use std::process::Command;
-use std::time::Duration;
 
 use tempfile::TempDir;
 
 use super::job::Tests;
+use super::pool::Share;
 use super::*;
 
 /// Selects etcd 3.6.17 for the rotation.
@@ -20,6 +20,7 @@ fn program(target: &str, tests: &[&str]) -> Program {
         target: target.to_owned(),
         is_quick: target == "it",
         path: Default::default(),
+        source: Default::default(),
         folder: Default::default(),
         tests: tests.iter().map(|test| (*test).to_owned()).collect(),
         marked_alone: vec!["etcd::maintenance::marked".to_owned()],
@@ -48,17 +49,21 @@ fn workspace() -> Workspace {
         ),
         program("suite_release", &["mysql-tls::large"]),
     ];
-    Workspace { programs, first_seed: ETCD_SEED }
+    Workspace { programs, turns: Turns { seed: ETCD_SEED, runs_all: true } }
+}
+
+fn plan<'w>(check: &Check, arguments: &[&str], workspace: &'w Workspace) -> Result<Vec<Job<'w>>, String> {
+    let mut selection = Selection::parse(check, arguments)?;
+    let jobs = selection.plan(check.stages, workspace)?;
+    selection.require_matches(check)?;
+    Ok(jobs)
 }
 
 /// Returns the stage, the job and the name of each selected test.
 fn planned(check: &Check, arguments: &[&str]) -> Result<Vec<[String; 3]>, String> {
-    let workspace = workspace();
     let mut tests = Vec::new();
-    for (stage, jobs) in Selection::parse(check, arguments)?.plan(check, &workspace)? {
-        for job in jobs {
-            tests.extend(job.tests().iter().map(|test| [stage.name, &job.name, test].map(str::to_owned)));
-        }
+    for job in plan(check, arguments, &workspace())? {
+        tests.extend(job.tests().iter().map(|test| [job.stage, &job.name, test].map(str::to_owned)));
     }
     Ok(tests)
 }
@@ -91,33 +96,96 @@ fn a_test_runs_once_in_the_stage_that_its_target_or_module_names() {
 
 #[test]
 fn the_release_check_has_the_versions_that_the_nightly_run_omits() {
-    assert_eq!(job_names(&nightly::CHECK, &["etcd::claims::small"]), ["crate suite etcd"]);
-    assert_eq!(
-        job_names(&release::CHECK, &["etcd::claims::small"]),
-        ["crate suite etcd-3.6.17", "crate suite etcd-3.7.4"]
-    );
+    let in_rotation = ["crate suite etcd", "crate suite etcd-3.6.17"];
+    assert_eq!(job_names(&nightly::CHECK, &["etcd::claims::small"]), in_rotation);
+    assert_eq!(job_names(&release::CHECK, &["etcd::claims::small"]), ["crate suite etcd-3.7.4"]);
 }
 
 #[test]
 fn the_latest_release_is_built_only_for_a_mixed_fleet() {
     let workspace = workspace();
     for (word, builds) in [("mixed_fleet", 1), ("compatibility::alone", 0)] {
-        let selection = Selection::parse(&nightly::CHECK, &[word]).unwrap();
-        let stages = selection.plan(&nightly::CHECK, &workspace).unwrap();
-        let steps = stages.iter().flat_map(|(_, jobs)| jobs).flat_map(Job::preparations);
+        let jobs = plan(&nightly::CHECK, &[word], &workspace).unwrap();
+        let steps = jobs.iter().flat_map(Job::preparations);
         assert_eq!(steps.filter(|step| step.to_string().contains("released.sh")).count(), builds, "{word}");
     }
 }
 
 #[test]
 fn every_version_gets_its_remaining_tests_in_rotation() {
-    assert_eq!(job_names(&nightly::CHECK, &["rotation"]), ["crate suite_nightly etcd-3.6.17"]);
-    let mut versions = BTreeSet::new();
-    for first_seed in 0..100 {
-        let workspace = Workspace { first_seed, ..workspace() };
-        versions.extend(servers::in_rotation(&workspace).filter_map(|tests| tests.server));
+    let mut jobs = BTreeSet::new();
+    for seed in 0..100 {
+        let workspace = Workspace { turns: Turns { seed, runs_all: false }, ..workspace() };
+        jobs.extend(servers::in_rotation(&workspace).map(|tests| tests.together(2, Share::Half).name));
     }
-    assert_eq!(Vec::from_iter(versions), ["etcd-3.6.17", "etcd-3.7.4", "mysql-8.0.19", "mysql-9.6"]);
+    let expected = [
+        "crate suite etcd-3.6.17",
+        "crate suite_nightly etcd-3.6.17",
+        "crate suite_nightly etcd-3.7.4",
+        "crate suite_nightly mysql-8.0.19",
+        "crate suite_nightly mysql-9.6",
+    ];
+    assert_eq!(Vec::from_iter(jobs), expected);
+}
+
+/// Returns how often a test of a program runs in a whole period of seeds.
+fn runs_in_a_period(stage: &str, program: impl Fn() -> Program, test: &str) -> usize {
+    let runs = |seed: &u64| {
+        let workspace = Workspace { programs: vec![program()], turns: Selection::default().turns(*seed) };
+        let jobs = plan(&nightly::CHECK, &[stage], &workspace).unwrap();
+        jobs.iter().any(|job| job.tests().contains(&test))
+    };
+    (0..turns::PERIOD).filter(runs).count()
+}
+
+#[test]
+fn only_the_repetitions_of_a_case_take_turns() {
+    let cases = [
+        ("etcd-tls::faults::case", 1),
+        ("etcd-tls::security::case", 3),
+        ("etcd::faults::case", 3),
+        ("etcd::one_permit::faults::case", 1),
+        ("postgres-session::faults::case", 3),
+    ];
+    let program = || program("suite_nightly", &cases.map(|(name, _)| name));
+    for (name, expected) in cases {
+        assert_eq!(runs_in_a_period("suite", program, name), expected, "{name}");
+    }
+}
+
+#[test]
+fn a_quick_test_takes_turns_only_if_its_module_has_no_strict_form() {
+    let folder = TempDir::new().unwrap();
+    std::fs::create_dir(folder.path().join("nested")).unwrap();
+    for (file, text) in
+        [("bound.rs", "check_bound("), ("nested.rs", ""), ("nested/inner.rs", "promised("), ("plain.rs", "")]
+    {
+        std::fs::write(folder.path().join(file), text).unwrap();
+    }
+    let tests = [("bound::a", 3), ("nested::a", 3), ("plain::a", 1), ("without_a_file::a", 3)];
+    let program =
+        || Program { source: folder.path().join("main.rs"), ..program("it", &tests.map(|(name, _)| name)) };
+    for (name, expected) in tests {
+        assert_eq!(runs_in_a_period("quick", program, name), expected, "{name}");
+    }
+}
+
+#[test]
+fn a_test_that_is_selected_by_name_runs_with_every_seed() {
+    let selection = Selection::parse(&nightly::CHECK, &["etcd-tls"]).unwrap();
+    assert!((0..turns::PERIOD).all(|seed| selection.turns(seed).includes("etcd-tls::faults::case")));
+}
+
+#[test]
+fn ci_runs_the_quick_tests_and_every_default_lint() {
+    let workspace = workspace();
+    let names = |stages| -> BTreeSet<String> {
+        Selection::default().plan(stages, &workspace).unwrap().into_iter().map(|job| job.name).collect()
+    };
+    let lints = crate::check::CARGO_LINTS.into_iter().chain(crate::check::OTHER_LINTS);
+    let mut expected = names(quick::TESTS.stages);
+    expected.extend(lints.map(|lint| format!("xtask check {lint}")));
+    assert_eq!(&names(quick::CI.during_build) | &names(quick::CI.stages), expected);
 }
 
 #[test]
@@ -130,8 +198,8 @@ fn a_stage_and_an_engine_can_be_selected() {
 #[test]
 fn a_test_runs_alone_if_its_mark_or_its_module_says_so() {
     let workspace = workspace();
-    let stages = Selection::default().plan(&nightly::CHECK, &workspace).unwrap();
-    let jobs = stages.iter().flat_map(|(_, jobs)| jobs).filter(|job| job.is_alone);
+    let jobs = plan(&nightly::CHECK, &[], &workspace).unwrap();
+    let jobs = jobs.iter().filter(|job| job.share == Share::Alone && job.stage != "rotation");
     let alone: Vec<_> = jobs.map(Job::tests).filter(|tests| !tests.is_empty()).collect();
     assert_eq!(
         alone,
@@ -140,7 +208,7 @@ fn a_test_runs_alone_if_its_mark_or_its_module_says_so() {
 }
 
 #[test]
-fn a_job_with_a_kubernetes_api_server_runs_alone() {
+fn a_job_with_a_kubernetes_api_server_takes_most_of_the_machine() {
     let programs = vec![
         program("cloud", &["torture::kubernetes", "torture::s3"]),
         program("kubernetes", &["errors::denied"]),
@@ -149,11 +217,19 @@ fn a_job_with_a_kubernetes_api_server_runs_alone() {
         program("suite_s3", &["s3::large", "s3::small"]),
     ];
     let workspace = Workspace { programs, ..workspace() };
-    let selection = Selection::parse(&nightly::CHECK, &["suite", "faults"]).unwrap();
-    let stages = selection.plan(&nightly::CHECK, &workspace).unwrap();
-    let jobs = stages.iter().flat_map(|(_, jobs)| jobs).filter(|job| job.is_alone);
-    let alone: Vec<_> = jobs.map(|job| &job.name).collect();
-    assert_eq!(alone, ["crate suite_kubernetes kubernetes", "crate cloud", "crate kubernetes"]);
+    let jobs = plan(&nightly::CHECK, &["suite", "faults"], &workspace).unwrap();
+    let large: Vec<_> =
+        jobs.iter().filter(|job| job.share == Share::ThreeQuarters).map(|job| &job.name).collect();
+    assert_eq!(large, ["crate suite_kubernetes kubernetes", "crate cloud", "crate kubernetes"]);
+}
+
+#[test]
+fn the_short_tests_of_the_sale_share_their_servers() {
+    let tests = ["dashboard::long", "edges::short", "hours::short"];
+    let programs = vec![Program { package: "tenure-seckill".to_owned(), ..program("nightly", &tests) }];
+    let workspace = Workspace { programs, ..workspace() };
+    let jobs = plan(&nightly::CHECK, &["faults"], &workspace).unwrap();
+    assert_eq!(Vec::from_iter(jobs.iter().map(Job::tests)), [&tests[1..], &tests[..1]]);
 }
 
 #[test]
@@ -192,13 +268,19 @@ impl Scripted {
         Scripted { program, root: crate::root(), folder }
     }
 
-    /// Runs a stage. Dropping the result interrupts the check.
-    fn run(&self, inputs: u64) -> Run<'_> {
+    /// Runs the program in a full check. Dropping the result interrupts the check.
+    fn run(&self, inputs: u64) -> (Run<'_>, Report) {
+        self.run_at(Depth::Full, Some(inputs))
+    }
+
+    fn run_at(&self, depth: Depth, inputs: Option<u64>) -> (Run<'_>, Report) {
         let journal = Journal::open(&self.folder.path().join("journal"), inputs, 7).unwrap();
-        let mut runner = Run::new(&self.root, journal, Duration::ZERO);
-        let stage = Stage { name: "quick", summary: "", concurrency: 2, plan: |_| Vec::new() };
-        runner.run_stage(&stage, &[Tests::all_of(&self.program).together(2)]).unwrap();
-        runner
+        let run = Run::new(&self.root, depth, journal);
+        let mut report = Report::start();
+        let mut job = Tests::all_of(&self.program).together(2, Share::Half);
+        job.stage = "quick";
+        run.run_all(&[job], &mut report).unwrap();
+        (run, report)
     }
 
     fn strict_runs(&self) -> usize {
@@ -206,18 +288,36 @@ impl Scripted {
     }
 }
 
+fn finish((run, report): (Run<'_>, Report)) -> Result<(), String> {
+    run.finish().unwrap();
+    report.conclude()
+}
+
+#[test]
+fn the_quick_tests_offer_no_repetition() {
+    let test = Scripted::new(&format!("if mkdir first; then {MISS}; fi; {PASS}"));
+    assert!(finish(test.run_at(Depth::Quick, None)).unwrap_err().contains("TENURE_MISSED_BOUNDS"));
+}
+
+#[test]
+fn a_skipped_test_fails_the_check() {
+    let test = Scripted::new(&PASS.replace("0 ignored", "1 ignored"));
+    let error = finish(test.run_at(Depth::Quick, None)).unwrap_err();
+    assert!(error.ends_with("Tests: 1 passed, 0 failed, 1 skipped, 0 omitted"), "{error}");
+}
+
 #[test]
 fn a_test_that_misses_only_a_time_bound_is_repeated_and_reported() {
     let test = Scripted::new(&format!("if mkdir first; then {MISS}; fi; {PASS}"));
-    let runner = test.run(1);
-    assert_eq!(runner.repetitions, ["crate it a: too slow"]);
-    assert_eq!((runner.finish(), test.strict_runs()), (Ok(()), 2));
+    let (run, report) = test.run(1);
+    assert_eq!(report.repetitions, ["crate it a: too slow"]);
+    assert_eq!((finish((run, report)), test.strict_runs()), (Ok(()), 2));
 }
 
 #[test]
 fn a_second_miss_fails_the_check() {
     let test = Scripted::new(&format!("{MISS}; {PASS}"));
-    assert!(test.run(1).finish().is_err());
+    assert!(finish(test.run(1)).is_err());
     assert_eq!(test.strict_runs(), 2);
 }
 
@@ -225,35 +325,35 @@ fn a_second_miss_fails_the_check() {
 fn a_failed_test_is_not_repeated_after_a_miss_or_an_interruption() {
     let test = Scripted::new(&format!("if mkdir first; then {MISS}; exit 101; fi; {PASS}"));
     drop(test.run(1));
-    assert!(test.run(1).finish().unwrap_err().contains("exit status: 101"));
+    assert!(finish(test.run(1)).unwrap_err().contains("exit status: 101"));
     assert_eq!(test.strict_runs(), 1);
 }
 
 #[test]
 fn a_failure_in_an_interrupted_job_is_kept() {
     let test = Scripted::new(PASS);
-    let journal = Journal::open(&test.folder.path().join("journal"), 1, 7).unwrap();
+    let journal = Journal::open(&test.folder.path().join("journal"), Some(1), 7).unwrap();
     std::fs::write(journal.path("quick crate it", "log"), "test a ... FAILED\n").unwrap();
-    assert!(test.run(1).finish().unwrap_err().contains("failed before the interruption"));
+    assert!(finish(test.run(1)).unwrap_err().contains("failed before the interruption"));
 }
 
 #[test]
 fn a_miss_on_another_thread_fails_the_check() {
     let test = Scripted::new(&format!("{}; {PASS}", MISS.replace("'a", "'worker")));
-    assert!(test.run(1).finish().unwrap_err().contains("too slow"));
+    assert!(finish(test.run(1)).unwrap_err().contains("too slow"));
 }
 
 #[test]
 fn a_program_that_does_not_run_its_tests_fails_the_check() {
-    assert!(Scripted::new("true").run(1).finish().unwrap_err().contains("only 0 of 1 tests ran"));
+    assert!(finish(Scripted::new("true").run(1)).unwrap_err().contains("only 0 of 1 tests ran"));
 }
 
 #[test]
 fn only_an_unfinished_check_with_the_same_inputs_is_continued() {
     let test = Scripted::new(PASS);
     drop(test.run(1));
-    assert_eq!(journal::first_seed(&test.folder.path().join("journal"), 1), Ok(7));
-    test.run(1).finish().unwrap();
+    assert_eq!(journal::first_seed(&test.folder.path().join("journal"), Some(1)), Ok(7));
+    finish(test.run(1)).unwrap();
     assert_eq!(test.strict_runs(), 1);
     drop(test.run(1));
     assert_eq!(test.strict_runs(), 2);

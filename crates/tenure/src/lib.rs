@@ -82,8 +82,7 @@
 //! - **Runtime.** Calls need a Tokio runtime with time enabled. A client has one thread for requests and one for
 //!   renewals, so a blocked task does not cost a lease. [`Builder::current_runtime`] runs requests on your runtime
 //!   instead.
-//! - **Metrics.** The client reports to versions 0.24 and 0.25 of the `metrics` facade. Without a recorder, it records
-//!   nothing.
+//! - **Metrics.** The client reports to version 0.25 of the `metrics` facade. Without a recorder, it records nothing.
 //!
 //! The repository has the manual, which starts at `docs/README.md`, and the design rules in `DESIGN.md`.
 
@@ -141,8 +140,9 @@ pub use primitives::rw_lock::RwLock;
 pub use primitives::semaphore::Semaphore;
 pub use primitives::watch::{LeaseEnd, LeaseSetWatch, LeaseWatch};
 
-/// The crates whose types appear in this API, in the versions that Tenure uses.
+/// The crates whose types appear in this API, and the `metrics` facade, in the versions that Tenure uses.
 pub mod reexports {
+    pub use metrics;
     #[cfg(feature = "fence-redis")]
     pub use redis;
     #[cfg(feature = "_tls")]

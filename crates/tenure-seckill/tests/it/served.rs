@@ -19,6 +19,10 @@ fn an_order_and_a_load_run_work_end_to_end_over_http() {
     assert_eq!(served.buy_of("x", &[("a", 1)], "x-buyer: bob").unwrap().0, 404);
     let metrics = served.answer("GET", "/metrics", &[], "").unwrap().body;
     assert!(metrics.contains("seckill_orders_total{outcome=\"accepted\"} 1"), "{metrics}");
+    assert!(
+        metrics.contains("tenure_acquires_total{"),
+        "Tenure uses another version of the facade: {metrics}"
+    );
 
     let plot = tempfile::NamedTempFile::new().unwrap();
     let mut load = seckill(&["load", &served.url, "--stock", "20", "--items", "3", "--buyers", "400"]);

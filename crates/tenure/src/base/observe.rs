@@ -4,29 +4,7 @@
 //! Handles are created once per class, so a request does no lookup, and metrics cost nothing when no recorder is
 //! installed. Install the recorder before the client connects.
 
-/// Defines a handle that records to both supported versions of the facade. Each version has its own global recorder,
-/// and a program's exporter knows only one of them.
-macro_rules! handle {
-    ($kind:ident, $register:ident: $($method:ident($value:ty)),+) => {
-        #[derive(Clone, Debug)]
-        pub(crate) struct $kind(metrics::$kind, metrics_next::$kind);
-
-        impl $kind {
-            pub(crate) fn new(name: &'static str, labels: &[(&'static str, &'static str)]) -> $kind {
-                $kind(metrics::$register!(name, labels), metrics_next::$register!(name, labels))
-            }
-
-            $(pub(crate) fn $method(&self, value: $value) {
-                self.0.$method(value);
-                self.1.$method(value);
-            })+
-        }
-    };
-}
-
-handle!(Counter, counter: increment(u64));
-handle!(Gauge, gauge: increment(f64), decrement(f64));
-handle!(Histogram, histogram: record(f64));
+use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 
 /// The default class of a lock.
 pub(crate) const DEFAULT_CLASS: &str = "default";
@@ -51,24 +29,21 @@ pub(crate) struct ClassMeters {
 impl ClassMeters {
     pub(crate) fn new(engine: &'static str, class: &'static str) -> ClassMeters {
         let acquires = |outcome| {
-            Counter::new(
-                "tenure_acquires_total",
-                &[("engine", engine), ("class", class), ("outcome", outcome)],
-            )
+            let labels = [("engine", engine), ("class", class), ("outcome", outcome)];
+            counter!("tenure_acquires_total", &labels)
         };
-        let losses = |cause| {
-            Counter::new("tenure_losses_total", &[("engine", engine), ("class", class), ("cause", cause)])
-        };
+        let losses =
+            |cause| counter!("tenure_losses_total", "engine" => engine, "class" => class, "cause" => cause);
         ClassMeters {
             granted: acquires("granted"),
             busy: acquires("busy"),
             timed_out: acquires("timed_out"),
             error: acquires("error"),
             degraded: acquires("degraded"),
-            wait: Histogram::new("tenure_acquire_wait_seconds", &[("engine", engine), ("class", class)]),
-            hold: Histogram::new("tenure_hold_seconds", &[("engine", engine), ("class", class)]),
-            holders: Gauge::new("tenure_holders", &[("engine", engine), ("class", class)]),
-            waiters: Gauge::new("tenure_waiters", &[("engine", engine), ("class", class)]),
+            wait: histogram!("tenure_acquire_wait_seconds", "engine" => engine, "class" => class),
+            hold: histogram!("tenure_hold_seconds", "engine" => engine, "class" => class),
+            holders: gauge!("tenure_holders", "engine" => engine, "class" => class),
+            waiters: gauge!("tenure_waiters", "engine" => engine, "class" => class),
             lost_taken: losses("taken"),
             lost_expired: losses("expired"),
             lost_closed: losses("closed"),
@@ -87,14 +62,13 @@ pub(crate) struct PolicyMeters {
 
 impl PolicyMeters {
     pub(crate) fn new(engine: &'static str, class: &'static str) -> PolicyMeters {
-        let refused = |cause| {
-            Counter::new("tenure_refused_total", &[("engine", engine), ("class", class), ("cause", cause)])
-        };
+        let refused =
+            |cause| counter!("tenure_refused_total", "engine" => engine, "class" => class, "cause" => cause);
         PolicyMeters {
             refused_breaker: refused("breaker"),
             refused_waiting: refused("waiting"),
             refused_rate: refused("rate"),
-            breaker_open: Gauge::new("tenure_breaker_open", &[("engine", engine), ("class", class)]),
+            breaker_open: gauge!("tenure_breaker_open", "engine" => engine, "class" => class),
         }
     }
 }
@@ -109,8 +83,7 @@ pub(crate) struct RenewalMeters {
 
 impl RenewalMeters {
     pub(crate) fn new(engine: &'static str) -> RenewalMeters {
-        let renewals =
-            |outcome| Counter::new("tenure_renewals_total", &[("engine", engine), ("outcome", outcome)]);
+        let renewals = |outcome| counter!("tenure_renewals_total", "engine" => engine, "outcome" => outcome);
         RenewalMeters { kept: renewals("kept"), unknown: renewals("unknown"), lost: renewals("lost") }
     }
 }

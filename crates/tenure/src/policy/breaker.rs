@@ -16,8 +16,9 @@
 use std::sync::MutexGuard;
 use std::time::Duration;
 
+use metrics::Gauge;
+
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::observe::Gauge;
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
 
@@ -144,8 +145,7 @@ mod tests {
     }
 
     fn open() -> Breaker {
-        let breaker =
-            Breaker::new(BreakerSettings { threshold: 3, open_for: PAUSE }, Gauge::new("open", &[]));
+        let breaker = Breaker::new(BreakerSettings { threshold: 3, open_for: PAUSE }, Gauge::noop());
         for now in 1..=3 {
             assert!(breaker.admit(at(now)).unwrap().is_none());
             record_failure(&breaker, now, now);
@@ -155,8 +155,7 @@ mod tests {
 
     #[test]
     fn it_opens_after_consecutive_failures() {
-        let breaker =
-            Breaker::new(BreakerSettings { threshold: 3, open_for: PAUSE }, Gauge::new("open", &[]));
+        let breaker = Breaker::new(BreakerSettings { threshold: 3, open_for: PAUSE }, Gauge::noop());
         for now in 1..20 {
             if now % 3 == 0 {
                 breaker.answered(at(now));

@@ -124,22 +124,20 @@ fn the_program_of_the_readme_runs_from_a_package_and_from_git() {
 
 /// The program uses the smallest feature set for a server, and does not depend on Tokio itself.
 #[test]
-fn metrics_reach_the_exporters_of_both_versions() {
+fn metrics_reach_the_exporter() {
     const MAIN: &str = r#"fn main() {
-        let old = old::PrometheusBuilder::new().install_recorder().unwrap();
-        let new = new::PrometheusBuilder::new().install_recorder().unwrap();
+        let metrics = metrics_exporter_prometheus::PrometheusBuilder::new().install_recorder().unwrap();
         assert!(tenure::blocking::connect("rediss://PLACE").unwrap_err().to_string().contains("feature redis"));
         let _lease = tenure::blocking::connect("redis://PLACE").unwrap().mutex("k").blocking_acquire().unwrap();
-        print!("{}{}", old.render(), new.render());
+        print!("{}", metrics.render());
     }"#;
-    let exporter = "package = \"metrics-exporter-prometheus\", default-features = false";
-    let package = Package::new(&format!(
-        "old = {{ {exporter}, version = \"0.18\" }}\nnew = {{ {exporter}, version = \"0.19\" }}\n\
-         tenure = {{ path = \"PATH\", features = [\"redis-plain\"] }}\n"
-    ));
+    let package = Package::new(
+        "metrics-exporter-prometheus = { version = \"0.19\", default-features = false }\n\
+         tenure = { path = \"PATH\", features = [\"redis-plain\"] }\n",
+    );
     let server = RedisServer::start(Default::default()).unwrap();
     package.write("src/main.rs", &MAIN.replace("PLACE", &server.address().to_string()));
     let said = package.cargo(&["run", "--quiet"]);
     let holders = said.lines().filter(|line| line.starts_with("tenure_holders{") && line.ends_with("} 1"));
-    assert_eq!(holders.count(), 2, "{said}");
+    assert_eq!(holders.count(), 1, "{said}");
 }

@@ -192,8 +192,7 @@ fn report_missing_lock() {
             "the server had no lock to release, because something else unlocked it in this session"
         );
     });
-    crate::base::observe::Counter::new("tenure_session_unlocks_refused_total", &[("engine", NAME)])
-        .increment(1);
+    metrics::counter!("tenure_session_unlocks_refused_total", "engine" => NAME).increment(1);
 }
 
 impl Sessions {

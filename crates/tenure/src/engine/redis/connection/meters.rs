@@ -1,6 +1,7 @@
 //! The metrics of a connection.
 
-use crate::base::observe::{Counter, Histogram};
+use metrics::{Counter, Histogram, counter, histogram};
+
 use crate::engine::redis::ENGINE;
 
 /// The metrics of one connection. They are created during `connect`, with the recorder that is installed at that time.
@@ -13,9 +14,9 @@ pub(super) struct Meters {
 impl Default for Meters {
     fn default() -> Meters {
         Meters {
-            batches: Counter::new("tenure_flights_total", &[("engine", ENGINE)]),
-            batch_size: Histogram::new("tenure_flight_size", &[("engine", ENGINE)]),
-            roundtrip: Histogram::new("tenure_engine_roundtrip_seconds", &[("engine", ENGINE)]),
+            batches: counter!("tenure_flights_total", "engine" => ENGINE),
+            batch_size: histogram!("tenure_flight_size", "engine" => ENGINE),
+            roundtrip: histogram!("tenure_engine_roundtrip_seconds", "engine" => ENGINE),
         }
     }
 }

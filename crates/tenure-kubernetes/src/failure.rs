@@ -85,7 +85,7 @@ fn of_identity(error: &rustls::Error) -> Error {
 /// Describes the failure of an `auth-provider`, the predecessor of credential plugins.
 fn of_auth_provider(error: &AuthError) -> Error {
     let detail = match error {
-        AuthError::AuthExecRun { status, .. } => format!(" ({status})"),
+        AuthError::AuthExecRun { out, .. } => format!(" ({})", out.status),
         _ => String::new(),
     };
     Error::new(ErrorKind::Denied, format!("the auth-provider in the kubeconfig gave no token{detail}"))

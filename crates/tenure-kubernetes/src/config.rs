@@ -4,16 +4,14 @@
 //! missing or broken is an error. Falling back to the pod's cluster would take the lock where its rivals do not look.
 
 use std::env;
-use std::net::IpAddr;
 use std::path::PathBuf;
 
-use http::Uri;
-use hyper_util::client::proxy::matcher::Matcher;
 use kube::Config;
 use kube::config::Kubeconfig;
 use tenure::engine::cas::{Options, StoreUrl};
 use tenure::{Error, Result};
 
+use crate::context::config_of;
 use crate::failure::{invalid, of_kubeconfig};
 use crate::kubeconfig::read;
 
@@ -131,25 +129,8 @@ fn from_kubeconfig(mut kubeconfig: Kubeconfig, context: Option<String>) -> Resul
     let Some(context) = named.and_then(|named| named.context.as_ref()) else {
         return Err(no_context(format!("the kubeconfig has no context {name:?}"), &kubeconfig));
     };
-    let cluster = kubeconfig.clusters.iter().find(|named| named.name == context.cluster);
-    let has_own_proxy = cluster.and_then(|named| named.cluster.as_ref()?.proxy_url.as_ref()).is_some();
-    let authority = cluster.and_then(|named| {
-        let cluster =
-            named.cluster.as_ref().filter(|cluster| cluster.certificate_authority_data.is_none())?;
-        cluster.certificate_authority.as_ref().map(PathBuf::from)
-    });
-    kubeconfig.current_context = Some(name);
-    let mut config = Config::try_from(kubeconfig).map_err(|error| of_kubeconfig(&error, None))?;
+    let config = config_of(&kubeconfig, context).map_err(|error| of_kubeconfig(&error, None))?;
     check_tls_settings(&config)?;
-    // `kube` has read the file, and has forgotten its path. A pipe cannot be read again.
-    let has_certificates = config.root_cert.as_ref().is_some_and(|certificates| !certificates.is_empty());
-    config.root_cert_file = authority.filter(|path| has_certificates && path.is_file());
-    if !has_own_proxy && bypasses_proxy(&config.cluster_url) {
-        config.proxy_url = None;
-    }
-    if config.default_namespace.is_empty() {
-        config.default_namespace = "default".to_owned();
-    }
     Ok(config)
 }
 
@@ -181,13 +162,6 @@ fn no_context(what: String, kubeconfig: &Kubeconfig) -> Error {
         return invalid(what).advice("use a kubeconfig with which kubectl works");
     }
     invalid(what).advice(format!("select one with context=NAME in the URL, such as {names}"))
-}
-
-/// `kube` applies `HTTPS_PROXY` to every server, but `kubectl` exempts the loopback addresses and those in `NO_PROXY`.
-fn bypasses_proxy(server: &Uri) -> bool {
-    let host = server.host().unwrap_or_default().trim_matches(['[', ']']);
-    let is_loopback = host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
-    is_loopback || Matcher::from_env().intercept(server).is_none()
 }
 
 fn from_pod() -> Result<Config> {

@@ -4,13 +4,11 @@ use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use http::{HeaderName, HeaderValue};
+use http::HeaderValue;
 use kube::Config;
 use kube::config::AuthInfo;
-use percent_encoding::utf8_percent_encode;
 use tenure::Result;
 
-use crate::api::ESCAPED;
 use crate::failure::invalid;
 use crate::plugin;
 
@@ -48,7 +46,6 @@ pub(crate) fn resolve(source: &Config) -> Result<Resolved> {
         refresh_in = issued.expires_at.map(half_of_lifetime).or(refresh_in);
     }
     check_token(auth)?;
-    config.headers.extend(take_impersonation_headers(auth)?);
     Ok(Resolved { config, refresh_in, has_read_token_file })
 }
 
@@ -64,25 +61,6 @@ fn read_token_file(path: &str, auth: &mut AuthInfo) -> Result<bool> {
         _ => return Ok(false),
     }
     Ok(true)
-}
-
-/// Turns `as-uid` and `as-user-extra` into headers. `kube` ignores both, although they can restrict what a user may do.
-fn take_impersonation_headers(auth: &mut AuthInfo) -> Result<Vec<(HeaderName, HeaderValue)>> {
-    let header = |name: &str, value: &str| {
-        let header = name.parse().ok().zip(value.parse().ok());
-        header.ok_or_else(|| invalid("as-uid and as-user-extra must not contain control characters"))
-    };
-    let mut headers = Vec::new();
-    if let Some(uid) = auth.impersonate_uid.take() {
-        headers.push(header("impersonate-uid", &uid)?);
-    }
-    for (key, values) in auth.impersonate_user_extra.take().unwrap_or_default() {
-        let name = format!("impersonate-extra-{}", utf8_percent_encode(&key, ESCAPED));
-        for value in values {
-            headers.push(header(&name, &value)?);
-        }
-    }
-    Ok(headers)
 }
 
 /// The wall clock only schedules the refresh. If it is wrong, the server's rejection triggers one.

@@ -30,6 +30,7 @@
 mod api;
 mod client;
 mod config;
+mod context;
 mod credentials;
 mod failure;
 mod kubeconfig;

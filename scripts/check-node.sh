@@ -5,7 +5,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 tools=target/node-tools
 mkdir -p "$tools"
-npm install --silent --no-audit --no-fund --ignore-scripts --prefix "$tools" eslint@10.17.0 @eslint/js@10.0.1
+npm install --silent --no-audit --no-fund --ignore-scripts --prefix "$tools" eslint@10.18.0 @eslint/js@10.0.1
 cat >"$tools/eslint.config.mjs" <<'END'
 import js from "@eslint/js";
 

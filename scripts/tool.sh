@@ -8,6 +8,7 @@
 set -euo pipefail
 
 name=${1:-}
+# These are the latest versions on conda-forge. A later one would take minutes to build.
 case $name in
     cargo-deny) version=0.19.0 ;;
     mdbook) version=0.5.2 ;;

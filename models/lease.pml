@@ -45,7 +45,7 @@
 #define UPDATES 0
 #endif
 #define TTL 3
-#define HANDOFF_TTL 2 // base/time.rs: pushed_term
+#define HANDOFF_TTL 2 // base/time.rs: handoff_ttl
 #define ALLOWANCE 1   // base/time.rs: drift
 #define NOBODY 0      // Owners count from 1.
 

@@ -26,16 +26,12 @@ pub(crate) fn describe(error: &Error) -> String {
 fn plain_name(method: &str) -> String {
     let method = method.trim_start_matches("try_").trim_end_matches("_within").trim_end_matches("_retrying");
     match method {
-        "claim" => "acquire",
         "extend" => "renew",
-        "held" => "list",
         "force_release" => "release",
         "once" | "begin" => "cannot start the job",
         "job_status" => "read the record of",
         "forget_job" => "cannot forget",
-        "note" | "tell" | "end" | "succeed" | "fail" | "record_success" | "record_failure" => {
-            "record the run of"
-        }
+        "write_record" | "succeed" | "fail" | "record_success" | "record_failure" => "record the run of",
         "abandon" => "withdraw the run of",
         "time" => "read the clock for",
         other => other,

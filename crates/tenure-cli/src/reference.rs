@@ -302,8 +302,8 @@ fn optional_engines() -> [Known; 2] {
                     MinIO does with several server pools; the store ignores conditions, as some MinIO \
                     releases do without a read quorum";
     [
-        Known { urls: &["kubernetes:", "kubernetes://NAMESPACE"], guarantees: kubernetes.guarantees() },
-        Known { urls: &["s3://BUCKET[/PREFIX]"], guarantees: s3.guarantees() },
+        Known::new(&["kubernetes:", "kubernetes://NAMESPACE"], kubernetes.guarantees()),
+        Known::new(&["s3://BUCKET[/PREFIX]"], s3.guarantees()),
     ]
 }
 
@@ -346,7 +346,7 @@ fn capabilities_page() -> String {
          All of them assume current clients and SQL routines, because older ones lack the safety fixes that the\n\
          [changelog](../../CHANGELOG.md) lists.\n",
     );
-    for Known { urls, guarantees } in &engines {
+    for Known { urls, guarantees, .. } in &engines {
         let urls: Vec<String> = urls.iter().map(|url| format!("`{url}`")).collect();
         let _ = writeln!(page, "\n### {}\n\nThe URL is {}.", guarantees.engine, urls.join(" or "));
         for (heading, conditions) in condition_lists(guarantees.token, guarantees.exclusion) {

@@ -52,8 +52,8 @@
 //! | 2% of the TTL before the lease expires | The supervisor sends SIGKILL. |
 //! | 1% of the TTL before the lease expires | `tenure` takes over, if it knows of the loss and the supervisor is not done. |
 //!
-//! All times are on the clock of [`Moment`](tenure::engine::Moment), which both processes share and which keeps running while
-//! the machine is suspended.
+//! All times are on the clock of [`Moment`](tenure::engine::Moment), which both processes share and which keeps running
+//! while the machine is suspended.
 
 pub(crate) mod executable;
 mod handle;

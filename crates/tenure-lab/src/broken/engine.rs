@@ -11,8 +11,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::FutureExt as _;
 use tenure::engine::{
-    AcquireRequest, Answer, Busy, Engine, Grant, LockEntry, Mode, Owner, Released, RenewRequest, Renewed,
-    View, Wake, Woken, handoff_ttl, refresh_interval,
+    AcquireRequest, Answer, Busy, Demand, Engine, Grant, LockEntry, Mode, Owner, Released, RenewRequest,
+    Renewed, View, Wake, Woken, handoff_ttl, refresh_interval,
 };
 use tenure::internals::unpoisoned::Mutex;
 use tenure::{Error, Key, Result};
@@ -92,6 +92,11 @@ impl Engine for BrokenEngine {
 
     async fn renew(&self, request: &RenewRequest) -> Vec<Renewed> {
         // The mistakes apply to a lock without automatic renewal too, even though it then lasts longer on SQLite.
+        let renew = async |entries: &[LockEntry]| {
+            let mut changed = RenewRequest::new(entries);
+            changed.interest = request.interest.clone();
+            self.inner.renew(&changed).await
+        };
         let entries = &request.entries;
         let mut replies = Vec::new();
         if self.broken == Broken::ReadersPassWriter {
@@ -99,14 +104,14 @@ impl Engine for BrokenEngine {
                 if self.is_waiter(entry) && self.admit_writer(&entry.key).await.is_ok() {
                     replies.push(still_waiting(entry));
                 } else {
-                    replies.extend(self.inner.renew(&RenewRequest::new(std::slice::from_ref(entry))).await);
+                    replies.extend(renew(std::slice::from_ref(entry)).await);
                 }
             }
             return replies;
         }
         let sent = Instant::now();
         let aliased: Vec<LockEntry> = entries.iter().map(|entry| self.aliased(entry)).collect();
-        for (entry, reply) in entries.iter().zip(self.inner.renew(&RenewRequest::new(&aliased)).await) {
+        for (entry, reply) in entries.iter().zip(renew(&aliased).await) {
             replies.push(self.after_renewal(entry, reply, sent).await);
         }
         replies
@@ -137,7 +142,7 @@ impl BrokenEngine {
         let mut state = self.state();
         match (self.broken, request.mode) {
             (Broken::PushedGrantWithoutShortTerm | Broken::ClaimResentAfterRelease, _) => {
-                state.requests.insert(request.owner, request.clone());
+                state.requests.insert(request.owner, without_demand(&request));
             }
             // Writers are not queued: each retries after a departure, and readers enter meanwhile.
             (Broken::ReadersPassWriter, Mode::Exclusive) => request.join = false,
@@ -393,7 +398,7 @@ impl BrokenEngine {
 
     fn add_waiter(&self, request: &AcquireRequest) -> Wake {
         let (sender, receiver) = oneshot::channel();
-        self.state().waiters.entry(request.key.clone()).or_default().push((request.clone(), sender));
+        self.state().waiters.entry(request.key.clone()).or_default().push((without_demand(request), sender));
         Wake::new(async {
             match receiver.await {
                 Ok(woken) => woken,
@@ -447,6 +452,13 @@ fn still_waiting(entry: &LockEntry) -> Renewed {
     let mut busy = Busy::new(Wake::never(), refresh_interval(entry.term));
     busy.ahead = Some(0);
     Renewed::Waiting(busy)
+}
+
+/// Returns a copy that can be sent again after its callers have left.
+fn without_demand(request: &AcquireRequest) -> AcquireRequest {
+    let mut copy = request.clone();
+    copy.demand = Demand::default();
+    copy
 }
 
 fn with_ttl(mut grant: Grant, ttl: Duration) -> Grant {

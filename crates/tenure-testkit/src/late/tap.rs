@@ -151,16 +151,16 @@ impl Tap {
         })
     }
 
-    /// Runs a call of the inner engine. The error is the timeout of a call that was held without a proxy.
-    async fn pass<T: Send + 'static>(
-        &self,
-        call: Option<Call>,
-        work: impl Future<Output = T> + Send + 'static,
-    ) -> Result<T> {
+    /// Runs a call of the inner engine. The error is the timeout of a call that was held without a proxy. `work`
+    /// learns whether that happens, because a request that is on its way cannot be withdrawn.
+    async fn pass<F>(&self, call: Option<Call>, work: impl FnOnce(bool) -> F) -> Result<F::Output>
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
         let in_flight = call.and_then(|call| self.begin(call));
         let stall = in_flight.as_ref().and_then(|in_flight| in_flight.stall.clone());
-        let Some(stall) = stall.filter(|_| self.proxy.is_none()) else { return Ok(work.await) };
-        tokio::spawn(run_late(stall, work));
+        let Some(stall) = stall.filter(|_| self.proxy.is_none()) else { return Ok(work(false).await) };
+        tokio::spawn(run_late(stall, work(true)));
         sleep(TIMEOUT).await;
         Err(Error::new(ErrorKind::Unavailable, "no reply arrived before the timeout").maybe())
     }
@@ -198,11 +198,13 @@ impl Engine for Tap {
         let call = self.unless_ignored(&request.key, Call::Acquire);
         let inner = self.inner.clone();
         let mut request = request.clone();
-        if self.proxy.is_none() {
-            // The tap stands for the network, on which a request cannot be withdrawn.
-            request.demand = Demand::default();
-        }
-        self.pass(call, async move { inner.acquire(&request).await }).await?
+        self.pass(call, |is_held| async move {
+            if is_held {
+                request.demand = Demand::default();
+            }
+            inner.acquire(&request).await
+        })
+        .await?
     }
 
     async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
@@ -210,7 +212,7 @@ impl Engine for Tap {
         let inner = self.inner.clone();
         let entry = entry.clone();
         let value = value.to_vec();
-        self.pass(call, async move { inner.update_lock(&entry, &value).await }).await?
+        self.pass(call, |_| async move { inner.update_lock(&entry, &value).await }).await?
     }
 
     async fn renew(&self, request: &RenewRequest) -> Vec<Renewed> {
@@ -223,10 +225,14 @@ impl Engine for Tap {
         });
         let inner = self.inner.clone();
         let mut batch = request.clone();
-        if self.proxy.is_none() {
-            batch.interest = Interest::default();
-        }
-        let replies = self.pass(call, async move { inner.renew(&batch).await }).await;
+        let replies = self
+            .pass(call, |is_held| async move {
+                if is_held {
+                    batch.interest = Interest::default();
+                }
+                inner.renew(&batch).await
+            })
+            .await;
         replies.unwrap_or_else(|error| request.unknown(&error))
     }
 
@@ -240,13 +246,13 @@ impl Engine for Tap {
         let call = self.unless_ignored(&entry.key, Call::Release);
         let inner = self.inner.clone();
         let entry = entry.clone();
-        self.pass(call, async move { inner.release(&entry).await }).await?
+        self.pass(call, |_| async move { inner.release(&entry).await }).await?
     }
 
     async fn write_record(&self, entry: &LockEntry, record: &Record) -> Result<()> {
         let inner = self.inner.clone();
         let entry = entry.clone();
         let record = record.clone();
-        self.pass(Some(Call::Record), async move { inner.write_record(&entry, &record).await }).await?
+        self.pass(Some(Call::Record), |_| async move { inner.write_record(&entry, &record).await }).await?
     }
 }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 
 use tenure::Guarantees;
-use tenure::engine::{Connect, known, s3};
+use tenure::engine::{Connect, known};
 use tenure::internals::open_engine;
 use tenure_lab::proxy::{Http1, Proxy};
 use tenure_lab::server::{Data, MinioOptions, MinioServer};

@@ -170,14 +170,8 @@ impl Error {
     }
 
     /// Marks that the store replied but was busy with other clients of the same key, which is not an outage.
-    #[cfg(any(
-        feature = "cas",
-        feature = "etcd",
-        feature = "mysql",
-        feature = "postgres",
-        feature = "zookeeper"
-    ))]
-    pub(crate) fn contended(self) -> Error {
+    #[must_use]
+    pub fn contended(self) -> Error {
         self.with(|inner| inner.contended = true)
     }
 
@@ -194,7 +188,8 @@ impl Error {
     }
 
     /// Marks an `Unavailable` error that does not prove an outage, because a healthy store can cause it too.
-    pub(crate) fn inconclusive(self) -> Error {
+    #[must_use]
+    pub fn inconclusive(self) -> Error {
         self.with(|inner| inner.inconclusive = true)
     }
 
@@ -221,7 +216,8 @@ impl Error {
     }
 
     /// Marks that the client or the server gave up waiting for a request.
-    pub(crate) fn request_timeout(self) -> Error {
+    #[must_use]
+    pub fn request_timeout(self) -> Error {
         self.with(|inner| inner.request_timeout = true)
     }
 

@@ -57,7 +57,7 @@ pub struct Guarantees {
     pub fifo: bool,
     /// How waiters are woken.
     pub wakes: Wakes,
-    /// Whether the engine can store a run record with a key ([`Engine::write_record`](crate::engine::Engine::write_record)).
+    /// Whether the engine can store a run record with a key, which run-once jobs need.
     pub run_records: bool,
     /// Whether the engine supports [rate limits](crate::RateLimit).
     pub rate_limits: bool,

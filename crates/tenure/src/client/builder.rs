@@ -223,7 +223,7 @@ impl Builder {
     /// runtime is blocked or idle. After it has shut down, calls fail with `Closed`, and a lock expires one TTL after
     /// its lease was dropped. On SQLite and in memory, later calls move to the renewal thread. The runtime of
     /// [`blocking::wait`](crate::blocking::wait) cannot serve a client.
-    #[doc(alias("runtime", "connect_beside"))]
+    #[doc(alias = "runtime")]
     pub fn current_runtime(mut self) -> Builder {
         self.background = Background::current_runtime;
         self

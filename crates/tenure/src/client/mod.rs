@@ -23,6 +23,7 @@ use std::time::Duration;
 use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::Guarantees;
+use crate::base::key::Key;
 use crate::base::shutdown::runtime_shut_down;
 use crate::base::time::DEFAULT_TTL;
 use crate::contract::{Engine, Mode};
@@ -144,6 +145,12 @@ impl Tenure {
     #[must_use]
     pub fn guarantees(&self) -> &Guarantees {
         &self.core().guarantees
+    }
+
+    /// Returns the time since the Unix epoch, by the clock that timestamps the run records of `key`.
+    #[doc(hidden)]
+    pub async fn read_clock(&self, key: &Key) -> Result<Duration> {
+        self.core().engine.time(key).await
     }
 
     /// Returns whether a call that was cancelled or has failed may have left the record of a run that never started.

@@ -45,8 +45,8 @@ pub const MAX_LEADER_VALUE_BYTES: usize = 65_536;
 /// # Contract
 ///
 /// - Every request has a timeout that the engine enforces. A renewal waits beyond it while its [`Interest`] lasts.
-/// - Tenure passes only TTLs and modes that the [guarantees](Engine::guarantees) allow, and only valid permit counts and
-///   rates. It adds the operation, the key and the engine's name to the errors.
+/// - The engine rejects a request that fails its [`check`](AcquireRequest::check). The client adds the operation, the
+///   key and the engine's name to every error.
 /// - Every error says whether the request [may have taken effect](Error::may_have_taken_effect).
 /// - Dropping a returned future must not cancel a request that was already sent.
 /// - The store's clock decides when a lock expires. An engine replies with durations, and Tenure counts them from
@@ -95,8 +95,8 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
     /// and to downgrade. It never changes the TTL, and **never creates a lock**: a holder that has lost its lock must
     /// find that out, even if the reply is lost.
     ///
-    /// The default calls [`acquire`](Engine::acquire), which may create a lock. It therefore fails with `Lost` unless the
-    /// reply shows the existing lock, or the request has certainly had no effect.
+    /// The default calls [`acquire`](Engine::acquire), which may create a lock. It therefore fails with `Lost` unless
+    /// the reply shows the existing lock, or the request has certainly had no effect.
     ///
     /// # Errors
     /// `Lost` if the owner must give up the lock, because it does not hold the key, because another holder prevents
@@ -141,8 +141,8 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
     /// Returns the holders, the waiters and the run record of a key.
     async fn inspect(&self, key: &Key) -> Result<View>;
 
-    /// Like [`inspect`](Engine::inspect), but may omit the waiters. Waiters and observers repeat this request, so its cost
-    /// should not grow with the queue. The default calls `inspect`.
+    /// Like [`inspect`](Engine::inspect), but may omit the waiters. Waiters and observers repeat this request, so its
+    /// cost should not grow with the queue. The default calls `inspect`.
     async fn inspect_holders(&self, key: &Key) -> Result<View> {
         self.inspect(key).await
     }
@@ -151,8 +151,8 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
     /// paths.
     async fn list(&self, starts_with: &str, after: Option<Cursor>) -> Result<Page>;
 
-    /// Like [`list`](Engine::list), for run records. They must be as current as those of [`inspect`](Engine::inspect), and
-    /// may have expired.
+    /// Like [`list`](Engine::list), for run records. They must be as current as those of [`inspect`](Engine::inspect),
+    /// and may have expired.
     ///
     /// # Errors
     /// The default implementation returns `Unsupported`.

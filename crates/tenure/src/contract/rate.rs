@@ -26,6 +26,14 @@ impl RateRequest {
     pub fn new(name: Key, takes: Vec<RateTake>) -> RateRequest {
         RateRequest { name, reset: false, takes, demand: Demand::default() }
     }
+
+    /// Checks the takes. An engine calls this before it sends anything.
+    ///
+    /// # Errors
+    /// `Invalid` if a take is outside the bounds that [`RateTake`] states.
+    pub fn check(&self) -> Result<()> {
+        self.takes.iter().try_for_each(RateTake::check)
+    }
 }
 
 /// A request for units. It carries the limit's settings, because the store keeps none.

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use super::{Demand, Interest, Wake};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::guarantees::Guarantees;
 use crate::base::key::{Key, Owner};
+use crate::base::time::check_ttl;
 
 /// How a key is held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -94,6 +96,16 @@ impl AcquireRequest {
     #[must_use]
     pub fn with_join(self, join: bool) -> AcquireRequest {
         AcquireRequest { join, ..self }
+    }
+
+    /// Checks the TTL and the permit count. An engine calls this before it sends anything, because a program can give
+    /// it a request directly.
+    ///
+    /// # Errors
+    /// `Invalid` if the TTL is outside the engine's bounds, or if the permits could never be granted.
+    pub fn check(&self, guarantees: &Guarantees) -> Result<()> {
+        let checked = check_ttl(self.ttl, guarantees).and_then(|_| check_permits(self.mode));
+        checked.map_err(|error| error.operation("acquire").key(&self.key).engine(guarantees.engine))
     }
 
     /// Returns the entry that this request creates, which has no token yet.
@@ -185,8 +197,8 @@ pub struct RenewRequest {
     /// The entries, of which there are at most [`MAX_RENEWAL_BATCH`](super::MAX_RENEWAL_BATCH).
     pub entries: Vec<LockEntry>,
     /// Whether the locks are renewed for as long as they are held. An engine that detects a dead client
-    /// ([`Ends::Process`](crate::engine::Ends::Process)) may then keep them beyond their TTL. Otherwise they must expire
-    /// one TTL after the request.
+    /// ([`Ends::Process`](crate::engine::Ends::Process)) may then keep them beyond their TTL. Otherwise they must
+    /// expire one TTL after the request.
     pub is_repeated: bool,
     /// For how long the reply can still save a lease.
     pub interest: Interest,

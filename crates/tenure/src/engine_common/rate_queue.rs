@@ -10,8 +10,9 @@
 //!
 //! # Threads, locks and cancellation
 //!
-//! The module has no task and no timer. Its mutex comes before that of the [`Demand`](crate::contract::Demand), and is never held across an
-//! `await`. Dropping a future frees its slot, and fails the requests that share its call. The core drops none.
+//! The module has no task and no timer. Its mutex comes before that of the [`Demand`](crate::contract::Demand), and is
+//! never held across an `await`. Dropping a future frees its slot, and fails the requests that share its call. The core
+//! drops none.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -117,6 +117,7 @@ fn rows() -> impl Iterator<Item = &'static Row> {
 
 /// An engine that is included in this build.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct Known {
     /// The forms of its URLs.
     pub urls: &'static [&'static str],
@@ -124,12 +125,20 @@ pub struct Known {
     pub guarantees: Guarantees,
 }
 
+impl Known {
+    /// Describes an engine.
+    #[must_use]
+    pub fn new(urls: &'static [&'static str], guarantees: Guarantees) -> Known {
+        Known { urls, guarantees }
+    }
+}
+
 /// Lists the engines in this build, without connecting to any store.
 ///
 /// # Examples
 /// ```
 /// for engine in tenure::engine::known() {
-///     println!("{}: {}", engine.promises.engine, engine.urls.join(", "));
+///     println!("{}: {}", engine.guarantees.engine, engine.urls.join(", "));
 /// }
 /// ```
 #[doc(alias = "engines", alias = "backends")]

@@ -1,4 +1,4 @@
-//! `connect_from_env`. It runs in a child process, because a test cannot safely change its own environment.
+//! `url_from_env`. It runs in a child process, because a test cannot safely change its own environment.
 
 use std::process::Command;
 

@@ -254,7 +254,7 @@ async fn all_runs(args: &BenchArgs, target: &Target, stop: watch::Receiver<bool>
     }
     let rows = medians(&measured);
     let notes = notes(target);
-    let place = if args.beside { "connect_beside on one thread" } else { "connect on two workers" };
+    let place = if args.beside { "current_runtime on one thread" } else { "connect on two workers" };
     Ok(Results { engine, place, runs, span: plan::span(args), machine, rows, notes })
 }
 

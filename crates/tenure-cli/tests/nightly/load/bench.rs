@@ -163,7 +163,7 @@ fn results_are_written_as_a_table_a_page_and_charts() {
     let folder = setup.file("charts");
     let words = ["--quick", "--beside", "--only", "pairs,clients", "--plot", folder.to_str().unwrap()];
     let end = tenure(&["bench", &setup.bare_url()]).args(words).exits(0);
-    assert!(end.out.starts_with("redis, connect_beside on one thread: 1 run of 100ms each"), "{}", end.out);
+    assert!(end.out.starts_with("redis, current_runtime on one thread: 1 run of 100ms each"), "{}", end.out);
     for word in ["cycles/s", "/ plain", "16 tasks", "8 pollers, 1 ms", "most/fewest"] {
         end.shows(word);
     }

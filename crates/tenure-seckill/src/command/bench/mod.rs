@@ -80,8 +80,8 @@ pub(crate) struct Bench {
     #[arg(long, value_name = "RATE")]
     per_buyer: Option<std::num::NonZeroU32>,
 
-    /// Apply each load of steady, peak, max-rate, order-cpu, rejections and cpu for SECONDS. By default, steady and peak
-    /// take 30 s, order-cpu 10 s, each round of max-rate 8 s, and each round of the others 3 s.
+    /// Apply each load of steady, peak, max-rate, order-cpu, rejections and cpu for SECONDS. By default, steady and
+    /// peak take 30 s, order-cpu 10 s, each round of max-rate 8 s, and each round of the others 3 s.
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=600))]
     duration: Option<u64>,
 }

@@ -220,12 +220,14 @@ impl BrokenEngine {
         }
     }
 
-    async fn renew_or_find_earlier(&self, lock_entry: &LockEntry) -> Renewed {
+    async fn renew_or_find_earlier(&self, request: &RenewRequest, lock_entry: &LockEntry) -> Renewed {
         let was_unanswered = self.store.memory().unanswered.remove(&lock_entry.owner);
         if was_unanswered && self.has_recent_heartbeat(lock_entry).await {
             return Renewed::Kept(lock_entry.term);
         }
-        let renewed = self.inner.renew(&RenewRequest::new(std::slice::from_ref(lock_entry))).await.remove(0);
+        let mut single = request.clone();
+        single.entries = vec![lock_entry.clone()];
+        let renewed = self.inner.renew(&single).await.remove(0);
         if matches!(renewed, Renewed::Unknown(_)) {
             self.store.memory().unanswered.insert(lock_entry.owner);
         }
@@ -244,7 +246,7 @@ impl BrokenEngine {
 }
 
 #[async_trait]
-// `update_lock` and `inspect_holders` keep their defaults, so that the mistakes in `claim` and `look` affect them too.
+// `update_lock` and `inspect_holders` keep their defaults, so that the mistakes affect them too.
 impl Engine for BrokenEngine {
     forward_to_inner!(guarantees, renewal_group, may_lack_clock, takeover_delay, subscribe);
     forward_to_inner!(records_complete_since);
@@ -264,7 +266,7 @@ impl Engine for BrokenEngine {
             return self.inner.renew(request).await;
         }
         futures_util::future::join_all(
-            lock_entries.iter().map(|lock_entry| self.renew_or_find_earlier(lock_entry)),
+            lock_entries.iter().map(|lock_entry| self.renew_or_find_earlier(request, lock_entry)),
         )
         .await
     }

@@ -138,6 +138,7 @@ impl Engine for CasEngine {
     }
 
     async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
+        request.check(&self.guarantees())?;
         check_mode(request.mode)?;
         check_value(request)?;
         let cell = self.0.cell_of(&request.key);
@@ -152,7 +153,7 @@ impl Engine for CasEngine {
     }
 
     async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
-        let request = update::as_request(entry, value);
+        let request = update::as_request(entry, value)?;
         check_mode(request.mode)?;
         check_value(&request)?;
         let grant = self.spawn(|client| async move { client.update_lock(&request).await }).await??;

@@ -211,6 +211,7 @@ impl Engine for Memory {
     }
 
     async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
+        request.check(&self.guarantees())?;
         self.store.with_queue(&request.key, |queue, counter, now| {
             let all = queue.entries().map(|entry| (entry.owner, entry.mode));
             admission::check(request.mode, admission::in_use(all, request.owner))?;
@@ -243,7 +244,7 @@ impl Engine for Memory {
             let held = held.ok_or_else(not_held)?;
             let all = queue.entries().map(|entry| (entry.owner, entry.mode));
             admission::check(lock_entry.mode, admission::in_use(all, lock_entry.owner))?;
-            update::grant_of(queue.acquire_again(held, &update::as_request(lock_entry, value), counter, now))
+            update::grant_of(queue.acquire_again(held, &update::as_request(lock_entry, value)?, counter, now))
         })
     }
 
@@ -314,6 +315,7 @@ impl Engine for Memory {
     }
 
     async fn rate_limit(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
+        request.check()?;
         Ok(self.store.lock().rates.execute(request, self.store.now_micros()))
     }
 

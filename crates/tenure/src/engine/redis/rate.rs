@@ -12,6 +12,7 @@ use crate::engine_common::rate;
 
 impl Redis {
     pub(super) async fn take_rate(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
+        request.check()?;
         let RateRequest { name, reset, takes, .. } = request;
         let mut call = Encoder::with_capacity(192 + 64 * takes.len());
         let name = self.names(name)?;

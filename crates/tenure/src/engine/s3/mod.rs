@@ -49,7 +49,6 @@ use super::cas::{CasEngine, Profile};
 use crate::base::background::Background;
 use crate::base::error::{Error, Result};
 use crate::base::guarantees::Guarantees;
-use crate::base::url::redact::Redactor;
 use crate::contract::Engine;
 use crate::engine_common::settings::Settings;
 

@@ -332,6 +332,7 @@ impl Engine for Sqlite {
     }
 
     async fn acquire(&self, acquire: &AcquireRequest) -> Result<Answer> {
+        acquire.check(&self.guarantees())?;
         let mailbox = acquire.join.then(|| self.shared.register(&acquire.key, acquire.owner));
         let request = acquire.clone();
         let owner = acquire.owner;
@@ -365,7 +366,7 @@ impl Engine for Sqlite {
 
     /// The new token protects the lock from the release of an unwanted handoff, which compares the handoff's token.
     async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
-        let request = update::as_request(entry, value);
+        let request = update::as_request(entry, value)?;
         let grant =
             self.submit(Priority::Normal, move |transaction| transaction.update_lock(&request)).await?;
         self.shared.forget(entry.owner);
@@ -425,6 +426,7 @@ impl Engine for Sqlite {
     }
 
     async fn rate_limit(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
+        request.check()?;
         let owned = request.clone();
         let submit = || self.submit(Priority::Normal, move |transaction| transaction.rate_limit(&owned));
         self.rate_limits.run_alone(request, submit).await

@@ -109,13 +109,14 @@ impl Engine for Zookeeper {
     }
 
     async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
+        request.check(&self.guarantees())?;
         check_value(request)?;
         let (node, guard) = self.0.node_for(request);
         run_detached(self.0.background(), self.0.clone().acquire(request.clone(), node, guard)).await
     }
 
     async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
-        let request = update::as_request(entry, value);
+        let request = update::as_request(entry, value)?;
         check_value(&request)?;
         run_detached(self.0.background(), self.0.clone().update_lock(request)).await
     }

@@ -275,7 +275,7 @@ pub(crate) trait Database: fmt::Debug + Send + Sync + 'static {
     /// Returns the database's clock as the time since the Unix epoch.
     async fn time(&self) -> Result<Duration>;
 
-    /// Registers the callbacks for loss hints and for events of the store.
+    /// Registers the listener for events of the store.
     fn subscribe(&self, listener: EventListener);
 }
 
@@ -411,6 +411,7 @@ impl Engine for Batched {
     }
 
     async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
+        request.check(&self.guarantees)?;
         // The limit keeps a full batch of maximum-size values at half of MariaDB's packet size limit.
         check_value(request)?;
         let expects_notification = request.join && self.poller.is_none();
@@ -443,7 +444,7 @@ impl Engine for Batched {
     }
 
     async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
-        let request = update::as_request(entry, value);
+        let request = update::as_request(entry, value)?;
         check_value(&request)?;
         if self.poller.is_none() {
             self.mailboxes.check_not_finished(entry)?;

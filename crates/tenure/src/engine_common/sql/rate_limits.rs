@@ -97,6 +97,7 @@ impl RateLimits {
         database: &impl RateRoutines,
         request: &RateRequest,
     ) -> Result<Vec<RateReply>> {
+        request.check()?;
         let background = &self.background;
         let mut first_skip = None;
         for attempt in 1.. {

@@ -360,6 +360,7 @@ impl Engine for Sessions {
     }
 
     async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
+        request.check(&self.guarantees)?;
         check_mode(request.mode)?;
         self.check_routines().await?;
         self.until_not_stalled(&request.key).await?;
@@ -368,8 +369,9 @@ impl Engine for Sessions {
 
     async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
         check_mode(entry.mode)?;
+        let update = update::as_request(entry, value)?;
         self.until_not_stalled(&entry.key).await?;
-        let request = |done| Request::Update(update::as_request(entry, value), done);
+        let request = |done| Request::Update(update, done);
         update::grant_of(self.request(&entry.key, entry.owner, request).await?)
     }
 

@@ -3,9 +3,8 @@
 //! A client holds a lock while a majority of 3 to 9 servers has granted it. The engine supports only exclusive locks,
 //! and has no queue: a release wakes the waiters with a hint, and they bid again.
 //!
-//! Most programs pass a `redlock://` URL to [`connect`](crate::connect). Use
-//! [`Options`] for settings that a URL cannot express. The [`protocol`] module describes the requests, and the
-//! manual's page `docs/internals/redlock.md` has the safety argument.
+//! Most programs pass a `redlock://` URL to [`connect`](crate::connect). Use [`Options`] for settings that a URL
+//! cannot express. The manual's page `docs/internals/redlock.md` has the safety argument.
 
 // Concurrency: `Redlock` keeps the last bid of each owner, in a map that acquire requests, renewals and releases
 // share across threads. Its mutex is never held across an `await` or together with another mutex. An entry is created
@@ -561,6 +560,7 @@ impl Engine for Redlock {
     }
 
     async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
+        request.check(&self.guarantees())?;
         let kind = if self.held_ballot(request.owner).is_some() { BidKind::Repeated } else { BidKind::First };
         self.bid_and_answer(request, kind).await
     }
@@ -568,7 +568,7 @@ impl Engine for Redlock {
     /// A voter accepts a repeated bid only if it has the owner's lock. The recorded bid cannot tell, because it may
     /// have expired while the reply to a renewal was late.
     async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
-        update::grant_of(self.bid_and_answer(&update::as_request(entry, value), BidKind::Repeated).await?)
+        update::grant_of(self.bid_and_answer(&update::as_request(entry, value)?, BidKind::Repeated).await?)
     }
 
     async fn renew(&self, request: &RenewRequest) -> Vec<Renewed> {

@@ -23,11 +23,8 @@ pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
 /// every value that it uses.
 #[must_use]
 pub fn text(bytes: &[u8]) -> String {
-    match bytes {
-        [0xff, 0xfe, rest @ ..] => String::from_utf16le_lossy(rest),
-        [0xfe, 0xff, rest @ ..] => String::from_utf16be_lossy(rest),
-        [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8_lossy(rest).into_owned(),
-    }
+    let (text, _encoding, _had_errors) = encoding_rs::UTF_8.decode(bytes);
+    text.into_owned()
 }
 
 #[cfg(test)]

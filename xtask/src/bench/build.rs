@@ -148,12 +148,7 @@ impl Programs {
         let target = target_folder(&self.root);
         let mut cargo = clean_command("cargo");
         cargo.args(["build", "--release", "--target-dir"]).arg(&target).current_dir(tree.join(RUST_CLIENTS));
-        let mut built = output(&mut cargo);
-        if built.is_err() && program == Program::EarlierCommit {
-            eprintln!("==> building it again without the workloads that need the current API");
-            built = output(cargo.arg("--no-default-features"));
-        }
-        built?;
+        output(&mut cargo)?;
         fs::create_dir_all(&self.folder).map_err(|error| format!("{}: {error}", self.folder.display()))?;
         copy(&target.join("release/clients"), &self.path(program))
     }

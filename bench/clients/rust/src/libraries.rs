@@ -39,10 +39,7 @@ pub(crate) struct TenureOnCaller(Tenure);
 
 impl Library for TenureOnCaller {
     async fn connect(url: &str, _tasks: usize) -> Result<Self> {
-        #[cfg(feature = "current-api")]
         let tenure = Tenure::builder().url(url).current_runtime().connect().await?;
-        #[cfg(not(feature = "current-api"))]
-        let tenure = tenure::connect_beside(url).await?;
         Ok(TenureOnCaller(tenure))
     }
 

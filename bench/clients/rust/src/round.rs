@@ -17,7 +17,6 @@ const NAMES_PER_TASK: usize = 100;
 
 /// Which keys the tasks lock.
 #[derive(Clone, Copy, PartialEq, Eq)]
-#[cfg_attr(not(feature = "current-api"), expect(dead_code, reason = "it has no rate limits"))]
 pub(crate) enum Keys {
     NewEachCycle,
     OnePerTask,

@@ -26,9 +26,9 @@ jobs:
       # The tests create namespaces, keep the servers' data in /dev/shm, and need an init process to reap orphans.
       options: --privileged --init --shm-size 8g
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - uses: Swatinem/rust-cache@v2
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.15"
       - run: scripts/test.sh
@@ -36,13 +36,13 @@ jobs:
     runs-on: ubuntu-latest
     container: rust:1.100-bookworm
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: rustup component add clippy rustfmt
       - uses: Swatinem/rust-cache@v2
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.15"
-      - uses: actions/setup-node@v6
+      - uses: actions/setup-node@v7
         with:
           node-version: 26
       - run: cargo xtask check
@@ -56,26 +56,26 @@ jobs:
     runs-on: ubuntu-latest
     container: *with-servers
     steps: &one-stage
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           # The tests build the latest release from the history.
           fetch-depth: 0
       - run: rustup component add clippy rustfmt
       # The checks download servers with micromamba, and need newer languages than Debian's.
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
-      - uses: actions/setup-go@v5
+      - uses: actions/setup-go@v7
         with:
           go-version: "1.27"
-      - uses: actions/setup-java@v5
+      - uses: actions/setup-java@v6
         with:
           distribution: temurin
           java-version: 25
-      - uses: actions/setup-node@v6
+      - uses: actions/setup-node@v7
         with:
           node-version: 26
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.15"
       - uses: Swatinem/rust-cache@v2
@@ -83,7 +83,7 @@ jobs:
           key: ${{ matrix.stage }}
           cache-directories: ~/.cache/tenure
       - run: cargo xtask ${{ matrix.check }} ${{ matrix.stage }}
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         if: failure()
         with:
           name: ${{ matrix.check }}-${{ matrix.stage }}
@@ -102,13 +102,13 @@ jobs:
   macos:
     runs-on: macos-latest
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
       - run: cargo test --locked -p tenure --no-default-features --features daily,sqlite --test it
       - run: |
           cargo tenure run --engine local: hello -- sh -c 'echo "held with token $TENURE_TOKEN"'
       - run: scripts/check-supervision.sh target/trial/tenure
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.15"
       - run: python3 -m venv venv && venv/bin/pip install ./python
@@ -121,7 +121,7 @@ jobs:
     steps:
       # Some tests compare text with files of the repository.
       - run: git config --global core.autocrlf false
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
       - run: cargo check --locked -p tenure --features full,s3
       - run: cargo test --locked -p tenure --no-default-features --features daily --test it
@@ -129,9 +129,9 @@ jobs:
     runs-on: ubuntu-latest
     container: rust:1.100-bookworm
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       # The script builds cargo-deny from source, and pins its version.
-      - uses: actions/cache@v4
+      - uses: actions/cache@v6
         with:
           path: ~/.cache/tenure
           key: cargo-deny-${{ hashFiles('scripts/tool.sh') }}

@@ -12,13 +12,13 @@ jobs:
       matrix:
         machine: [x86_64, aarch64]
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v6
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.15"
       - run: cargo xtask package tools
       - run: cargo xtask package ${{ matrix.machine }}
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: tenure-${{ matrix.machine }}
           path: target/package/${{ matrix.machine }}

@@ -12,9 +12,6 @@ use tenure::{Key, Result};
 
 use super::history::{Recorder, Renewal, What};
 
-/// A part of the error of a discarded acquire request. The library tells such errors apart only internally.
-const DISCARDED: &str = "no caller waits for it";
-
 /// Records the requests of one client and their replies, as this client sees them.
 ///
 /// Put it outermost, around everything that delays or breaks requests.
@@ -84,7 +81,7 @@ impl Engine for Watched {
             Ok(Answer::Busy(_)) | Err(_) => What::Gone { owner },
         };
         self.record(&request.key, what);
-        if answer.as_ref().is_err_and(|error| error.to_string().contains(DISCARDED)) {
+        if answer.as_ref().is_err_and(tenure::Error::is_discarded) {
             self.recorder.count_discard();
         }
         match answer? {

@@ -183,7 +183,9 @@ impl Error {
     }
 
     /// Returns whether an engine has discarded the request, because no caller waits for it.
-    pub(crate) fn is_discarded(&self) -> bool {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_discarded(&self) -> bool {
         self.0.discarded
     }
 

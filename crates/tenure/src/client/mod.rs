@@ -149,7 +149,7 @@ impl Tenure {
 
     /// Returns the time since the Unix epoch, by the clock that timestamps the run records of `key`.
     #[doc(hidden)]
-    pub async fn read_clock(&self, key: &Key) -> Result<Duration> {
+    pub async fn time_of_store(&self, key: &Key) -> Result<Duration> {
         self.core().engine.time(key).await
     }
 

@@ -433,7 +433,7 @@ async fn begin(
         let _ = repair(&once, key.as_str()).await;
     }
     report.found_schedule = found.and_then(|status| status.schedule);
-    let time = tenure.read_clock(&key).await?;
+    let time = tenure.time_of_store(&key).await?;
     report.clock = Some(ClockReading { time, received_nanos: Moment::now().as_nanos() });
     let skipped = match once.begin_within(wait).await {
         Ok(Begun::Now(begun)) => return Ok(Some(begun)),

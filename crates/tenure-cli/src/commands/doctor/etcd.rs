@@ -44,7 +44,7 @@ struct ClockSample {
 }
 
 pub(super) async fn examine(url: &str, tenure: &Tenure) -> Result<Vec<Finding>> {
-    match tenure.read_clock(&Key::new("tenure-doctor")?).await {
+    match tenure.time_of_store(&Key::new("tenure-doctor")?).await {
         // The other checks need HTTP too, and would report the members as unreachable.
         Err(error) if error.kind() == ErrorKind::Unsupported => {
             let no_clock = Level::Note.finding(

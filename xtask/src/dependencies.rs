@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::process::output;
 
 /// The maximum number of crates that a feature of the library may add to a program.
-const MAX_CRATES: [(&str, usize); 2] = [("redis", 48), ("redis-plain", 38)];
+const MAX_CRATES: [(&str, usize); 2] = [("redis", 49), ("redis-plain", 37)];
 
 /// Checks the Rust version of every package in `Cargo.lock`, and the limits in [`MAX_CRATES`].
 pub(crate) fn violations(root: &Path) -> Result<Vec<String>, String> {

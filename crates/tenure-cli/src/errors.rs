@@ -52,7 +52,7 @@ mod tests {
             ("try_acquire", "acquire"),
             ("campaign_retrying", "campaign"),
             ("force_release", "release"),
-            ("tell", "record the run of"),
+            ("write_record", "record the run of"),
             ("connect", "connect"),
         ] {
             let key = Key::new("try_acquire").unwrap();

@@ -132,10 +132,6 @@ impl Tenure {
 
     /// Returns the engine, for sending requests to it directly.
     #[must_use]
-    #[expect(
-        clippy::misnamed_getters,
-        reason = "programs may downcast the engine, so it must not be wrapped"
-    )]
     pub fn engine(&self) -> &Arc<dyn Engine> {
         &self.core().engine.plain
     }

@@ -21,7 +21,7 @@ pub use self::events::{EventListener, StoreEvent};
 pub use self::interest::{AttemptKind, Interest};
 pub(crate) use self::rate::no_rate_limits;
 pub use self::rate::{RateReply, RateRequest, RateTake};
-pub(crate) use self::requests::check_permits;
+pub(crate) use self::requests::check_mode;
 pub use self::requests::{
     AcquireRequest, Answer, Busy, Grant, LockEntry, Mode, Released, RenewRequest, Renewed,
 };

@@ -35,8 +35,19 @@ impl fmt::Display for Mode {
     }
 }
 
+/// Rejects a mode that the engine cannot provide soundly, or an invalid number of permits, before any request is sent.
+pub(crate) fn check_mode(mode: Mode, guarantees: &Guarantees) -> Result<()> {
+    let missing = match mode {
+        Mode::Shared if !guarantees.shared => "shared locks",
+        Mode::Permits { .. } if !guarantees.permits => "permits",
+        _ => return check_permits(mode),
+    };
+    Err(Error::new(ErrorKind::Unsupported, format!("this engine does not support {missing}"))
+        .advice("run `tenure engines` to see which engines do"))
+}
+
 /// Rejects a permit count that could never be granted.
-pub(crate) fn check_permits(mode: Mode) -> Result<()> {
+fn check_permits(mode: Mode) -> Result<()> {
     match mode {
         Mode::Permits { take, of } if take == 0 || take > of => {
             let what =
@@ -98,13 +109,14 @@ impl AcquireRequest {
         AcquireRequest { join, ..self }
     }
 
-    /// Checks the TTL and the permit count. An engine calls this before it sends anything, because a program can give
+    /// Checks the TTL and the mode. An engine calls this before it sends anything, because a program can give
     /// it a request directly.
     ///
     /// # Errors
-    /// `Invalid` if the TTL is outside the engine's bounds, or if the permits could never be granted.
+    /// `Invalid` if the TTL is outside the engine's bounds, or if the permits could never be granted. `Unsupported` if
+    /// the engine lacks the mode.
     pub fn check(&self, guarantees: &Guarantees) -> Result<()> {
-        let checked = check_ttl(self.ttl, guarantees).and_then(|_| check_permits(self.mode));
+        let checked = check_ttl(self.ttl, guarantees).and_then(|_| check_mode(self.mode, guarantees));
         checked.map_err(|error| error.operation("acquire").key(&self.key).engine(guarantees.engine))
     }
 

@@ -1,11 +1,15 @@
 //! The parts of [`Engine::update_lock`] that engines share.
 
-use super::{AcquireRequest, Answer, Engine, Grant, LockEntry, check_permits};
+use super::{AcquireRequest, Answer, Engine, Grant, LockEntry, check_mode};
 use crate::base::error::{Error, ErrorKind, Result};
 
 /// Returns the acquire request that describes an update. It does not join the queue.
-pub(crate) fn as_request(entry: &LockEntry, value: &[u8]) -> Result<AcquireRequest> {
-    check_permits(entry.mode)?;
+pub(crate) fn as_request(
+    engine: &(impl Engine + ?Sized),
+    entry: &LockEntry,
+    value: &[u8],
+) -> Result<AcquireRequest> {
+    check_mode(entry.mode, &engine.guarantees())?;
     let LockEntry { key, owner, mode, term: ttl, .. } = entry.clone();
     Ok(AcquireRequest::new(key, owner, mode, ttl).with_value(value))
 }
@@ -24,7 +28,7 @@ pub(crate) async fn by_acquire(
     entry: &LockEntry,
     value: &[u8],
 ) -> Result<Grant> {
-    match engine.acquire(&as_request(entry, value)?).await {
+    match engine.acquire(&as_request(engine, entry, value)?).await {
         // The old lock was gone, so another client may have held the key in between.
         Ok(Answer::Granted(grant)) if grant.made => {
             // The caller releases the owner too, so a failure here only frees the key later.

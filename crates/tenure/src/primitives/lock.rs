@@ -7,13 +7,12 @@ use std::time::Duration;
 use tracing::Instrument as _;
 
 use crate::base::error::{Error, ErrorKind, Result, closed};
-use crate::base::guarantees::Guarantees;
 use crate::base::key::Key;
 use crate::base::observe::{ClassMeters, DEFAULT_CLASS};
 use crate::base::time::check_ttl;
 use crate::base::unpoisoned::Mutex;
 use crate::client::Tenure;
-use crate::contract::{MAX_LEADER_VALUE_BYTES, Mode, View, check_permits};
+use crate::contract::{MAX_LEADER_VALUE_BYTES, Mode, View, check_mode};
 use crate::core::acquire::WaitMode;
 use crate::core::hold::Settings;
 use crate::core::local_queue::{LocalQueue, Turn};
@@ -566,17 +565,6 @@ impl BusyLock {
     pub(super) fn into_error(self) -> Error {
         self.0.busy_error()
     }
-}
-
-/// Rejects a mode that the engine cannot provide soundly, or an invalid number of permits, before any request is sent.
-fn check_mode(mode: Mode, guarantees: &Guarantees) -> Result<()> {
-    let missing = match mode {
-        Mode::Shared if !guarantees.shared => "shared locks",
-        Mode::Permits { .. } if !guarantees.permits => "permits",
-        _ => return check_permits(mode),
-    };
-    Err(Error::new(ErrorKind::Unsupported, format!("this engine does not support {missing}"))
-        .advice("run `tenure engines` to see which engines do"))
 }
 
 impl fmt::Debug for Lock {

@@ -91,12 +91,11 @@ fn golden_page() {
     }
     // The metrics of an engine with a server, read from the source that creates them.
     for line in include_str!("../../src/engine/redis/connection/meters.rs").lines() {
-        let Some((kind, rest)) = line.split_once(": ").and_then(|(_, made)| made.split_once("::new(\""))
-        else {
+        let Some((kind, rest)) = line.split_once(": ").and_then(|(_, made)| made.split_once("!(\"")) else {
             continue;
         };
         let name = rest.split('"').next().unwrap().to_owned();
-        expected.insert(name, (kind.to_lowercase(), BTreeSet::from(["engine".to_owned()])));
+        expected.insert(name, (kind.to_owned(), BTreeSet::from(["engine".to_owned()])));
     }
     assert_eq!(expected.len(), 12, "one that is not registered by either");
     assert_eq!(page(), expected);

@@ -53,7 +53,7 @@ use crate::base::url::parse::{checked_prefix, clamp_timeout, invalid};
 use crate::contract::interest::Interest;
 use crate::contract::update::not_held;
 use crate::contract::{
-    AcquireRequest, Answer, Cursor, Engine, EventListener, Grant, LockEntry, Mode, Page, PrunePage, Record,
+    AcquireRequest, Answer, Cursor, Engine, EventListener, Grant, LockEntry, Page, PrunePage, Record,
     RecordPage, Released, RenewRequest, Renewed, View, update,
 };
 use crate::engine_common::renewal;
@@ -139,7 +139,6 @@ impl Engine for CasEngine {
 
     async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
         request.check(&self.guarantees())?;
-        check_mode(request.mode)?;
         check_value(request)?;
         let cell = self.0.cell_of(&request.key);
         // It is registered before its task starts, so that a release that follows can stop it.
@@ -153,8 +152,7 @@ impl Engine for CasEngine {
     }
 
     async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
-        let request = update::as_request(entry, value)?;
-        check_mode(request.mode)?;
+        let request = update::as_request(self, entry, value)?;
         check_value(&request)?;
         let grant = self.spawn(|client| async move { client.update_lock(&request).await }).await??;
         grant.ok_or_else(not_held)
@@ -213,13 +211,4 @@ impl Engine for CasEngine {
         // The holder rounds the store's time up by a tick, and the newcomer rounds it down.
         Some(self.0.options.skew? + self.0.profile.tick * 2)
     }
-}
-
-fn check_mode(mode: Mode) -> Result<()> {
-    let (what, advice) = match mode {
-        Mode::Exclusive => return Ok(()),
-        Mode::Shared => ("shared locks (readers)", "use a mutex, or another engine"),
-        Mode::Permits { .. } => ("the permits of a semaphore", "use one mutex per permit, or another engine"),
-    };
-    Err(Error::new(ErrorKind::Unsupported, format!("this engine does not support {what}")).advice(advice))
 }

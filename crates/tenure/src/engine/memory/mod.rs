@@ -244,7 +244,12 @@ impl Engine for Memory {
             let held = held.ok_or_else(not_held)?;
             let all = queue.entries().map(|entry| (entry.owner, entry.mode));
             admission::check(lock_entry.mode, admission::in_use(all, lock_entry.owner))?;
-            update::grant_of(queue.acquire_again(held, &update::as_request(lock_entry, value)?, counter, now))
+            update::grant_of(queue.acquire_again(
+                held,
+                &update::as_request(self, lock_entry, value)?,
+                counter,
+                now,
+            ))
         })
     }
 

@@ -449,7 +449,7 @@ impl Engine for Redis {
     async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
         self.mailboxes.check_not_finished(entry)?;
         let server_changes = self.group.server_changes();
-        let request = update::as_request(entry, value)?;
+        let request = update::as_request(self, entry, value)?;
         let answer =
             self.acquire_by_script(&request, self.names(&entry.key)?, AcquireKind::HolderOnly).await?;
         let grant = update::grant_of(answer)?;

@@ -366,7 +366,7 @@ impl Engine for Sqlite {
 
     /// The new token protects the lock from the release of an unwanted handoff, which compares the handoff's token.
     async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
-        let request = update::as_request(entry, value)?;
+        let request = update::as_request(self, entry, value)?;
         let grant =
             self.submit(Priority::Normal, move |transaction| transaction.update_lock(&request)).await?;
         self.shared.forget(entry.owner);

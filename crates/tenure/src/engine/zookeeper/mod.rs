@@ -116,7 +116,7 @@ impl Engine for Zookeeper {
     }
 
     async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
-        let request = update::as_request(entry, value)?;
+        let request = update::as_request(self, entry, value)?;
         check_value(&request)?;
         run_detached(self.0.background(), self.0.clone().update_lock(request)).await
     }

@@ -444,7 +444,7 @@ impl Engine for Batched {
     }
 
     async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
-        let request = update::as_request(entry, value)?;
+        let request = update::as_request(self, entry, value)?;
         check_value(&request)?;
         if self.poller.is_none() {
             self.mailboxes.check_not_finished(entry)?;

@@ -48,8 +48,8 @@ use crate::base::key::{Key, Owner};
 use crate::contract::interest::Interest;
 use crate::contract::update::not_held;
 use crate::contract::{
-    AcquireRequest, Answer, Cursor, Engine, EventListener, Grant, LockEntry, Mode, Page, PrunePage,
-    RateReply, RateRequest, Record, RecordPage, Released, RenewRequest, Renewed, View, Wake, update,
+    AcquireRequest, Answer, Cursor, Engine, EventListener, Grant, LockEntry, Page, PrunePage, RateReply,
+    RateRequest, Record, RecordPage, Released, RenewRequest, Renewed, View, Wake, update,
 };
 use crate::engine_common::batch::{OptionalRoutine, optional};
 use crate::engine_common::renewal;
@@ -335,16 +335,6 @@ async fn revoke(shared: Arc<Shared>, _open: Arc<Workers>, entry: LockEntry) -> R
     }
 }
 
-fn check_mode(mode: Mode) -> Result<()> {
-    let what = match mode {
-        Mode::Exclusive => return Ok(()),
-        Mode::Shared => "shared locks",
-        Mode::Permits { .. } => "permits",
-    };
-    Err(Error::new(ErrorKind::Unsupported, format!("session locks do not support {what}"))
-        .advice("remove hold=session from the URL to use row locks"))
-}
-
 fn reply_overdue() -> Error {
     unavailable("the session did not reply in time")
 }
@@ -361,15 +351,13 @@ impl Engine for Sessions {
 
     async fn acquire(&self, request: &AcquireRequest) -> Result<Answer> {
         request.check(&self.guarantees)?;
-        check_mode(request.mode)?;
         self.check_routines().await?;
         self.until_not_stalled(&request.key).await?;
         self.request(&request.key, request.owner, |done| Request::Acquire(request.clone(), done)).await
     }
 
     async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
-        check_mode(entry.mode)?;
-        let update = update::as_request(entry, value)?;
+        let update = update::as_request(self, entry, value)?;
         self.until_not_stalled(&entry.key).await?;
         let request = |done| Request::Update(update, done);
         update::grant_of(self.request(&entry.key, entry.owner, request).await?)

@@ -57,8 +57,8 @@ use crate::base::time::{DEFAULT_TIMEOUT, Moment};
 use crate::base::unpoisoned::Mutex;
 use crate::contract::interest::Interest;
 use crate::contract::{
-    AcquireRequest, Answer, Busy, Cursor, Engine, EventListener, Grant, LockEntry, Mode, Page, PrunePage,
-    Released, RenewRequest, Renewed, StoreEvent, View, Wake, update,
+    AcquireRequest, Answer, Busy, Cursor, Engine, EventListener, Grant, LockEntry, Page, PrunePage, Released,
+    RenewRequest, Renewed, StoreEvent, View, Wake, update,
 };
 use crate::engine_common::events::EventSender;
 use crate::engine_common::renewal;
@@ -247,10 +247,6 @@ impl Redlock {
 
     /// Bids for a key, and turns the outcome into the reply to an acquire request.
     async fn bid_and_answer(&self, request: &AcquireRequest, kind: BidKind) -> Result<Answer> {
-        if request.mode != Mode::Exclusive {
-            let what = "Redlock supports exclusive locks only: a majority vote cannot safely count readers or permits";
-            return Err(Error::new(ErrorKind::Unsupported, what));
-        }
         check_value(request)?;
         let waits = request.join && kind == BidKind::First;
         let mut waiting = if waits { self.waiters.resume(&request.key) } else { None };
@@ -568,7 +564,9 @@ impl Engine for Redlock {
     /// A voter accepts a repeated bid only if it has the owner's lock. The recorded bid cannot tell, because it may
     /// have expired while the reply to a renewal was late.
     async fn update_lock(&self, entry: &LockEntry, value: &[u8]) -> Result<Grant> {
-        update::grant_of(self.bid_and_answer(&update::as_request(entry, value)?, BidKind::Repeated).await?)
+        update::grant_of(
+            self.bid_and_answer(&update::as_request(self, entry, value)?, BidKind::Repeated).await?,
+        )
     }
 
     async fn renew(&self, request: &RenewRequest) -> Vec<Renewed> {

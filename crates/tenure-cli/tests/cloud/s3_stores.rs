@@ -15,8 +15,7 @@ const PAGE: &str = include_str!("../../../../docs/engines/s3.md");
 const CONTENDED_LIMIT: Duration = Duration::from_secs(400);
 
 fn minio(pools: usize) -> MinioServer {
-    let mut options = MinioOptions::default();
-    options.pools = Some(pools);
+    let options = MinioOptions { pools: Some(pools), ..MinioOptions::default() };
     MinioServer::start(options).unwrap()
 }
 

@@ -136,10 +136,8 @@ impl PostgresHarness {
 
 /// The script that creates a schema.
 pub(super) fn script(schema: &str) -> String {
-    tenure::init_script(&format!("postgres://localhost/any?schema={schema}"))
-        .transpose()
-        .expect("the engine has a schema")
-        .unwrap_or_else(|error| panic!("{error}"))
+    let script = tenure::init_script(format!("postgres://localhost/any?schema={schema}"));
+    script.expect("the URL is valid").expect("the engine has a schema")
 }
 
 pub(super) fn proxy_to(server: &PostgresServer, pooler: Option<&PgBouncer>) -> Proxy {

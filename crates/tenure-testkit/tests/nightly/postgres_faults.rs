@@ -64,7 +64,7 @@ fn server(options: PostgresOptions) -> Option<PostgresServer> {
         return None;
     }
     let server = PostgresServer::start(options).unwrap();
-    server.sql(&tenure::init_script(&server.url()).unwrap().unwrap());
+    server.sql(&tenure::init_script(server.url()).unwrap().unwrap());
     Some(server)
 }
 

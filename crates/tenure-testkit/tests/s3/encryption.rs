@@ -14,8 +14,7 @@ const ALGORITHM: &str = "x-amz-server-side-encryption";
 const KEY_ID: &str = "x-amz-server-side-encryption-aws-kms-key-id";
 
 fn with_kms() -> Minio {
-    let mut options = MinioOptions::default();
-    options.kms_key = Some("locks".to_owned());
+    let options = MinioOptions { kms_key: Some("locks".to_owned()), ..MinioOptions::default() };
     Minio::dedicated(options)
 }
 

@@ -80,8 +80,7 @@ tests! {
     }
 
     async fn a_wrong_region_is_named() {
-        let mut options = MinioOptions::default();
-        options.region = Some("eu-north-1".to_owned());
+        let options = MinioOptions { region: Some("eu-north-1".to_owned()), ..MinioOptions::default() };
         let minio = Minio::dedicated(options);
         let url = minio.url(minio.address());
         let error = rejection(&format!("{url}&region=eu-west-3")).await;
@@ -90,8 +89,7 @@ tests! {
     }
 
     async fn tls_trusts_only_what_it_is_told_to() {
-        let mut options = MinioOptions::default();
-        options.tls = true;
+        let options = MinioOptions { tls: true, ..MinioOptions::default() };
         let minio = Minio::dedicated(options);
         let with_ca = minio.url(minio.address());
         let (bare, _) = with_ca.split_once("&ca=").unwrap();
@@ -110,8 +108,7 @@ tests! {
     }
 
     async fn a_new_connection_uses_the_current_authority() {
-        let mut options = MinioOptions::default();
-        options.tls = true;
+        let options = MinioOptions { tls: true, ..MinioOptions::default() };
         let minio = Minio::dedicated(options);
         let tenure = connect(&minio.url(minio.address())).await;
         tenure.inspect("a").await.unwrap();

@@ -52,7 +52,7 @@ impl<'a> Line<'a> {
     fn url(&self) -> Result<String, Problem> {
         let url = self.without_comment()?;
         if url.contains(['\u{fffd}', '\0']) {
-            return Err(self.problem("is not a text file", "save it as UTF-8"));
+            return Err(self.problem("is not UTF-8", "save it as UTF-8"));
         }
         if self.name.is_some() && (url.contains("${") || url.starts_with('$')) {
             return Err(self.problem("refers to a variable", "write its value, because nothing is expanded"));
@@ -158,7 +158,7 @@ mod tests {
             ("redis://u:123 #secret@h", "could be a comment"),
             ("redis://h?prefix=a # secret", "could be a comment"),
             ("\nzk://h/locks # secret", "could be a comment"),
-            ("r\0e\0d\0i\0s\0:\0", "not a text file"),
+            ("r\0e\0d\0i\0s\0:\0", "is not UTF-8"),
         ] {
             let problem = url_in(text).unwrap_err();
             assert!(problem.what.contains(part) && !problem.what.contains("secret"), "{text:?}: {problem:?}");

@@ -30,18 +30,18 @@ pub(super) fn parse(text: &str) -> Result<Line<'_>, String> {
     }
     // Files that were concatenated have a byte order mark in the middle.
     let text = text.trim_matches(|character: char| character.is_whitespace() || character == '\u{feff}');
-    let line = classify(text)?;
+    let line = classify(text);
     let is_unreadable = |character: char| {
         character == char::REPLACEMENT_CHARACTER || (character.is_control() && character != '\t')
     };
     // A carriage return in a comment would hide the lines that an old editor has ended with one.
-    if text.contains('\r') || (!matches!(line, Line::Comment(_)) && text.contains(is_unreadable)) {
+    if text.contains('\r') || (!matches!(line, Ok(Line::Comment(_))) && text.contains(is_unreadable)) {
         return Err(
             "the line is not UTF-8, or has a control character; save the file as UTF-8 with LF or CRLF"
                 .to_owned(),
         );
     }
-    Ok(line)
+    line
 }
 
 fn classify(text: &str) -> Result<Line<'_>, String> {

@@ -215,7 +215,9 @@ impl Parser {
     }
 
     fn reject_unused_comment(&mut self) {
-        if let Some((line, _)) = self.comment.take() {
+        let Some((line, _)) = self.comment.take() else { return };
+        // An invalid line below the comment may be its job.
+        if !self.crontab.problems.last().is_some_and(|problem| problem.is_error && problem.line > line) {
             self.error(line, "no job follows this comment; move it above its job, or remove it".to_owned());
         }
     }

@@ -75,6 +75,7 @@ fn other_lines_are_reported_without_their_secrets() {
         ("  --password hunter2", "1 E: a line must be"),
         ("A=\"hunter2\" # note", "1 E: a value that begins with a quote"),
         ("A=hunter2\u{fffd}", "1 E: the line is not UTF-8"),
+        ("\0#\0 \0h\0u\0n\0t\0e\0r\0", "1 E: the line is not UTF-8"),
         ("# old\r0 2 * * * hunter2", "1 E: the line is not UTF-8"),
         ("CRON_TZ=Mars/Olympus", "1 E: there is no time zone"),
         ("CRON_TZ=UTC 0 2 * * * hunter2", "1 E: CRON_TZ must be alone"),
@@ -91,6 +92,7 @@ fn other_lines_are_reported_without_their_secrets() {
         let problem = only_problem(&format!("{line}\n# tenure: a\n@daily job\n"));
         assert!(problem.starts_with(start) && !problem.contains("hunter2"), "{line}: {problem}");
     }
+    assert!(only_problem("# tenure: a\n@daily gr\u{fffd}n").starts_with("2 E: the line is not UTF-8"));
     assert!(only_problem("# tenure: a\n@daily job\nCRON_TZ=UTC").starts_with("3 E: CRON_TZ applies only"));
     for zones in ["TZ=US/Pacific", "TZ=Asia/Tokyo\nCRON_TZ=UTC"] {
         assert_eq!(problems(&parse(&format!("{zones}\n# tenure: a\n@daily job"))), [""; 0], "{zones}");

@@ -57,7 +57,11 @@ pub(super) fn classify(
         "42501" | "1142" | "1143" | "1044" => (
             ErrorKind::Denied,
             format!("a permission on {table} is missing: {message}"),
-            "a fence needs usage on the schema, and select, insert and update on the table",
+            if operation == RESET {
+                "a reset needs usage on the schema, and select and delete on the table"
+            } else {
+                "a fence needs usage on the schema, and select, insert and update on the table"
+            },
         ),
         "1290" if message.contains("NO_ENGINE_SUBSTITUTION") => (
             ErrorKind::Unsupported,

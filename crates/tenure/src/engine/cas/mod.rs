@@ -59,7 +59,7 @@ use crate::contract::{
 use crate::engine_common::renewal;
 use crate::engine_common::requests::check_value;
 
-/// An [`Engine`](crate::contract::Engine) on a [`CellStore`].
+/// An [`Engine`] on a [`CellStore`].
 pub struct CasEngine(Arc<Client>);
 
 impl CasEngine {

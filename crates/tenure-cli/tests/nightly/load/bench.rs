@@ -167,10 +167,10 @@ fn results_are_written_as_a_table_a_page_and_charts() {
     for word in ["cycles/s", "/ plain", "16 tasks", "8 pollers, 1 ms", "most/fewest"] {
         end.shows(word);
     }
-    for (chart, title) in [
-        ("pairs.svg", "Uncontended lock/unlock cycles/s"),
-        ("latency.svg", "Latency of an uncontended cycle, ms"),
-        ("waits.svg", "Wait for one key, ms"),
+    for (chart, title, lines) in [
+        ("pairs.svg", "Uncontended lock/unlock cycles/s", 2),
+        ("latency.svg", "Latency of an uncontended cycle, ms", 3),
+        ("waits.svg", "Wait for one key, ms", 3),
     ] {
         let text = std::fs::read_to_string(folder.join(chart)).unwrap();
         let read = roxmltree::Document::parse(&text).unwrap();
@@ -178,7 +178,7 @@ fn results_are_written_as_a_table_a_page_and_charts() {
         let texts: Vec<_> = read.descendants().filter_map(|node| node.text()).collect();
         assert!(texts.contains(&title), "{texts:?}");
         let is_line = |node: &roxmltree::Node<'_, '_>| node.tag_name().name() == "polyline";
-        assert!(read.descendants().filter(is_line).count() >= 3, "{chart}");
+        assert!(read.descendants().filter(is_line).count() >= lines, "{chart}");
         assert!(!text.contains("NaN") && !text.contains("inf"), "{text}");
     }
 

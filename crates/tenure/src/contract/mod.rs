@@ -135,7 +135,8 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
     /// `Lost` if the entry does not hold the key. The default implementation returns `Unsupported`.
     async fn write_record(&self, entry: &LockEntry, record: &Record) -> Result<()> {
         let _ = (entry, record);
-        Err(Error::new(ErrorKind::Unsupported, "this engine does not support run records"))
+        Err(Error::new(ErrorKind::Unsupported, "this engine does not support run records")
+            .engine(self.guarantees().engine))
     }
 
     /// Returns the holders, the waiters and the run record of a key.
@@ -158,7 +159,7 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
     /// The default implementation returns `Unsupported`.
     async fn list_records(&self, starts_with: &str, after: Option<Cursor>) -> Result<RecordPage> {
         let _ = (starts_with, after);
-        Err(cannot_list_records())
+        Err(cannot_list_records().engine(self.guarantees().engine))
     }
 
     /// Returns the time since the Unix epoch, by the clock that timestamps this key's run records.
@@ -167,7 +168,8 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
     /// The default implementation returns `Unsupported`. Such an engine cannot run daily jobs.
     async fn time(&self, key: &Key) -> Result<Duration> {
         let _ = key;
-        Err(Error::new(ErrorKind::Unsupported, "this engine cannot report the time of day"))
+        Err(Error::new(ErrorKind::Unsupported, "this engine cannot report the time of day")
+            .engine(self.guarantees().engine))
     }
 
     /// Returns whether the store may have no clock. If it has none, [`time`](Engine::time) fails and the age of a run
@@ -197,7 +199,8 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
     /// The default implementation returns `Unsupported`.
     async fn prune(&self, idle: Duration, after: Option<Cursor>) -> Result<PrunePage> {
         let _ = (idle, after);
-        Err(Error::new(ErrorKind::Unsupported, "this engine does not support pruning"))
+        Err(Error::new(ErrorKind::Unsupported, "this engine does not support pruning")
+            .engine(self.guarantees().engine))
     }
 
     /// Takes units of a rate limit, or resets it. Returns one reply per take, in order.
@@ -209,7 +212,7 @@ pub trait Engine: fmt::Debug + Any + Send + Sync {
     /// The default implementation returns `Unsupported`.
     async fn rate_limit(&self, request: &RateRequest) -> Result<Vec<RateReply>> {
         let _ = request;
-        Err(no_rate_limits())
+        Err(no_rate_limits().engine(self.guarantees().engine))
     }
 
     /// Returns how long a dead holder's lock can outlast its TTL for a client that has not been waiting for it.

@@ -178,7 +178,7 @@ fn results_are_written_as_a_table_a_page_and_charts() {
         let texts: Vec<_> = read.descendants().filter_map(|node| node.text()).collect();
         assert!(texts.contains(&title), "{texts:?}");
         let is_line = |node: &roxmltree::Node<'_, '_>| node.tag_name().name() == "polyline";
-        assert!(read.descendants().filter(is_line).count() >= lines, "{chart}");
+        assert_eq!(read.descendants().filter(is_line).count(), lines, "{chart}");
         assert!(!text.contains("NaN") && !text.contains("inf"), "{text}");
     }
 

@@ -264,11 +264,12 @@ async fn a_deleted_file_is_reported_as_a_loss_and_recreated() {
 #[tokio::test(start_paused = true)]
 async fn requests_fail_until_the_file_can_be_recreated() {
     let fixture = Fixture::without_time_limits();
-    let engine = fixture.open().await;
+    let engine = Arc::new(fixture.open().await);
+    let client = Tenure::with_background(engine.clone(), fixture.background.clone());
     let away = fixture.folder.path().with_extension("away");
     std::fs::rename(fixture.folder.path(), &away).unwrap();
-    let error = engine.acquire(&fixture.acquire()).await.unwrap_err();
-    assert!(error.what().starts_with("cannot access the directory"), "{error}");
+    let error = client.mutex("a/key").try_acquire().await.unwrap_err();
+    assert!(error.to_string().contains("\"a/key\" on sqlite: cannot access the directory"), "{error}");
     assert!(!error.may_have_taken_effect());
     std::fs::rename(&away, fixture.folder.path()).unwrap();
     granted(&engine, &fixture.acquire()).await;
@@ -345,6 +346,9 @@ async fn r16_a_failed_batch_changes_nothing_and_its_requests_are_retried_alone()
     assert!(!error.may_have_taken_effect(), "{error}");
     let holds: i64 = slow.query_row("SELECT count(*) FROM holds", [], |row| row.get(0)).unwrap();
     assert_eq!(holds, 2);
+    let client = Tenure::with_background(engine, fixture.background.clone());
+    let error = client.mutex("bad").try_acquire().await.unwrap_err();
+    assert!(error.to_string().contains("\"bad\" on sqlite"), "{error}");
 }
 
 /// Without the client files, deaths are not detected and waiters are not notified. The engine then relies on TTLs and

@@ -170,7 +170,7 @@ fn results_are_written_as_a_table_a_page_and_charts() {
     for (chart, title, lines) in [
         ("pairs.svg", "Uncontended lock/unlock cycles/s", 2),
         ("latency.svg", "Latency of an uncontended cycle, ms", 3),
-        ("waits.svg", "Wait for one key, ms", 3),
+        ("waits.svg", "Wait for one key, ms", 4),
     ] {
         let text = std::fs::read_to_string(folder.join(chart)).unwrap();
         let read = roxmltree::Document::parse(&text).unwrap();

@@ -54,7 +54,7 @@ async fn a_batch_takes_its_tokens_and_releases_its_locks_together() {
     let last = cycle(&redis, 1, 0).await;
     run(&server, "CONFIG RESETSTAT");
     let last = cycle(&redis, 2, last).await;
-    assert_eq!(["incr", "incrby", "mget", "evalsha"].map(|name| calls(&server, name)), [1, 1, 2, 2]);
+    assert_eq!(["incr", "incrby", "mget", "evalsha"].map(|name| calls(&server, name)), [1, 1, 1, 2]);
     assert_eq!(text(&server, "GET tenure:token"), last.to_string());
 
     run(&server, "SCRIPT FLUSH");
@@ -114,8 +114,8 @@ async fn a_user_without_the_optional_permissions_is_denied_only_once() {
         last = cycle(&redis, round, last).await;
     }
     let log = format!("{:?}", run(&server, "ACL LOG"));
-    // The acquires use INCRBY and MGET, and the script of the releases uses MGET.
-    assert_eq!(log.matches(r#"Text("count"), Int(1),"#).count(), 3, "{log}");
+    // The acquires use INCRBY, and the script of the releases uses MGET.
+    assert_eq!(log.matches(r#"Text("count"), Int(1),"#).count(), 2, "{log}");
 }
 
 #[tokio::test]
@@ -237,6 +237,7 @@ async fn a_large_string_under_one_name_fails_only_its_own_acquire() {
     let background = Background::current_runtime().unwrap();
     let redis = patient(&url(&server)).connect(&background).await.unwrap();
     let tenure = Tenure::with_background(Arc::new(redis), background);
+    run(&server, "CONFIG RESETSTAT");
     for keys in [&["large"][..], &["a", "b", "large", "c"]] {
         let results = join_all(keys.iter().map(async |key| tenure.mutex(*key).try_acquire().await)).await;
         for (key, result) in keys.iter().zip(results) {
@@ -248,4 +249,6 @@ async fn a_large_string_under_one_name_fails_only_its_own_acquire() {
             );
         }
     }
+    assert_eq!(calls(&server, "incrby"), 1, "the acquires were not merged");
+    assert_eq!(calls(&server, "hello"), 0, "the connection was replaced");
 }

@@ -3,7 +3,7 @@
 //!
 //! | Requests | Merged form |
 //! | --- | --- |
-//! | n acquires | n `SET NX`, one `EXISTS` of all queues, one `INCRBY n`, and one `MGET` of all locks |
+//! | n acquires | n `SET NX`, one `EXISTS` of all queues, one `INCRBY n`, and n `GETRANGE` |
 //! | n releases | One script |
 //! | The takes of n rate limits | One script |
 //!
@@ -25,8 +25,8 @@ const PAUSE_BATCHES: u8 = 64;
 /// Where the parts of the merged form are in a request's own bytes.
 #[derive(Clone)]
 pub(crate) enum Mergeable {
-    /// `set` is a whole command, and the others are single words.
-    Acquire { set: Range<usize>, queue: Range<usize>, counter: Range<usize>, lock: Range<usize> },
+    /// `set` and `read` are whole commands, and the others are single words.
+    Acquire { set: Range<usize>, queue: Range<usize>, counter: Range<usize>, read: Range<usize> },
     /// Each part is a single word.
     Release { lock: Range<usize>, queue: Range<usize>, owner: Range<usize> },
     /// `key` is a single word, and `arguments` has `words` of them.
@@ -60,7 +60,7 @@ pub(crate) struct Merged {
 impl Merged {
     pub(crate) fn reply_count(self) -> usize {
         match self.kind {
-            Kind::Acquire => self.requests + 3,
+            Kind::Acquire => 2 * self.requests + 2,
             Kind::Release | Kind::Take => 1,
         }
     }
@@ -100,12 +100,6 @@ pub(crate) struct Merger {
 }
 
 impl Merger {
-    /// Returns the merger for a socket that replaces another. `MGET` reads whole values, so another program's large
-    /// string may have broken that socket. The acquires that are repeated must not read it again.
-    pub(crate) fn after_reconnection() -> Merger {
-        Merger { acquires: State::Paused { batches: PAUSE_BATCHES }, ..Merger::default() }
-    }
-
     /// Appends the merged form of `requests`, which must all be of `kind`. Returns `None`, and appends nothing, if they
     /// must be sent separately.
     pub(crate) fn merge(&mut self, kind: Kind, requests: &[Request], out: &mut Encoder) -> Option<Merged> {
@@ -158,15 +152,15 @@ impl Merger {
     /// Splits the replies to a merged form into the reply of each request, in order. `None` means
     /// that the request has had no effect and must be sent alone.
     pub(crate) fn split(&mut self, merged: Merged, mut replies: Vec<Value>) -> Vec<Option<Value>> {
-        let last = replies.pop().unwrap_or(Value::Nil);
         match merged.kind {
             Kind::Acquire => {
+                let stored = replies.split_off(merged.requests + 2);
                 let counter = replies.pop().unwrap_or(Value::Nil);
                 let queues = replies.pop().unwrap_or(Value::Nil);
-                self.split_acquires(replies, &queues, &counter, last)
+                self.split_acquires(replies, &queues, &counter, stored)
             }
-            Kind::Release => self.split_releases(merged.requests, &last),
-            Kind::Take => self.split_takes(merged.requests, last),
+            Kind::Release => self.split_releases(merged.requests, &replies.pop().unwrap_or(Value::Nil)),
+            Kind::Take => self.split_takes(merged.requests, replies.pop().unwrap_or(Value::Nil)),
         }
     }
 
@@ -175,7 +169,7 @@ impl Merger {
         sets: Vec<Value>,
         queues: &Value,
         counter: &Value,
-        locks: Value,
+        stored: Vec<Value>,
     ) -> Vec<Option<Value>> {
         // Without a count of zero, any of the locks may have bypassed a queue.
         let may_have_queue = *queues != Value::Int(0);
@@ -187,23 +181,12 @@ impl Merger {
             self.acquires.back_off(counter);
             0
         });
-        // A request whose lock could not be read is confirmed by the acquire script.
-        let mut stored = match locks {
-            Value::List(values) => values.into_iter(),
-            // One key that the user may not access fails the whole MGET, which says nothing about later batches.
-            _ if sets.iter().any(|set| matches!(set, Value::Error(_))) => Vec::new().into_iter(),
-            failure => {
-                self.acquires.back_off(&failure);
-                Vec::new().into_iter()
-            }
-        };
         let later_requests = (0..sets.len() as u64).rev();
-        let own_reply = |(set, later_requests): (Value, u64)| {
+        let own_reply = |((set, stored), later_requests): ((Value, Value), u64)| {
             let token = last_token.saturating_sub(later_requests).cast_signed();
-            let stored = stored.next().unwrap_or(Value::Nil);
             Some(Value::List(vec![set, Value::Int(may_have_queue.into()), Value::Int(token), stored]))
         };
-        sets.into_iter().zip(later_requests).map(own_reply).collect()
+        sets.into_iter().zip(stored).zip(later_requests).map(own_reply).collect()
     }
 
     fn split_releases(&mut self, count: usize, reply: &Value) -> Vec<Option<Value>> {
@@ -257,8 +240,8 @@ fn encode_takes(requests: &[Request], out: &mut Encoder) {
 
 fn encode_acquires(requests: &[Request], out: &mut Encoder) {
     let acquires = requests.iter().filter_map(|request| match &request.mergeable {
-        Some(Mergeable::Acquire { set, queue, counter, lock }) => {
-            Some([set, queue, counter, lock].map(|range| &request.bytes[range.clone()]))
+        Some(Mergeable::Acquire { set, queue, counter, read }) => {
+            Some([set, queue, counter, read].map(|range| &request.bytes[range.clone()]))
         }
         _ => None,
     });
@@ -273,8 +256,7 @@ fn encode_acquires(requests: &[Request], out: &mut Encoder) {
         out.raw(queue);
     }
     out.command(3).word(b"INCRBY").raw(shared_counter).number(requests.len() as u64);
-    out.command(1 + requests.len()).word(b"MGET");
-    for [_, _, _, lock] in acquires {
-        out.raw(lock);
+    for [_, _, _, read] in acquires {
+        out.raw(read);
     }
 }

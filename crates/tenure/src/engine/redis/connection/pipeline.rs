@@ -191,8 +191,7 @@ impl Pipeline {
     /// Installs a new socket. `repl_id` is set only on a cluster.
     pub(super) fn install(&mut self, writer: Writer, server: Server, repl_id: Option<u64>) {
         self.broken = None;
-        self.merger =
-            if self.installed_at.is_some() { Merger::after_reconnection() } else { Merger::default() };
+        self.merger = Merger::default();
         self.installed_at = Some(Instant::now());
         self.identity = Some(Identity::new(server, Instant::now()));
         self.repl_id = repl_id;

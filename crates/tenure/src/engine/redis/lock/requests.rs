@@ -73,8 +73,9 @@ pub(crate) fn acquire_free(
     let queue = out.command(2).word(b"EXISTS").range_of(|out| out.parts(&names.queue()));
     let counter_name = counter.write_increment(&mut out);
     // The key may be another program's large string.
-    let lock = out.command(4).word(b"GETRANGE").range_of(|out| out.parts(&names.lock()));
-    out.number(0).number(OWNER_PREFIX_BYTES as u64 - 1);
+    let read = out.range_of(|out| {
+        out.command(4).word(b"GETRANGE").parts(&names.lock()).number(0).number(OWNER_PREFIX_BYTES as u64 - 1)
+    });
     Request {
         check: Check::Required,
         repl_id: counter.repl_id,
@@ -82,7 +83,7 @@ pub(crate) fn acquire_free(
             set,
             queue,
             counter: counter_name,
-            lock,
+            read,
         }),
         ..Request::several(out.into_bytes(), 4)
     }

@@ -12,9 +12,11 @@ mod uncontended;
 mod unfinished_claims;
 mod versions;
 
+use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use futures_util::future::{join_all, try_join_all};
 use serde_json::json;
 use tenure::engine::{AcquireRequest, Mode, Owner};
 use tenure::{ErrorKind, Key, LossCause, Released, Tenure};
@@ -128,6 +130,37 @@ async fn revoking_a_lease_notifies_all_its_holders() {
     assert!(other.is_held());
     // The next acquisition gets a new lease.
     assert!(acquire(&tenure, "a", ttl).await.token() > held[0].token());
+}
+
+/// The server checks every key of a lease for each put. A longer TTL moves the entries, which is a put too.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lease_has_at_most_a_hundred_entries() {
+    let Some(server) = server(EtcdOptions::default()) else { return };
+    let tenure = client(&server).await;
+    let entries_per_lease = || {
+        let mut counts = BTreeMap::<i64, usize>::new();
+        for lease in leases(&server, "orders") {
+            *counts.entry(lease).or_default() += 1;
+        }
+        counts
+    };
+    let acquire_all =
+        || join_all((0..250).map(async |n| acquire(&tenure, &format!("orders/{n}"), LONG).await));
+
+    let held = acquire_all().await;
+    let first = entries_per_lease();
+    assert_eq!((first.values().sum::<usize>(), first.values().max()), (250, Some(&100)), "{first:?}");
+    for released in join_all(held.into_iter().map(tenure::Lease::release)).await {
+        assert_eq!(released.unwrap(), Released::Released);
+    }
+
+    let held = acquire_all().await;
+    let second = entries_per_lease();
+    assert!(second.keys().any(|lease| first.contains_key(lease)), "no lease was used again: {second:?}");
+
+    try_join_all(held.iter().map(|lease| lease.extend(LONG * 2))).await.unwrap();
+    let moved = entries_per_lease();
+    assert!(moved.iter().all(|(lease, count)| !second.contains_key(lease) && *count <= 100), "{moved:?}");
 }
 
 /// Compaction drops old revisions: waiters read none of them.

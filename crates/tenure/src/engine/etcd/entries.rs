@@ -27,7 +27,7 @@ use tokio::task::AbortHandle;
 
 use super::client::Failure;
 use super::client::proto::KeyValue;
-use super::leases::Lease;
+use super::leases::{Lease, Place};
 use super::names::Entry;
 use crate::base::key::{Key, Owner};
 use crate::base::time::Moment;
@@ -43,9 +43,9 @@ pub(super) struct OwnEntry {
     pub(super) header: Vec<u8>,
     pub(super) mode: Mode,
     /// The lease that the entry was last known to be on.
-    pub(super) lease: Arc<Lease>,
+    pub(super) lease: Place,
     /// The targets of moves that were sent but not confirmed. The entry may be on any of these leases.
-    pub(super) pending_leases: Vec<Arc<Lease>>,
+    pub(super) pending_leases: Vec<Place>,
     /// The number of moves without a response, by the id of the lease that they move the entry away from.
     pub(super) unanswered_moves: BTreeMap<i64, u64>,
     /// The entry's latest revision that a renewal has seen.
@@ -79,7 +79,7 @@ impl OwnEntry {
 
     /// All leases that the entry may be on, starting with the last known one.
     pub(super) fn leases(&self) -> impl Iterator<Item = &Arc<Lease>> {
-        std::iter::once(&self.lease).chain(&self.pending_leases)
+        std::iter::once(&self.lease).chain(&self.pending_leases).map(|place| &**place)
     }
 
     /// How long after `sent` the entry is certain to exist, capped at `max`. That is until the client deletes it or any
@@ -102,7 +102,7 @@ impl OwnEntry {
     }
 
     /// Records that a move to `target` is about to be sent.
-    pub(super) fn begin_move(&mut self, target: &Arc<Lease>) {
+    pub(super) fn begin_move(&mut self, target: &Place) {
         // An entry cannot be on a lease that is gone.
         self.pending_leases.retain(|pending| pending.id != target.id && !pending.is_gone());
         self.pending_leases.push(target.clone());

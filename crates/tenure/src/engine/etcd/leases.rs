@@ -1,13 +1,13 @@
 //! The etcd leases that make this client's entries expire if the client dies.
 //!
-//! All entries with the same TTL share a lease, so one keep-alive renews all of them. A keep-alive is sent only as part
+//! Entries with the same TTL share a lease, so one keep-alive renews many of them. A keep-alive is sent only as part
 //! of a request for one of those entries. An idle client therefore sends nothing, and a stalled one loses its locks.
 //!
 //! # States
 //!
 //! | state | takes new entries | entered when |
 //! | --- | --- | --- |
-//! | active | yes | the server grants the lease |
+//! | active | yes, while it has a free [`Place`] | the server grants the lease |
 //! | retired | no; its entries move to another lease at their next renewal | it may carry an entry that must expire |
 //! | gone | no; its entries are lost | a keep-alive finds that the server no longer has it |
 //!
@@ -15,7 +15,8 @@
 //! state is atomic.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::ops::Deref;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
@@ -25,6 +26,10 @@ use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
 use crate::contract::interest::{AttemptKind, Interest};
 
+/// For each put, current servers check the user's permission for every key that is already on its lease, and all other
+/// writes wait meanwhile.
+const MAX_ENTRIES_PER_LEASE: usize = 100;
+
 /// An etcd lease.
 #[derive(Debug)]
 pub(super) struct Lease {
@@ -32,6 +37,7 @@ pub(super) struct Lease {
     /// The granted TTL, which is a whole number of seconds and at least the server's minimum.
     pub(super) ttl: Duration,
     valid_until: AtomicU64,
+    places_taken: AtomicUsize,
     retired: AtomicBool,
     gone: AtomicBool,
     /// The latest [turn](Lease::keep_alive_turn), and when it began.
@@ -49,6 +55,7 @@ impl Lease {
             id: reply.id,
             ttl: from_seconds(reply.ttl),
             valid_until: AtomicU64::default(),
+            places_taken: AtomicUsize::default(),
             retired: AtomicBool::default(),
             gone: AtomicBool::default(),
             turn: Mutex::default(),
@@ -76,6 +83,10 @@ impl Lease {
     pub(super) fn mark_gone(&self) -> bool {
         self.retire();
         !self.gone.swap(true, Ordering::AcqRel)
+    }
+
+    fn is_active_at(&self, now: Moment) -> bool {
+        !self.is_retired() && now < self.valid_until()
     }
 
     pub(super) fn is_retired(&self) -> bool {
@@ -133,35 +144,73 @@ impl Lease {
     }
 }
 
-/// The most recently granted lease for each TTL in seconds.
+/// The place of one entry on a lease. It is free again when its last clone is dropped.
+#[derive(Clone, Debug)]
+pub(super) struct Place(Arc<TakenPlace>);
+
+#[derive(Debug)]
+struct TakenPlace(Arc<Lease>);
+
+impl Place {
+    fn take(lease: &Arc<Lease>) -> Place {
+        lease.places_taken.fetch_add(1, Ordering::AcqRel);
+        Place(Arc::new(TakenPlace(lease.clone())))
+    }
+}
+
+impl Deref for Place {
+    type Target = Arc<Lease>;
+
+    fn deref(&self) -> &Arc<Lease> {
+        &self.0.0
+    }
+}
+
+impl Drop for TakenPlace {
+    fn drop(&mut self) {
+        self.0.places_taken.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+/// The leases for each TTL in seconds, in the order of their grants.
 #[derive(Default)]
-pub(super) struct Leases(Mutex<HashMap<u64, Arc<Lease>>>);
+pub(super) struct Leases(Mutex<HashMap<u64, Vec<Arc<Lease>>>>);
 
 impl Leases {
-    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Arc<Lease>>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Vec<Arc<Lease>>>> {
         self.0.lock()
     }
 
-    /// Returns an active lease for entries with this TTL. It renews or replaces a lease that has less than two thirds
-    /// of its TTL left. Concurrent callers may get different leases.
+    /// Returns a place on an active lease for an entry with this TTL. It renews or replaces a lease that has less than
+    /// two thirds of its TTL left at `now`, which all requests of a batch share.
     pub(super) async fn for_ttl(
         &self,
         ttl: Duration,
+        now: Moment,
         connection: &Arc<Connection>,
-    ) -> Result<Arc<Lease>, Failure> {
+    ) -> Result<Place, Failure> {
         let seconds = ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0);
-        let active = self.lock().get(&seconds).filter(|lease| !lease.is_retired()).cloned();
-        if let Some(lease) = active {
-            let remaining = lease.valid_until().since(connection.background.now());
-            if remaining >= lease.ttl / 3 * 2
-                || (!remaining.is_zero() && lease.keep_alive(connection).await?)
-            {
-                return Ok(lease);
+        if let Some(place) = self.take_free_place(seconds, now) {
+            if place.valid_until().since(now) >= place.ttl / 3 * 2 || place.keep_alive(connection).await? {
+                return Ok(place);
             }
+            place.retire();
         }
         let lease = Arc::new(Lease::grant(seconds, connection).await?);
-        self.lock().insert(seconds, lease.clone());
-        Ok(lease)
+        let place = Place::take(&lease);
+        let mut by_ttl = self.lock();
+        let leases = by_ttl.entry(seconds).or_default();
+        leases.retain(|lease| lease.is_active_at(now));
+        leases.push(lease);
+        Ok(place)
+    }
+
+    /// The newest lease is preferred, so that a contended key keeps its entry's name, and older leases can run out.
+    fn take_free_place(&self, seconds: u64, now: Moment) -> Option<Place> {
+        let has_room = |lease: &&Arc<Lease>| {
+            lease.places_taken.load(Ordering::Acquire) < MAX_ENTRIES_PER_LEASE && lease.is_active_at(now)
+        };
+        self.lock().get(&seconds)?.iter().rfind(has_room).map(Place::take)
     }
 }
 

@@ -5,7 +5,6 @@
 //! holders, and a request whose position the batch's limited read did not show.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use super::batch::Planned;
@@ -17,7 +16,7 @@ use crate::contract::{AcquireRequest, Mode};
 use crate::engine::etcd::client::Failure;
 use crate::engine::etcd::client::proto::{Compare, Op, RangeRequest, TxnRequest, TxnResponse};
 use crate::engine::etcd::entries::OwnEntry;
-use crate::engine::etcd::leases::Lease;
+use crate::engine::etcd::leases::{Lease, Place};
 use crate::engine::etcd::names::{self, Entry};
 use crate::engine::etcd::queue::Queue;
 use crate::engine::etcd::{ENGINE, MAX_WAITERS};
@@ -30,7 +29,7 @@ const MAX_ATTEMPTS: usize = 16;
 
 impl Store {
     /// Records a new entry before it is sent, so that it can be deleted even if the response is lost.
-    pub(super) fn record_entry(&self, request: &AcquireRequest, lease: Arc<Lease>, sent: Moment) -> OwnEntry {
+    pub(super) fn record_entry(&self, request: &AcquireRequest, lease: Place, sent: Moment) -> OwnEntry {
         let (name, header) = self.reserve_name(request, &lease);
         let has_listener =
             request.join && request.mode == Mode::Exclusive && self.listeners.is_listening(&name);
@@ -225,7 +224,7 @@ impl Store {
         if !queue.order.admits(request.mode)? {
             return Ok(Some(Reply::Busy(queue.blocker(None))));
         }
-        let lease = self.leases.for_ttl(request.ttl, &self.requests).await?;
+        let lease = self.leases.for_ttl(request.ttl, self.background.now(), &self.requests).await?;
         let own = self.record_entry(request, lease.clone(), now);
         let put = Op::put(&own.name, own.stored_value(&request.value), lease.id);
         let read_back = Op::read(RangeRequest::name(&own.name));
@@ -243,7 +242,11 @@ impl Store {
                 self.entries.remove(request.owner);
                 Ok(None)
             }
-            Err(failure) => Err(self.handle_failure(failure, &[Planned::Acquire(request, own)], &[lease])),
+            Err(failure) => Err(self.handle_failure(
+                failure,
+                &[Planned::Acquire(request, own)],
+                std::slice::from_ref(&*lease),
+            )),
         }
     }
 

@@ -1,18 +1,19 @@
 //! Executes a batch of acquire and release requests as one transaction, with one operation for each request.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::release::Deletion;
 use super::{LOG_TARGET, Store};
 use crate::base::error::{Error, Result};
+use crate::base::key::Owner;
 use crate::base::time::Moment;
 use crate::contract::{AcquireRequest, LockEntry, StoreEvent};
 use crate::engine::etcd::client::Failure;
 use crate::engine::etcd::client::proto::{Op, OpResult, RangeRequest, TxnRequest, TxnResponse};
 use crate::engine::etcd::entries::OwnEntry;
-use crate::engine::etcd::leases::Lease;
+use crate::engine::etcd::leases::{Lease, Place};
 use crate::engine::etcd::queue::Queue;
 use crate::engine_common::batch::{Reply, Request};
 
@@ -45,19 +46,21 @@ enum Executed {
     Nested(TxnResponse),
 }
 
-/// The lease for each requested TTL, or the error with which a full store has rejected it.
-type LeasesByTtl = HashMap<Duration, Result<Arc<Lease>>>;
+/// The place on a lease for each acquire request, or the error with which a full store has rejected a new lease.
+type PlacesByOwner = HashMap<Owner, Result<Place>>;
 
 impl Store {
     /// Executes `requests` in one transaction, and returns one reply for each.
     pub(super) async fn execute_batch(&self, requests: &[Request]) -> Result<Vec<Reply>> {
         let now = self.background.now();
-        let leases = self.leases_for(requests).await?;
-        let planned = self.plan(requests, &leases, now);
+        let places = self.places_for(requests, now).await?;
+        let planned = self.plan(requests, &places, now);
         if planned.iter().all(|planned| matches!(planned, Planned::Alone | Planned::Rejected(_))) {
             return Ok(self.read_replies(planned, TxnResponse::default()));
         }
-        let leases: Vec<Arc<Lease>> = leases.into_values().flatten().collect();
+        let leases: BTreeMap<i64, Arc<Lease>> =
+            places.into_values().flatten().map(|place| (place.id, Arc::clone(&place))).collect();
+        let leases = Vec::from_iter(leases.into_values());
         let (response, kept_alive) =
             tokio::join!(self.send_batch(requests, &planned), self.keep_alive(&leases, &self.requests));
         if let Err(failure) = kept_alive {
@@ -125,25 +128,30 @@ impl Store {
         TxnRequest::conditional(Vec::new(), operations.collect(), permission_checks.collect())
     }
 
-    /// Obtains a lease for each requested TTL. A full store fails only the requests that need a new lease.
-    async fn leases_for(&self, requests: &[Request]) -> Result<LeasesByTtl, Failure> {
-        let mut leases = HashMap::new();
+    /// Obtains a place for each acquire request. A full store fails only the requests that need a new lease.
+    async fn places_for(&self, requests: &[Request], now: Moment) -> Result<PlacesByOwner, Failure> {
+        let mut places = HashMap::new();
+        let mut rejected_ttls = HashMap::<Duration, Error>::new();
         for request in requests {
-            if let Request::Acquire(AcquireRequest { ttl, owner, .. }) = request
-                && !leases.contains_key(ttl)
-            {
-                let lease = match self.events.step(*owner, self.leases.for_ttl(*ttl, &self.requests)).await {
-                    Err(failure) if failure.is_full() => Err(Error::from(failure)),
-                    granted => Ok(granted?),
-                };
-                leases.insert(*ttl, lease);
-            }
+            let Request::Acquire(AcquireRequest { ttl, owner, .. }) = request else { continue };
+            let place = match rejected_ttls.get(ttl) {
+                Some(error) => Err(error.clone()),
+                None => {
+                    match self.events.step(*owner, self.leases.for_ttl(*ttl, now, &self.requests)).await {
+                        Err(failure) if failure.is_full() => {
+                            Err(rejected_ttls.entry(*ttl).or_insert(failure.into()).clone())
+                        }
+                        granted => Ok(granted?),
+                    }
+                }
+            };
+            places.insert(*owner, place);
         }
-        Ok(leases)
+        Ok(places)
     }
 
     /// Returns what is done for each request. Records the new entries.
-    fn plan<'a>(&self, requests: &'a [Request], leases: &LeasesByTtl, now: Moment) -> Vec<Planned<'a>> {
+    fn plan<'a>(&self, requests: &'a [Request], places: &PlacesByOwner, now: Moment) -> Vec<Planned<'a>> {
         let mut planned = Vec::new();
         let mut free_bytes = MAX_BATCH_VALUE_BYTES;
         for request in requests {
@@ -151,7 +159,7 @@ impl Store {
                 Request::Acquire(acquire) if acquire.value.len() > free_bytes => Planned::Alone,
                 // An owner must not get a second entry.
                 Request::Acquire(acquire) if self.entries.get(acquire.owner).is_some() => Planned::Alone,
-                Request::Acquire(acquire) => match &leases[&acquire.ttl] {
+                Request::Acquire(acquire) => match &places[&acquire.owner] {
                     Ok(lease) => {
                         free_bytes -= acquire.value.len();
                         Planned::Acquire(acquire, self.record_entry(acquire, lease.clone(), now))

@@ -18,7 +18,7 @@ use crate::contract::{LockEntry, StoreEvent};
 use crate::engine::etcd::client::proto::{KeyValue, Op, OpResult, RangeRequest, TxnRequest};
 use crate::engine::etcd::client::{Connection, Failure};
 use crate::engine::etcd::entries::OwnEntry;
-use crate::engine::etcd::leases::Lease;
+use crate::engine::etcd::leases::{Lease, Place};
 use crate::engine::etcd::queue::Queue;
 use crate::engine_common::batch::RenewReply;
 use crate::engine_common::ordered::Position;
@@ -164,7 +164,7 @@ impl Store {
         entry: &LockEntry,
         own: &OwnEntry,
         connection: &Arc<Connection>,
-    ) -> Result<Arc<Lease>, Failure> {
+    ) -> Result<Place, Failure> {
         let waiter_ttl = handoff_ttl(entry.term);
         let is_suitable = if own.holds {
             own.lease.ttl >= entry.term
@@ -175,13 +175,17 @@ impl Store {
             return Ok(own.lease.clone());
         }
         let ttl = if own.holds { entry.term.max(own.lease.ttl) } else { waiter_ttl };
-        let lease = self.leases.for_ttl(ttl, connection).await?;
+        let lease = self.leases.for_ttl(ttl, self.background.now(), connection).await?;
+        // The server's minimum TTL may exceed that of a waiter, and a move would then gain nothing.
+        if !own.holds && !own.lease.is_retired() && lease.ttl >= own.lease.ttl {
+            return Ok(own.lease.clone());
+        }
         if lease.id == own.lease.id || own.may_move_to(&lease) {
             return Ok(lease);
         }
         // The entry must not return to this lease, so replace it with a new one.
         lease.retire();
-        self.leases.for_ttl(ttl, connection).await
+        self.leases.for_ttl(ttl, self.background.now(), connection).await
     }
 
     /// Records what a renewal found under the entry's name. Returns whether it found this entry, and not a newer one.

@@ -1,4 +1,4 @@
-//! Increasing tokens (R6): each grant of a key has a larger fencing token than the previous one.
+//! Increasing tokens (R6): a lease has a larger fencing token than the earlier ones that it conflicts with.
 
 use tenure::engine::Mode;
 use tenure_lab::judge::tokens_grow;
@@ -24,14 +24,32 @@ fn an_expired_grant_may_arrive_out_of_order() {
     assert!(!after.passes(tokens_grow::check));
 }
 
+/// Returns a history in which a lease with token 12 is followed by one with `token`.
+fn two_leases(first: Mode, second: Mode, token: u64) -> Script {
+    let mut script = Script::new();
+    script.attempt(0, 1, first, 0).acquired(0, 1, 12, 5, 100);
+    script.attempt(1, 2, second, 6).acquired(1, 2, token, 7, 100);
+    script
+}
+
 #[test]
-fn only_concurrent_readers_may_receive_tokens_out_of_order() {
-    let mut together = Script::new();
-    together.attempt(0, 1, Mode::Shared, 0).attempt(1, 2, Mode::Shared, 0);
-    together.acquired(1, 2, 12, 5, 100).acquired(0, 1, 11, 6, 100);
-    assert!(together.passes(tokens_grow::check));
-    let mut after = Script::new();
-    after.attempt(0, 1, Mode::Shared, 0).acquired(0, 1, 12, 5, 100);
-    after.attempt(1, 2, Mode::Shared, 6).acquired(1, 2, 11, 7, 100);
-    assert!(!after.passes(tokens_grow::check));
+fn only_compatible_leases_may_have_tokens_out_of_order() {
+    let permits = |take| Mode::Permits { take, of: 3 };
+    for (first, second) in [(Mode::Shared, Mode::Shared), (permits(1), permits(2))] {
+        assert!(two_leases(first, second, 11).passes(tokens_grow::check));
+        assert!(!two_leases(first, second, 12).passes(tokens_grow::check));
+    }
+    for (first, second) in
+        [(Mode::Shared, Mode::Exclusive), (Mode::Exclusive, Mode::Shared), (permits(2), permits(2))]
+    {
+        assert!(!two_leases(first, second, 11).passes(tokens_grow::check));
+    }
+}
+
+#[test]
+fn a_readers_grant_exceeds_the_leases_before_its_request() {
+    let mut script = Script::new();
+    script.attempt(0, 1, Mode::Shared, 0).acquired(0, 1, 12, 5, 100);
+    script.attempt(1, 2, Mode::Shared, 6).requests(1, 2, Mode::Shared, 6).acquired(1, 2, 11, 7, 100);
+    script.fails(tokens_grow::check, "before it had 12");
 }

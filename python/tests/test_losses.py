@@ -160,6 +160,21 @@ class OnATestStore(unittest.TestCase):
         self.events: list[object] = []
 
 
+class Readers(OnATestStore):
+    def test_one_readers_max_hold_harms_no_other(self) -> None:
+        async def main() -> None:
+            patient = self.locks.lock("k", shared=True, ttl=HOUR).acquire_async()
+            limited = self.locks.lock("k", shared=True, ttl=HOUR, max_hold=0.05, on_lost=lambda *_: None)
+            tasks = [asyncio.ensure_future(patient), asyncio.ensure_future(limited.acquire_async())]
+            kept, ended = await asyncio.gather(*tasks)
+            until(lambda: not ended.is_held)
+            ended.release()
+            self.assertEqual(self.store.holders("k"), 1)
+            self.assertTrue(kept.release())
+
+        on_a_thread(lambda: asyncio.run(main())).result(HANG)
+
+
 class Blocks(OnATestStore):
     def test_a_block_that_has_run_may_have_taken_effect(self) -> None:
         with self.assertRaises(tenure.Lost) as raised, self.locks.lock("k"):

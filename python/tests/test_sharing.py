@@ -7,6 +7,7 @@ import contextlib
 import contextvars
 import gc
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 from support import HANG, HOUR, Case, on_a_thread, until
@@ -175,12 +176,13 @@ class Nesting(Case):
 
     def test_a_nested_reader_does_not_wait_behind_a_writer(self) -> None:
         config = self.locks.rw_lock(self.key)
-        with config.read:
-            with config.read:
-                self.assertEqual(len(config.read.holders()), 2)
+        with config.read as outer:
+            with config.read as inner:
+                self.assertGreater(inner.token, outer.token)
             write = self.other.lock(self.key)
             writer = on_a_thread(write.acquire)
             until(lambda: self.locks.inspect(self.key).waiting)
+            time.sleep(0.05)  # Until then, a further reader would share the lock.
             self.assert_deadlock(config.read)
         writer.result(HANG).release()
 

@@ -55,7 +55,7 @@ impl Guise {
     /// Returns whether the tasks of one client share a grant by local handoff.
     #[must_use]
     pub fn takes_turns(self) -> bool {
-        matches!(self, Guise::Mutex | Guise::Writer)
+        self != Guise::Leader
     }
 
     /// Returns this variant's lock for a key.

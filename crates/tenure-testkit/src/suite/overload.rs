@@ -6,7 +6,8 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use tenure::{Lock, Retry, Tenure};
+use futures_util::future::join_all;
+use tenure::{Lease, Lock, Retry, Tenure};
 use tenure_lab::patience::check_bound;
 use tenure_lab::proxy::Direction;
 use tokio::task::JoinSet;
@@ -15,7 +16,6 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::slow_stores::is_built_in;
 use super::tools::keys::key;
 use super::tools::network::proxy;
-use super::tools::runner::omit;
 use crate::harness::Harness;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -48,14 +48,9 @@ async fn r30_permits(h) needs [Faults, Permits] is [Nightly] {
     recovers(h, Kind::Permits).await;
 }
 
-/// Each caller takes one of two permits. Replies slow down only a little, so that many callers join the store's queue,
-/// and get their handoff after they have left. That queue empties only while handoffs outpace the callers, so the delay
-/// that other tests add to each request can prolong the overload.
-async fn r30_few_permits(h) needs [Faults, Permits] is [Nightly] alone on ["postgres"] {
-    // Behind a pooler or with one connection, PostgreSQL does not recover from this load yet.
-    if h.name() != "postgres" {
-        return omit("the load is sized for PostgreSQL with its default connections");
-    }
+/// Each caller takes one of two permits, and replies slow down only a little. With an entry for each caller, the
+/// store's queue would grow, and its handoffs would reach callers that have left.
+async fn r30_few_permits(h) needs [Faults, Permits] is [Nightly] {
     recovers(h, Kind::FewPermits).await;
 }
 
@@ -64,14 +59,81 @@ async fn r30_read_locks(h) needs [Faults, Shared] is [Nightly] {
     recovers(h, Kind::ReadLocks).await;
 }
 
+/// For 2 s, the holders of ten permits need 2 s each, so the eight clients queue at the store. It is healthy
+/// throughout.
+async fn r30_slow_holders(h) needs [Faults, Permits] is [Nightly] {
+    if !is_built_in(h) {
+        return;
+    }
+    let clients = join_all((0..8).map(|_| h.tenure())).await;
+    let key = key("slow-holders");
+    proxy(h).delay(Direction::Reply, Duration::from_millis(30));
+    let slow_spell = WARM_UP..WARM_UP + 2 * SECOND;
+    let recovered = slow_spell.end + MAX_RECOVERY;
+    let arrivals = Arrivals { began: Instant::now(), per_second: 40, until: recovered + WINDOW };
+    let calls = arrivals.call(|caller, arrived| {
+        let semaphore = clients[caller as usize % clients.len()].semaphore(&key, 10);
+        let work = if slow_spell.contains(&arrived) { 2 * SECOND } else { 2 * WORK };
+        (semaphore.acquire_within(Duration::from_millis(900)), work)
+    });
+    let calls = calls.await;
+    proxy(h).heal();
+    assert!(served_share(&calls, slow_spell) < 0.9, "there was no overload");
+    let share = served_share(&calls, recovered..recovered + WINDOW);
+    assert!(share >= 0.9, "only {share:.2} of the callers are served");
 }
 
-#[derive(Clone, Copy)]
+/// Three times the callers get at least as many of 100 permits, or of a read lock. Both loads run concurrently, on
+/// separate clients and keys, so that the machine's speed is the same for them.
+async fn r30_more_callers_get_no_fewer_grants(h) needs [Faults, Permits, Shared] is [Nightly] {
+    if !is_built_in(h) {
+        return;
+    }
+    let quiet = h.tenure().await;
+    let busy = h.tenure().await;
+    proxy(h).delay(Direction::Reply, Duration::from_millis(20));
+    for kind in [Kind::ManyPermits, Kind::ReadLocks] {
+        let grants = async |tenure: &Tenure, per_second| {
+            let lock = kind.lock(tenure, key("grants").as_str(), 0);
+            let arrivals = Arrivals { began: Instant::now(), per_second, until: WINDOW };
+            let calls = arrivals.call(|_, _| (lock.acquire_within(Duration::from_millis(200)), 4 * WORK)).await;
+            calls.iter().filter(|call| call.was_served).count()
+        };
+        let (of_few, of_many) = tokio::join!(grants(&quiet, 40), grants(&busy, 120));
+        println!("{kind:?}: {of_few} and {of_many} grants");
+        assert!(of_few > 0 && of_many >= of_few, "{kind:?}: {of_few} and {of_many} grants");
+    }
+    proxy(h).heal();
+}
+
+/// The requests of a burst on one key may have to follow each other, for longer than the TTL. With its own value, each
+/// task has its own local queue.
+async fn r30_a_burst_on_one_key_loses_no_lease(h) needs [Faults, Permits, Shared] is [Nightly] {
+    if !is_built_in(h) {
+        return;
+    }
+    let tenure = h.tenure().await;
+    let permit = tenure.semaphore(key("permits"), 1000).permits(1);
+    let reader = tenure.rw_lock(key("read")).read_lock();
+    proxy(h).delay(Direction::Reply, Duration::from_millis(50));
+    let with_values = (0..60).map(|number: u32| reader.clone().value(number.to_string())).collect();
+    for locks in [vec![permit; 700], vec![reader; 700], with_values] {
+        let cycle = async |lock: Lock| lock.ttl(4 * SECOND).acquire().await?.release().await?.or_lost();
+        let failures: Vec<_> = join_all(locks.into_iter().map(cycle)).await.into_iter().filter_map(Result::err).collect();
+        assert!(failures.is_empty(), "{} failures, such as: {}", failures.len(), failures[0]);
+    }
+    proxy(h).heal();
+}
+
+}
+
+#[derive(Clone, Copy, Debug)]
 enum Kind {
     MutexPerRequest,
     BusyMutex,
     Permits,
     FewPermits,
+    ManyPermits,
     ReadLocks,
 }
 
@@ -82,6 +144,7 @@ impl Kind {
             Kind::BusyMutex => tenure.mutex(key),
             Kind::Permits => tenure.semaphore(key, 10).permits(1),
             Kind::FewPermits => tenure.semaphore(key, 2).permits(1),
+            Kind::ManyPermits => tenure.semaphore(key, 100).permits(1),
             Kind::ReadLocks => tenure.rw_lock(key).read_lock(),
         }
     }
@@ -134,7 +197,11 @@ async fn recovers(h: &dyn Harness, kind: Kind) {
         sleep_until(began + OVERLOAD.end).await;
         proxy(h).delay(Direction::Reply, load.usual_reply);
     };
-    let (calls, ()) = tokio::join!(call_steadily(&tenure, kind, &load, began), slow_down);
+    let key = key("load");
+    let arrivals = Arrivals { began, per_second: load.per_second, until: END };
+    let calls =
+        arrivals.call(|caller, _| (kind.lock(&tenure, key.as_str(), caller).acquire_within(load.wait), WORK));
+    let (calls, ()) = tokio::join!(calls, slow_down);
     proxy(h).heal();
 
     let share = |from: Duration| served_share(&calls, from..from + WINDOW);
@@ -143,7 +210,20 @@ async fn recovers(h: &dyn Harness, kind: Kind) {
     let course = format!("the share that was served in each second is {course:.2?}");
     let before = share(WARM_UP);
     assert!(before >= 0.9, "the store cannot serve the usual load; {course}");
-    assert!(share(OVERLOAD.end - WINDOW - SECOND) < 0.9 * before, "there was no overload; {course}");
+    let during = share(OVERLOAD.end - WINDOW - SECOND);
+    let at_first = served_share(&calls, OVERLOAD.start..OVERLOAD.start + SECOND);
+    match kind {
+        Kind::FewPermits => {
+            assert!(during >= 0.9 * before, "replies within the wait were an overload; {course}")
+        }
+        // Later callers inherit the slow requests of the first, which may serve all of them.
+        Kind::Permits | Kind::ManyPermits | Kind::ReadLocks => {
+            assert!(at_first < 0.9 * before, "there was no overload; {course}");
+        }
+        Kind::MutexPerRequest | Kind::BusyMutex => {
+            assert!(during < 0.9 * before, "there was no overload; {course}")
+        }
+    }
     assert!(held.is_held(), "the lease was lost; {course}");
     let mut delays =
         (0..).map(|step| SECOND / 2 * step).take_while(|delay| OVERLOAD.end + *delay + WINDOW <= END);
@@ -158,20 +238,32 @@ struct Call {
     was_served: bool,
 }
 
-async fn call_steadily(tenure: &Tenure, kind: Kind, load: &Load, began: Instant) -> Vec<Call> {
-    let key = key("load");
-    let mut callers = JoinSet::new();
-    let arrivals = (0..).map(|caller| (caller, SECOND * caller / load.per_second));
-    for (caller, arrived) in arrivals.take_while(|(_, arrived)| *arrived < END) {
-        sleep_until(began + arrived).await;
-        let acquiring = kind.lock(tenure, key.as_str(), caller).acquire_within(load.wait);
-        callers.spawn(async move {
-            let lease = acquiring.await;
-            sleep(WORK).await;
-            Call { arrived, was_served: lease.is_ok() }
-        });
+/// Callers that arrive at a steady rate.
+struct Arrivals {
+    began: Instant,
+    per_second: u32,
+    until: Duration,
+}
+
+impl Arrivals {
+    /// `start` gets a caller's number and time of arrival, and returns its acquire and the length of its work.
+    async fn call<F>(self, start: impl Fn(u32, Duration) -> (F, Duration)) -> Vec<Call>
+    where
+        F: Future<Output = tenure::Result<Lease>> + Send + 'static,
+    {
+        let mut callers = JoinSet::new();
+        let arrivals = (0..).map(|caller| (caller, SECOND * caller / self.per_second));
+        for (caller, arrived) in arrivals.take_while(|(_, arrived)| *arrived < self.until) {
+            sleep_until(self.began + arrived).await;
+            let (acquiring, work) = start(caller, arrived);
+            callers.spawn(async move {
+                let lease = acquiring.await;
+                sleep(work).await;
+                Call { arrived, was_served: lease.is_ok() }
+            });
+        }
+        callers.join_all().await
     }
-    callers.join_all().await
 }
 
 fn served_share(calls: &[Call], window: Range<Duration>) -> f64 {

@@ -17,9 +17,30 @@ use super::tools::keys::{LONG_TTL, key, short_ttl};
 use super::tools::network::{intercept_reply, proxy, uses_tls};
 use super::tools::polling::{eventually, settle};
 use super::tools::requests::{acquire_free, release, renew_held, waiting_request};
+use super::tools::runner::omit;
 use super::tools::scenarios::{holder_and_waiter, wait_for_waiter_count, wait_until_queued};
 
 cases! { waiters:
+
+/// Where waiters poll, a try gets its own request instead of their last reply, and the lock goes to the older task.
+async fn r1_a_try_between_two_polls_is_current(h) {
+    if h.guarantees().fifo {
+        return omit("the engine's waiters have an entry in the store's queue");
+    }
+    let holder = h.tenure().await;
+    let tenure = h.tenure().await;
+    let key = key("current");
+    let held = holder.mutex(&key).ttl(LONG_TTL).acquire().await.expect("it is free");
+    let lock = tenure.mutex(&key).ttl(LONG_TTL);
+    let waiting = tokio::spawn(lock.acquire());
+    assert!(lock.try_acquire().await.expect("a reply").is_none());
+    tokio::time::sleep(Duration::from_millis(300)).await;
+    held.release().await.expect("a reply").or_lost().expect("it was held");
+    let tried = lock.try_acquire().await.expect("a reply");
+    assert_eq!(h.truth(&key).await.len(), 1, "the try found a free lock busy");
+    drop(tried);
+    drop(waiting.await);
+}
 
 /// An acquire request can take several round trips. A wait that ends between them does not blame the store.
 async fn a_short_wait_on_a_distant_store_times_out(h) needs [Faults] is [LongTimeout] {

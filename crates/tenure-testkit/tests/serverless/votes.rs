@@ -32,7 +32,7 @@ simulator_tests! {
         no_allowance = NoAllowance, 85, ["exclusion"];
         validity_after_reply = ValidityAfterReply, 135, ["exclusion", "tokens_grow"];
         same_ballot_twice = SameBallotTwice, 23, ["gone_is_gone", "tokens_grow"];
-        ballot_forgotten = BallotForgotten, 186, ["tokens_grow", "gone_is_gone"];
+        ballot_forgotten = BallotForgotten, 7, ["tokens_grow", "gone_is_gone"];
         renewal_recreates = RenewalRecreates, 1, ["gone_is_gone"];
         renewal_overwrites = RenewalOverwrites, 0, ["gone_is_gone", "exclusion"];
         release_of_anybody = ReleaseOfAnybody, 0, ["exclusion", "tokens_grow"];

@@ -148,19 +148,22 @@ pub struct Grant {
     /// Whether this request created the lock. If the key was handed off or already held, the TTL started earlier, so
     /// the lease's validity counts from an earlier request.
     pub made: bool,
+    /// How long the engine kept the request in a queue before it sent any of it. The lease's validity starts this much
+    /// later, so a backlog does not use it up.
+    pub unsent_for: Duration,
 }
 
 impl Grant {
     /// Describes a lock that this request has created.
     #[must_use]
-    pub fn new(raw: u64, ttl: Duration) -> Grant {
-        Grant { raw, ttl, made: true }
+    pub const fn new(raw: u64, ttl: Duration) -> Grant {
+        Grant { raw, ttl, made: true, unsent_for: Duration::ZERO }
     }
 
     /// Describes a lock that was handed off, or that the owner already held.
     #[must_use]
-    pub fn found(raw: u64, ttl: Duration) -> Grant {
-        Grant { raw, ttl, made: false }
+    pub const fn found(raw: u64, ttl: Duration) -> Grant {
+        Grant { raw, ttl, made: false, unsent_for: Duration::ZERO }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Acquires a key from the engine for the tasks of one local queue.
 //!
-//! An [`Acquisition`] runs inside the queue's operation, so it is polled to completion even if every caller goes away.
-//! It shares state only through its [`Waiters`] and a [`QueueEntry`], and holds no mutex across an await.
+//! An [`Acquisition`] runs inside an operation of its queue, so it is polled to completion even if every caller goes
+//! away. It shares state only through its [`Waiters`] and a [`QueueEntry`], and holds no mutex across an await.
 //!
 //! Each attempt uses a new owner ID and ends in one of these ways:
 //!
@@ -10,11 +10,11 @@
 //! | Granted | Return the hold. If it is already about to expire, release it and make one more attempt. |
 //! | Busy, queued at the store | Wait for a handoff while the renewer refreshes the queue entry. |
 //! | Handed off | Return the hold, after [extending](super::handoff) it if necessary. If that fails, make another attempt. |
-//! | Busy, not queued, and the caller waits | Wait for a wakeup or the recheck time, then make another attempt. |
+//! | Busy, not queued, and the caller waits | Wait for a wakeup, a new single attempt or the recheck time, then make another attempt. |
 //! | Busy, and the caller tries once | Return the blocker. If that may be this client's own leftover, try again after its undo. |
 //! | The server has just started | Make another attempt when its restart wait has ended. A handoff is kept until then. |
 //! | The queue entry is lost | Make another attempt. |
-//! | The last local waiter leaves | Remove the queue entry. |
+//! | No task needs the acquisition any more | Remove the queue entry. |
 //! | The engine discards the request, because no task waited | Return, so that a task that has joined since gets a new acquisition. |
 //! | Error | Release in the background if the request may have taken effect. Then retry or fail. |
 //!
@@ -32,7 +32,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::Core;
-use super::handoff::Handoff;
+use super::handoff::{self, Handoff};
 use super::hold::{Hold, Settings};
 use super::pause::watch_for_pause;
 use super::queue_entry::{Blocker, EntryEvent, QueueEntry};
@@ -76,7 +76,7 @@ pub(super) struct Acquisition<'a, W> {
     pub(super) settings: &'a Arc<Settings>,
     pub(super) wait_mode: WaitMode,
     pub(super) waiters: &'a W,
-    /// The same tasks, which the engine asks before it sends a request that it has queued.
+    /// The queue's tasks, which the engine asks before it sends a request that it has queued.
     pub(super) callers: Weak<dyn Callers>,
 }
 
@@ -86,10 +86,9 @@ pub(crate) enum Outcome {
     Held(Arc<Hold>),
     /// The key is held by another owner, and the caller does not wait.
     Busy(Blocker),
-    /// The last local waiter has left. Nothing remains in the store.
+    /// The acquisition has ended without a grant, and nothing remains in the store. If tasks still wait, their queue
+    /// starts another.
     Abandoned,
-    /// The attempt has failed for some tasks, but others may still wait. The caller starts again for those.
-    Retry,
 }
 
 /// The outcome of one attempt, which uses one owner ID.
@@ -97,7 +96,7 @@ enum Step {
     Done(Outcome),
     /// The attempt ended without a grant, and the acquisition continues under a new owner.
     Restart,
-    /// Like `Restart`, after the engine has reported a release. The next attempt must not be delayed.
+    /// Like `Restart`, after a release or for a new single attempt. The next attempt must not be delayed.
     Woken,
     /// The grant arrived after its own TTL and is being released. The process was paused, or the TTL is too short.
     LateGrant,
@@ -127,7 +126,7 @@ impl<W: Waiters> Acquisition<'_, W> {
             match self.attempt(probe).await {
                 Ok(Step::Done(outcome)) => return Ok(outcome),
                 Ok(Step::Restart | Step::Woken | Step::LateGrant | Step::FailedDuringPause(_))
-                    if self.waiters.is_empty() =>
+                    if self.waiters.is_surplus() =>
                 {
                     return Ok(Outcome::Abandoned);
                 }
@@ -157,7 +156,7 @@ impl<W: Waiters> Acquisition<'_, W> {
                     undo_waits += 1;
                     if !Box::pin(self.wait_for_undos()).await {
                         self.waiters.report(Report::AttemptFailed(&unfinished_undo_error()));
-                        return Ok(Outcome::Retry);
+                        return Ok(Outcome::Abandoned);
                     }
                 }
                 // A paused process explains one late grant, but not two in a row.
@@ -170,7 +169,7 @@ impl<W: Waiters> Acquisition<'_, W> {
                     tracing::debug!(key = %self.key, %error, "a waiter's acquire request failed; retrying");
                     last_busy_at = error.is_contended().then(|| self.now()).or(last_busy_at);
                     self.waiters.report(Report::AttemptFailed(&error));
-                    if self.waiters.is_empty() {
+                    if self.waiters.is_surplus() {
                         return Ok(Outcome::Abandoned);
                     }
                     self.core.background.sleep_until(self.now() + RETRY_DELAY).await;
@@ -213,8 +212,9 @@ impl<W: Waiters> Acquisition<'_, W> {
             Some(_) => Box::pin(watch_for_pause(&self.core.background, request)).await,
             None => (request.await, false),
         };
+        let answered = self.now();
         if store_replied(&answer) {
-            self.waiters.report(Report::Answered { sent, error: answer.as_ref().err() });
+            self.waiters.report(Report::Answered { at: answered, error: answer.as_ref().err() });
         }
         // The probe ends here, so that waiting in the store's queue does not occupy one of the breaker's probe slots.
         drop(probe);
@@ -225,8 +225,9 @@ impl<W: Waiters> Acquisition<'_, W> {
         }
         match answer {
             Ok(Answer::Granted(grant)) => {
-                let hold = self.hold(&acquire.lock_entry(), &grant, sent);
-                if hold.is_usable() {
+                let since = sent + grant.unsent_for;
+                let hold = self.hold(&acquire.lock_entry(), &grant, since, answered.since(since));
+                if hold.is_usable_at(answered) {
                     Ok(Step::Done(Outcome::Held(Arc::new(hold))))
                 } else {
                     undo(self.core, acquire.lock_entry(), sent);
@@ -235,7 +236,7 @@ impl<W: Waiters> Acquisition<'_, W> {
             }
             Ok(Answer::Busy(busy)) if busy.ahead.is_some() => {
                 let ask_within = busy.ask_within;
-                let (entry, wake) = QueueEntry::new(acquire.lock_entry(), sent, self.now(), busy);
+                let (entry, wake) = QueueEntry::new(acquire.lock_entry(), sent, answered, busy);
                 // The wait is boxed, so that the future of an uncontended acquire stays small.
                 Box::pin(self.wait_in_queue(entry, wake, ask_within)).await
             }
@@ -285,10 +286,11 @@ impl<W: Waiters> Acquisition<'_, W> {
         }
     }
 
-    fn hold(&self, lock_entry: &LockEntry, grant: &Grant, since: Moment) -> Hold {
+    fn hold(&self, lock_entry: &LockEntry, grant: &Grant, since: Moment, round_trip: Duration) -> Hold {
         let settings = self.settings.clone();
         let background = self.core.background.clone();
         Hold::new(lock_entry.clone(), grant.raw, settings, background, since, grant.ttl)
+            .with_round_trip(round_trip)
     }
 
     /// Waits for the undos of the key that are in progress now. Returns whether they have ended in time.
@@ -312,7 +314,7 @@ impl<W: Waiters> Acquisition<'_, W> {
     async fn sleep_while_wanted(&self, until: Moment) -> bool {
         tokio::select! {
             biased;
-            () = self.waiters.all_left() => false,
+            () = self.waiters.surplus() => false,
             () = self.core.background.sleep_until(until) => true,
         }
     }
@@ -326,7 +328,8 @@ impl<W: Waiters> Acquisition<'_, W> {
         let is_notified = self.core.guarantees.wakes == Wakes::Push && !self.core.guarantees.fifo;
         let step = tokio::select! {
             biased;
-            () = self.waiters.all_left() => Step::Restart,
+            () = self.waiters.surplus() => return Ok(Step::Done(Outcome::Abandoned)),
+            () = self.waiters.new_single_attempt() => Step::Woken,
             _ = busy.wake => if is_notified { Step::Woken } else { Step::Restart },
             () = self.core.background.sleep_until(recheck) => Step::Restart,
         };
@@ -334,7 +337,7 @@ impl<W: Waiters> Acquisition<'_, W> {
         Ok(step)
     }
 
-    /// Waits in the store's queue until the key is handed off, the entry is lost, or the last local waiter leaves.
+    /// Waits in the store's queue until the key is handed off, the entry is lost, or no task needs it.
     async fn wait_in_queue(&self, entry: QueueEntry, wake: Wake, ask_within: Duration) -> Result<Step> {
         let entry = Arc::new(entry);
         let wait = Some(StoreWait::Queued(entry.clone()));
@@ -373,7 +376,7 @@ impl<W: Waiters> Acquisition<'_, W> {
             tokio::select! {
                 biased;
                 step = &mut abandoned => {
-                    leave_queue(self.core, entry.lock_entry.clone()).await;
+                    self.leave_queue(entry.lock_entry.clone()).await;
                     return step;
                 }
                 woken = &mut wake, if wakeup_pending => match woken {
@@ -395,7 +398,7 @@ impl<W: Waiters> Acquisition<'_, W> {
                         return Err(error);
                     }
                     EntryEvent::Granted { sent, granted } => {
-                        return self.recover_token(&entry.lock_entry, sent, granted).await;
+                        return self.recover_token(entry, sent, granted).await;
                     }
                 },
             }
@@ -407,7 +410,7 @@ impl<W: Waiters> Acquisition<'_, W> {
         let background = &self.core.background;
         tokio::select! {
             biased;
-            () = self.waiters.all_left() => Ok(Step::Done(Outcome::Abandoned)),
+            () = self.waiters.surplus() => Ok(Step::Done(Outcome::Abandoned)),
             // An operation that the request runtime had not started outlives it, and the renewer would keep its entry.
             () = background.request_runtime_shut_down(), if !background.uses_fallback() => {
                 Err(self.core.closed_error())
@@ -415,17 +418,25 @@ impl<W: Waiters> Acquisition<'_, W> {
         }
     }
 
+    /// Leaves the store's queue, or releases the key if it was handed off in the meantime.
+    async fn leave_queue(&self, lock_entry: LockEntry) {
+        self.waiters.report(Report::Leaving(self.now()));
+        if self.core.engine.release(&lock_entry).await.is_err() {
+            undo(self.core, lock_entry, self.now());
+        }
+    }
+
     /// Extends a handoff unless it is ready for delivery. If the lock is gone, the acquisition waits again.
-    async fn prepare_handoff(&self, entry: &QueueEntry, hold: Arc<Hold>) -> Result<Step> {
-        let handoff = Handoff { core: self.core, entry, hold: &hold };
-        if handoff.is_ready() {
+    async fn prepare_handoff(&self, entry: &Arc<QueueEntry>, hold: Arc<Hold>) -> Result<Step> {
+        if handoff::is_ready(self.core, &hold, self.now()) {
             return Ok(Step::Done(Outcome::Held(hold)));
         }
-        self.waiters.report(Report::Extending(self.now()));
+        self.waiters.report(Report::Extending(entry.clone(), self.now()));
+        let handoff = Handoff { core: self.core, entry, hold: &hold };
         let extended = tokio::select! {
             biased;
             step = self.abandoned() => {
-                leave_queue(self.core, hold.lock_entry()).await;
+                self.leave_queue(hold.lock_entry()).await;
                 return step;
             }
             extended = handoff.extend() => extended,
@@ -440,7 +451,7 @@ impl<W: Waiters> Acquisition<'_, W> {
     /// Accepts a handoff. It happened after the last request that found this entry waiting, so validity counts from
     /// that request.
     fn accept_handoff(&self, entry: &QueueEntry, grant: &Grant) -> Step {
-        let hold = self.hold(&entry.lock_entry, grant, entry.last_waiting_at());
+        let hold = self.hold(&entry.lock_entry, grant, entry.last_waiting_at(), entry.latency());
         // An engine that confirms a handoff with a renewal has extended it already.
         let ttl = self.settings.ttl;
         let is_extended = grant.ttl > handoff_ttl(ttl) && hold.valid_until() >= self.now() + ttl * 9 / 10;
@@ -449,16 +460,14 @@ impl<W: Waiters> Acquisition<'_, W> {
 
     /// Fetches the token of a handoff whose notification was missed. The refresh that found the lock gives the
     /// validity.
-    async fn recover_token(
-        &self,
-        lock_entry: &LockEntry,
-        held_since: Moment,
-        granted: Duration,
-    ) -> Result<Step> {
+    async fn recover_token(&self, entry: &QueueEntry, held_since: Moment, granted: Duration) -> Result<Step> {
+        let lock_entry = &entry.lock_entry;
         let sent = self.now();
         let error = match self.core.engine.update_lock(lock_entry, &self.settings.value).await {
             Ok(grant) => {
-                let hold = self.hold(lock_entry, &Grant { ttl: granted, ..grant }, held_since).handed_off();
+                let hold = self
+                    .hold(lock_entry, &Grant { ttl: granted, ..grant }, held_since, entry.latency())
+                    .handed_off();
                 return Ok(Step::Done(Outcome::Held(Arc::new(hold))));
             }
             Err(error) => error,
@@ -492,13 +501,6 @@ struct RefreshGuard<'a> {
 impl Drop for RefreshGuard<'_> {
     fn drop(&mut self) {
         self.core.renewer.forget(self.ticket);
-    }
-}
-
-/// Leaves the store's queue, or releases the key if it was handed off in the meantime.
-async fn leave_queue(core: &Arc<Core>, lock_entry: LockEntry) {
-    if core.engine.release(&lock_entry).await.is_err() {
-        undo(core, lock_entry, core.background.now());
     }
 }
 

@@ -39,8 +39,8 @@ impl<T> Arrivals<T> {
         self.slots.front()?.1.as_ref()
     }
 
-    pub(super) fn front_mut(&mut self) -> Option<&mut T> {
-        self.slots.front_mut()?.1.as_mut()
+    pub(super) fn ids(&self) -> impl Iterator<Item = u64> {
+        self.slots.iter().filter(|(_, slot)| slot.is_some()).map(|(id, _)| *id)
     }
 
     pub(super) fn pop_front(&mut self) -> Option<T> {
@@ -48,17 +48,11 @@ impl<T> Arrivals<T> {
     }
 
     pub(super) fn remove(&mut self, id: u64) -> Option<T> {
+        if self.front_id() == Some(id) {
+            return self.pop_front();
+        }
         let index = self.slots.binary_search_by_key(&id, |(id, _)| *id).ok()?;
         self.remove_at(index)
-    }
-
-    /// Removes and returns the matching entries. This visits all of them.
-    pub(super) fn remove_all(&mut self, matches: impl Fn(&T) -> bool) -> Vec<T> {
-        let removed: Vec<T> =
-            self.slots.iter_mut().filter_map(|(_, slot)| slot.take_if(|entry| matches(entry))).collect();
-        self.len -= removed.len();
-        self.close_gaps();
-        removed
     }
 
     fn remove_at(&mut self, index: usize) -> Option<T> {
@@ -89,7 +83,10 @@ mod tests {
             assert_eq!(arrivals.remove(id), None);
             assert!(arrivals.slots.len() <= 2 * arrivals.len());
         }
-        assert_eq!(arrivals.remove_all(|id| id % 20 == 0), [0, 20, 40, 60, 80]);
+        for id in [0, 20, 40, 60, 80] {
+            arrivals.remove(id);
+        }
+        assert_eq!(arrivals.ids().collect::<Vec<_>>(), [10, 30, 50, 70, 90]);
         assert_eq!(arrivals.front_id(), Some(10));
         assert_eq!(std::iter::from_fn(|| arrivals.pop_front()).collect::<Vec<_>>(), [10, 30, 50, 70, 90]);
         assert!(arrivals.is_empty());

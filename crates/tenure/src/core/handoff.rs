@@ -31,6 +31,18 @@ const MAX_SILENCE: Duration = Duration::from_secs(20);
 /// The delay before a failed renewal is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
+/// Returns whether a task may get this lock without another request, from the store's queue or from another task.
+pub(super) fn is_ready(core: &Core, hold: &Hold, now: Moment) -> bool {
+    let ttl = hold.settings.ttl;
+    let remaining = hold.valid_until().since(now);
+    let is_full = remaining >= nearly(ttl);
+    let is_fresh = remaining >= (handoff_ttl(ttl) / 2).max(hold.round_trip * RENEWAL_ROUND_TRIPS);
+    // A holder without renewal plans with its first deadline.
+    hold.settings.renewal
+        && hold.is_usable_at(now)
+        && (is_full || (is_fresh && !core.extends_every_handoff.load(Ordering::Relaxed)))
+}
+
 /// The lock that a queue entry has become.
 pub(super) struct Handoff<'a> {
     pub(super) core: &'a Core,
@@ -40,19 +52,6 @@ pub(super) struct Handoff<'a> {
 }
 
 impl Handoff<'_> {
-    /// Returns whether the lock may be delivered without another request.
-    pub(super) fn is_ready(&self) -> bool {
-        let Handoff { core, entry, hold } = *self;
-        let ttl = hold.settings.ttl;
-        let remaining = hold.valid_until().since(core.background.now());
-        let is_full = remaining >= nearly(ttl);
-        let is_fresh = remaining >= (handoff_ttl(ttl) / 2).max(entry.latency() * RENEWAL_ROUND_TRIPS);
-        // A holder without renewal plans with its first deadline.
-        hold.settings.renewal
-            && hold.is_usable()
-            && (is_full || (is_fresh && !core.extends_every_handoff.load(Ordering::Relaxed)))
-    }
-
     /// Extends the lock to its full TTL. Returns `None` if it is gone, or could not be extended.
     pub(super) async fn extend(&self) -> Option<Hold> {
         let background = &self.core.background;
@@ -64,10 +63,11 @@ impl Handoff<'_> {
         loop {
             match self.renew().await? {
                 (sent, Renewed::Kept(granted)) => {
-                    let hold = self.hold.renewed(sent, granted);
+                    let now = background.now();
+                    let hold = self.hold.renewed(sent, granted).with_round_trip(now.since(sent));
                     renewals += 1;
                     if hold.valid_until() >= target || renewals == MAX_SHORT_RENEWALS {
-                        return hold.is_usable().then_some(hold);
+                        return hold.is_usable_at(now).then_some(hold);
                     }
                 }
                 (_, Renewed::Unknown(error)) => {

@@ -68,17 +68,13 @@ impl Settings {
         self.policy_state.as_ref()?.policy.outage_wait()
     }
 
-    /// Returns whether a task with these settings can use a grant that was made with `granted` and has had `turns`
-    /// turns.
-    ///
-    /// The settings must be equal. A turn after the first also needs automatic renewal, or it would not get a full TTL.
-    pub(crate) fn can_use_grant(&self, granted: &Settings, turns: u64) -> bool {
-        let same = self.ttl == granted.ttl && self.renewal == granted.renewal && self.value == granted.value;
-        same && (turns == 0 || self.renewal)
+    /// Returns whether a task with these settings can use a grant that was made with `granted`.
+    pub(crate) fn can_use_grant(&self, granted: &Settings) -> bool {
+        self.ttl == granted.ttl && self.renewal == granted.renewal && self.value == granted.value
     }
 }
 
-/// One grant of a lock. Several tasks may use it in turn.
+/// One grant of a lock. Several tasks may use it in turn, and readers concurrently.
 #[derive(Debug)]
 pub(crate) struct Hold {
     /// The lock entry, with the TTL that it was acquired for.
@@ -93,10 +89,14 @@ pub(crate) struct Hold {
     pub(crate) since: Moment,
     /// The TTL of that grant.
     granted: Duration,
+    /// How long the store took for the latest request before the delivery.
+    pub(crate) round_trip: Duration,
     /// Whether the hold must be renewed soon. A handoff grants only a short TTL.
     needs_early_renewal: AtomicBool,
     /// Whether a task has asked for another TTL than that of the settings. The store may have granted it.
     has_other_ttl: AtomicBool,
+    /// Whether several readers have used the hold at a time. Its TTL then only grows, so that none shortens another's.
+    is_shared: AtomicBool,
     background: Background,
     /// When the latest request that has confirmed the lock was sent.
     confirmed_at: AtomicU64,
@@ -129,6 +129,8 @@ impl Hold {
             granted,
             needs_early_renewal: AtomicBool::new(false),
             has_other_ttl: AtomicBool::new(false),
+            is_shared: AtomicBool::new(false),
+            round_trip: Duration::ZERO,
             background,
             confirmed_at: AtomicU64::new(since.as_nanos()),
             valid_until: AtomicU64::new(validity(since, granted).as_nanos()),
@@ -137,6 +139,10 @@ impl Hold {
             was_loss_reported: AtomicBool::new(false),
             renewal_error: Mutex::default(),
         }
+    }
+
+    pub(crate) fn with_round_trip(self, round_trip: Duration) -> Hold {
+        Hold { round_trip, ..self }
     }
 
     /// Marks a new hold as the result of a handoff.
@@ -179,7 +185,7 @@ impl Hold {
     /// Returns when a new hold is first renewed, if ever. Like the validity, this counts from the request, because a
     /// slow reply may have used up most of the TTL.
     pub(crate) fn first_renewal_at(&self, now: Moment) -> Option<Moment> {
-        let regular = self.since + self.ttl().min(self.granted) / 3;
+        let regular = self.since + self.renewal_interval(self.granted);
         if self.needs_early_renewal.load(Ordering::Acquire) {
             return Some(regular.min(now + early_renewal_delay(self.ttl())));
         }
@@ -199,12 +205,29 @@ impl Hold {
     }
 
     pub(crate) fn set_ttl(&self, ttl: Duration) {
-        self.ttl_nanos.store(nanos(ttl), Ordering::Release);
+        if self.is_shared.load(Ordering::Acquire) {
+            self.ttl_nanos.fetch_max(nanos(ttl), Ordering::AcqRel);
+        } else {
+            self.ttl_nanos.store(nanos(ttl), Ordering::Release);
+        }
     }
 
-    /// Records that a task asks for `ttl`, before the request is sent.
-    pub(crate) fn request_ttl(&self, ttl: Duration) {
+    /// Returns the time between two renewals. A reader must not learn of a loss later because another has extended the
+    /// hold.
+    pub(crate) fn renewal_interval(&self, granted: Duration) -> Duration {
+        let ttl = if self.is_shared.load(Ordering::Acquire) { self.settings.ttl } else { self.ttl() };
+        ttl.min(granted) / 3
+    }
+
+    pub(crate) fn mark_as_shared(&self) {
+        self.is_shared.store(true, Ordering::Release);
+    }
+
+    /// Records that a task asks for `ttl`, and returns the TTL to request.
+    pub(crate) fn request_ttl(&self, ttl: Duration) -> Duration {
+        let ttl = if self.is_shared.load(Ordering::Acquire) { ttl.max(self.ttl()) } else { ttl };
         self.has_other_ttl.fetch_or(ttl != self.settings.ttl, Ordering::AcqRel);
+        ttl
     }
 
     /// Returns whether the store may keep the lock for another TTL than that of the settings.
@@ -269,8 +292,8 @@ impl Hold {
     }
 
     /// Returns whether the hold is valid and would not be reported lost immediately.
-    pub(crate) fn is_usable(&self) -> bool {
-        !self.degraded && self.loss().is_none() && self.background.now() < self.notify_at()
+    pub(crate) fn is_usable_at(&self, now: Moment) -> bool {
+        !self.degraded && self.loss().is_none() && now < self.notify_at()
     }
 
     pub(crate) fn loss(&self) -> Option<LossCause> {

@@ -1,7 +1,7 @@
 //! The engine-independent core below every primitive. An acquire passes through these modules in order:
 //!
 //! 1. [`local_queue`]: the task joins the client's other tasks that want the same key in the same mode.
-//! 2. [`acquire`]: one operation requests the key from the engine for all of them, and waits in the store's queue if
+//! 2. [`acquire`]: an operation of that queue requests the key from the engine, and waits in the store's queue if
 //!    necessary. It knows the tasks only as [`waiters`]. [`handoff`] decides when a lock from that queue is delivered.
 //! 3. [`hold`]: the grant becomes a hold, which leases refer to. One task's use of a hold is a turn, and passing the
 //!    hold to the next task is a local handoff.
@@ -179,11 +179,12 @@ impl Core {
         queues.sort_by(|one, other| one.id.cmp(&other.id));
         let mut had_lock = false;
         for queue in queues {
-            let Some(hold) = queue.close(self) else { continue };
-            had_lock |= !hold.degraded;
-            hold.lose(LossCause::Closed);
-            if !self.running_work.defer_release(&queue, &hold) {
-                queue.hold_lost(self, &hold, ReleaseTime::Now);
+            for hold in queue.close(self) {
+                had_lock |= !hold.degraded;
+                hold.lose(LossCause::Closed);
+                if !self.running_work.defer_release(&queue, &hold) {
+                    queue.hold_lost(self, &hold, ReleaseTime::Now);
+                }
             }
         }
         had_lock

@@ -6,15 +6,14 @@ use std::pin::Pin;
 use futures_util::FutureExt as _;
 
 use super::Core;
-use crate::base::background::Background;
+use crate::base::background::{Background, Owed};
 
 /// A unit of work, such as acquiring a lock for a queue or releasing a hold.
 pub(crate) type Operation = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Creates an operation that counts as pending work until it ends. Closing or dropping the client waits for pending
+/// Creates an operation that counts as `pending` work until it ends. Closing or dropping the client waits for pending
 /// work.
-pub(super) fn pending_operation(core: &Core, work: impl Future<Output = ()> + Send + 'static) -> Operation {
-    let pending = core.background.owe();
+pub(super) fn pending_operation(pending: Owed, work: impl Future<Output = ()> + Send + 'static) -> Operation {
     // An async block would store `work` twice, and every acquire and release copies its operation.
     Box::pin(work.map(move |()| drop(pending)))
 }

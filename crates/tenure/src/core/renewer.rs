@@ -51,7 +51,7 @@ use self::attempts::Attempts;
 pub(super) use self::attempts::MAX_SECOND_ATTEMPT_TIME;
 use self::replies::{HoldStatus, apply_to_hold, apply_to_queue_entry, extension_result};
 pub(super) use self::schedule::no_reply;
-use self::schedule::{Due, Entry, Extension, Request, Schedule, Subject};
+use self::schedule::{Due, Entry, Request, Schedule, Subject};
 use super::hold::{Hold, LossCause, Settings};
 use super::pause::watch_for_pause;
 use super::queue_entry::QueueEntry;
@@ -212,6 +212,15 @@ impl Renewer {
         self.lock().entries.values().any(Entry::is_hold)
     }
 
+    pub(crate) fn has_hold(&self, owner: Owner) -> bool {
+        let schedule = self.lock();
+        schedule
+            .by_owner
+            .get(&owner)
+            .and_then(|ticket| schedule.entries.get(ticket))
+            .is_some_and(Entry::is_hold)
+    }
+
     fn apply_hint(&self, mut schedule: MutexGuard<'_, Schedule>, ticket: Ticket, now: Moment) {
         if let Some(entry) = schedule.entries.get_mut(&ticket) {
             entry.send_at = Some(now);
@@ -221,17 +230,17 @@ impl Renewer {
     }
 
     /// Renews a hold immediately with a new TTL. This is the only way to change a lease's TTL, so that only one request
-    /// at a time does so.
+    /// at a time does so. Calls that wait together get the longest of their TTLs.
     pub(crate) async fn extend(&self, ticket: Ticket, ttl: Duration) -> Result<()> {
         let (done, answer) = oneshot::channel();
         let now = self.background.now();
         {
             let mut schedule = self.lock();
             let Some(entry) = schedule.entries.get_mut(&ticket) else { return Err(lost()) };
-            if entry.extension.is_some() {
-                return Err(Error::new(ErrorKind::Invalid, "another extension of this lease is in progress"));
-            }
-            entry.extension = Some(Extension { ttl, done });
+            // Readers that share the hold may extend it concurrently.
+            let extension = entry.extension.get_or_insert_default();
+            extension.ttl = extension.ttl.max(ttl);
+            extension.callers.push(done);
             entry.send_at = Some(now);
             self.reschedule(schedule, ticket);
         }
@@ -371,7 +380,7 @@ impl Renewer {
                 extended = request
                     .extension
                     .take()
-                    .map(|extension| (extension.done, extension_result(hold, answer)));
+                    .map(|extension| (extension.callers, extension_result(hold, answer)));
                 if matches!(status, HoldStatus::Lost) {
                     on_loss = schedule.lose(request.ticket, LossCause::Taken);
                 }
@@ -394,8 +403,10 @@ impl Renewer {
         if let Some(on_loss) = on_loss {
             on_loss(ReleaseTime::Now);
         }
-        if let Some((done, result)) = extended {
-            let _ = done.send(result);
+        if let Some((callers, result)) = extended {
+            for caller in callers {
+                let _ = caller.send(result.clone());
+            }
         }
         if let Some(error) = failure {
             warn(request.lock_entry.key, error, "lease renewal failed");

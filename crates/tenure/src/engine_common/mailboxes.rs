@@ -261,7 +261,7 @@ fn parse_notification(payload: &[u8]) -> Option<(Owner, Grant, &str)> {
     let owner = fields.next()?.parse().ok()?;
     let raw = fields.next()?.parse().ok().filter(|raw| *raw < crate::Token::RAW_END)?;
     let ttl = Duration::from_millis(fields.next()?.parse().ok()?);
-    Some((owner, Grant { raw, ttl, made: false }, fields.next()?))
+    Some((owner, Grant::found(raw, ttl), fields.next()?))
 }
 
 #[cfg(test)]
@@ -288,7 +288,7 @@ mod tests {
         format!("g1:{owner}:1000:3000:p:a:b").into_bytes()
     }
 
-    const GRANT: Grant = Grant { raw: 1000, ttl: Duration::from_secs(3), made: false };
+    const GRANT: Grant = Grant::found(1000, Duration::from_secs(3));
 
     #[test]
     fn a_message_reaches_its_mailbox_and_is_consumed_once() {

@@ -4,14 +4,11 @@ use std::fmt::Display;
 
 use crate::base::error::{Error, ErrorKind};
 
-const ADVICE: &str = "try again later, or let fewer tasks wait: each task that wants a permit or a read lock counts, \
-    so put a local semaphore in front of them";
-
 pub(crate) fn queue_full(limit: impl Display) -> Error {
     too_many_callers(limit, "wait for the key")
 }
 
 /// `doing` says what the callers do, such as "share the key".
 pub(crate) fn too_many_callers(limit: impl Display, doing: &str) -> Error {
-    Error::new(ErrorKind::Full, format!("{limit} callers already {doing}")).advice(ADVICE)
+    Error::new(ErrorKind::Full, format!("{limit} callers already {doing}")).advice("try again later")
 }

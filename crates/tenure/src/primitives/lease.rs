@@ -122,7 +122,7 @@ impl Drop for EndEvent {
 impl Lease {
     pub(crate) fn new(tenure: Tenure, turn: Turn, role: Role) -> Lease {
         role.log_start(&turn);
-        turn.hold.settings.meters.holders.increment(1.0);
+        turn.settings.meters.holders.increment(1.0);
         let shared = Shared {
             turn,
             callers: AtomicUsize::new(1),
@@ -156,7 +156,7 @@ impl Lease {
         }
         let Shared { turn, end_signal, role, .. } = Arc::into_inner(shared)?;
         let now = self.now();
-        let meters = &turn.hold.settings.meters;
+        let meters = &turn.settings.meters;
         meters.holders.decrement(1.0);
         meters.hold.record(now.since(turn.began).as_secs_f64());
         if let Some(end_signal) = end_signal.into_inner() {
@@ -172,8 +172,8 @@ impl Lease {
         Some((turn, event))
     }
 
-    /// Returns the fencing token, which is greater than that of every earlier lease of the key. It is 0 if the lease is
-    /// [degraded](Lease::is_degraded).
+    /// Returns the fencing token, which is greater than that of every earlier lease of the key that conflicts with this
+    /// one. It is 0 if the lease is [degraded](Lease::is_degraded).
     #[doc(alias("fencing_token", "sequencer"))]
     #[must_use]
     pub fn token(&self) -> Token {
@@ -210,7 +210,7 @@ impl Lease {
         self.tenure.core().guarantees.engine
     }
 
-    /// Returns the owner ID under which the store lists this holder.
+    /// Returns the owner ID under which the store lists this holder. Leases that use the same grant have the same one.
     #[must_use]
     pub fn owner(&self) -> Owner {
         self.turn().hold.owner()
@@ -235,8 +235,8 @@ impl Lease {
     /// Returns the time until which the lease is known to be valid, or the current time if it is lost.
     ///
     /// Validity starts just before the last confirmed request was sent, and lasts for the TTL minus a drift allowance
-    /// of 2% plus 2 ms. **After a wait, a lease with [renewal](crate::Lock::renewal) may start with 3 s or less**,
-    /// until its first renewal a few milliseconds later. A lease without renewal starts with its full TTL.
+    /// of 2% plus 2 ms. **On a contended key, a lease with [renewal](crate::Lock::renewal) may start with 3 s or
+    /// less**, until its first renewal a few milliseconds later. A lease without renewal starts with its full TTL.
     ///
     /// Call it again after every wait, because renewal moves the deadline and `Instant` stops while the machine is
     /// suspended.
@@ -247,7 +247,7 @@ impl Lease {
         self.tenure.core().background.instant(until)
     }
 
-    /// Returns how long the lease remains valid, or zero if it is lost. After a wait, this may [start
+    /// Returns how long the lease remains valid, or zero if it is lost. On a contended key, this may [start
     /// short](Lease::deadline).
     #[must_use]
     pub fn remaining(&self) -> Duration {
@@ -349,7 +349,8 @@ impl Lease {
     }
 
     /// Renews the lease immediately with a new TTL, which later renewals also use. A TTL that the store has already
-    /// granted is never shortened.
+    /// granted is never shortened. Readers that share a lock all keep the longest TTL that one of them has asked
+    /// for, even after that one has left.
     ///
     /// # Examples
     /// ```
@@ -364,8 +365,8 @@ impl Lease {
     /// ```
     ///
     /// # Errors
-    /// `Invalid` for a TTL that is out of bounds, or if another extension is waiting to be sent. `Lost` if the lease is
-    /// lost. `Unavailable` if the store did not reply, in which case the lease has either the old or the new TTL.
+    /// `Invalid` for a TTL that is out of bounds. `Lost` if the lease is lost. `Unavailable` if the store did not
+    /// reply, in which case the lease has either the old or the new TTL.
     ///
     /// # Cancel safety
     /// The request continues in the background and may still take effect.

@@ -49,8 +49,8 @@ pub const MAX_VALUE_BYTES: usize = 4096;
 /// Locks are not reentrant: a task that acquires a lock that it already holds waits for itself. Inside a `run`, that
 /// logs a warning. Use [`Lease::reenter`] for nested code.
 ///
-/// The tasks of one client that want a key exclusively share one entry in the store, and hand the lock to each other
-/// without a request. Each reader and each holder of permits has its own entry.
+/// The tasks of one client that want a key in the same mode wait in one local queue. They hand a lock to each other
+/// without a request, and readers share it.
 ///
 /// # Examples
 /// ```
@@ -252,9 +252,9 @@ impl Lock {
     /// ```
     ///
     /// # Fairness
-    /// The tasks of one client acquire in FIFO order. Different clients do so if the engine guarantees
-    /// [`fifo`](crate::Guarantees::fifo). After 1,000 local handoffs or 50 ms, a client's tasks queue behind the other
-    /// clients.
+    /// The tasks of one client that want the same mode acquire in FIFO order. The clients' entries in the store do so
+    /// if the engine guarantees [`fifo`](crate::Guarantees::fifo). A grant serves at most 1,000 tasks, which start
+    /// within 50 ms. The others then queue behind the other clients.
     ///
     /// # Cancel safety
     /// Dropping the future gives up its position in the queue. A grant that arrives afterwards is released immediately,
@@ -382,7 +382,7 @@ impl Lock {
         }
     }
 
-    /// Returns the number of waiters ahead of this lock in the store's queue, as of the store's last reply. Returns
+    /// Returns the number of entries ahead of this lock in the store's queue, as of the store's last reply. Returns
     /// `None` if this lock is not waiting, or if the engine keeps no queue. Far back in a queue, the number may
     /// include waiters that have left.
     #[doc(alias = "queue_position")]
@@ -472,11 +472,10 @@ impl Lock {
             meters: self.meters.clone(),
             policy_state: self.policy.map(policy_state).transpose()?,
         };
-        // Only exclusive holds can be passed from task to task.
-        let queues = if self.mode == Mode::Exclusive && !self.for_election && !self.for_job {
-            Queues::Shared(core.queue(&key, self.mode, settings.policy_state.as_deref()))
-        } else {
+        let queues = if self.for_election || self.for_job {
             Queues::Private(Arc::default())
+        } else {
+            Queues::Shared(core.queue(&key, self.mode, &settings))
         };
         let prepared = Prepared { queues, settings: Arc::new(settings) };
         Ok(self.prepared.get_or_init(|| prepared))
@@ -533,6 +532,7 @@ impl Lock {
         let _admission =
             settings.policy_state.as_ref().map_or(Ok(None), |policy_state| policy_state.begin())?;
         if wait_mode == WaitMode::TryOnce {
+            core.check_open()?;
             core.releases.ended(core, self.key()?).await;
         }
         let private_queue;

@@ -8,6 +8,7 @@ mod events;
 mod from_env;
 mod future_sizes;
 mod handoffs;
+mod hot_keys;
 mod late_replies;
 mod lease;
 mod lock_set;

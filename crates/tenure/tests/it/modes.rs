@@ -18,7 +18,7 @@ async fn readers_share_the_lock_and_writers_do_not() {
     for tenure in [&one, &one, &other] {
         readers.push(tenure.rw_lock("k").read_lock().acquire().await.unwrap());
     }
-    assert_eq!(holders(&memory, "k").await, 3);
+    assert_eq!(holders(&memory, "k").await, 2, "the readers of one client share a lock");
     assert!(one.rw_lock("k").write_lock().try_acquire().await.unwrap().is_none());
     assert!(other.mutex("k").try_acquire().await.unwrap().is_none(), "a mutex is a writer");
     for reader in readers {
@@ -37,6 +37,8 @@ async fn a_reader_that_comes_after_a_waiting_writer_waits_behind_it() {
     let (one, other, _memory) = two_clients();
     let reader = one.rw_lock("k").read_lock().acquire().await.unwrap();
     let writing = waiting_for(other.rw_lock("k").write_lock()).await;
+    // Until then, the first reader's lock would be shared.
+    tokio::time::sleep(ms(50)).await;
     assert!(one.rw_lock("k").read_lock().try_acquire().await.unwrap().is_none());
     let late = waiting_for(one.rw_lock("k").read_lock()).await;
     assert!(!late.is_finished() && !writing.is_finished());
@@ -190,12 +192,14 @@ async fn closing_notifies_readers_and_releases_their_locks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_backlog_of_tasks_at_a_semaphore_is_told_the_remedy() {
-    let tenure = tenure::testing::Store::new().client();
-    let semaphore = tenure.semaphore("partner", 1);
-    let _held = semaphore.acquire().await.unwrap();
-    let mut tasks: tokio::task::JoinSet<_> =
-        (0..=tenure.guarantees().longest_queue).map(|_| semaphore.acquire()).collect();
-    let error = tasks.join_next().await.unwrap().unwrap().unwrap_err();
-    crate::support::assert_error(&error, tenure::ErrorKind::Full, "local semaphore");
+async fn the_stores_queue_limit_does_not_limit_the_tasks_at_a_semaphore() {
+    let (one, other, _) = two_clients();
+    let held = other.semaphore("partner", 2).permits(2).acquire().await.unwrap();
+    let semaphore = one.semaphore("partner", 2);
+    let tasks: tokio::task::JoinSet<_> = (0..=one.guarantees().longest_queue)
+        .map(|_| semaphore.acquire().map(|lease| lease.map(drop)))
+        .collect();
+    tokio::time::sleep(ms(1)).await;
+    drop(held);
+    assert!(tasks.join_all().await.iter().all(Result::is_ok));
 }

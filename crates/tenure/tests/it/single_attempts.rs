@@ -63,7 +63,7 @@ async fn a_cancelled_request_does_not_make_a_free_lock_busy() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_reply_to_another_task_decides_an_attempt() {
+async fn an_attempt_waits_for_the_reply_to_another_task() {
     let (holder, store) = client();
     let (tenure, connection) = Lossy::client(&store, 2);
     let _lease = holder.mutex("held").acquire().await.unwrap();
@@ -111,9 +111,10 @@ async fn an_attempt_does_not_wait_for_cleanups_that_begin_after_it() {
     let reader = tenure.rw_lock("k").read_lock();
     // Each cancelled request is cleaned up after the next one has been cancelled.
     let churn = async {
-        for _ in 0..100 {
+        for number in 0..100 {
             connection.answer_next_after(50);
-            reader.acquire_within(ms(10)).await.unwrap_err();
+            // With the same value, a task would inherit the request of the one before.
+            reader.clone().value([number]).acquire_within(ms(10)).await.unwrap_err();
         }
     };
     let attempt = async {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure::engine::{Moment, Released};
+use tenure::engine::{Mode, Moment, Released};
 use tenure_lab::judge::What;
 use tenure_lab::judge::leases::Lease;
 use tenure_lab::sim::workload::LeaseEnd;
@@ -17,7 +17,7 @@ const LONGEST_NOTICE: Duration = Duration::from_millis(250);
 /// A release that has returned a result.
 struct Release<'a> {
     lease: &'a Lease,
-    /// When the first request was sent. `None` for a local handoff.
+    /// When the first request was sent. `None` for a local handoff, or if other readers remain.
     sent: Option<Moment>,
     /// Whether the client sent the request again, because the first one had failed or timed out.
     is_repeated: bool,
@@ -40,9 +40,28 @@ fn releases<'a>(evidence: &'a Evidence<'_>, result: Released) -> impl Iterator<I
         // The release of a lock set or of a paused task may return after the next local holder has released.
         let is_last =
             !evidence.leases.iter().any(|other| other.owner == lease.owner && other.acquired_at > began);
+        let is_last = is_last && !has_other_readers(evidence, lease, began);
         let sent = request.filter(|_| is_last).map(|event| event.at);
         Some(Release { lease, sent, is_repeated: requests.next().is_some(), ended: event.at })
     })
+}
+
+/// Returns whether another reader may still have used the lease's hold after the event at `index`. Only the last one
+/// sends the request.
+fn has_other_readers(evidence: &Evidence<'_>, lease: &Lease, index: usize) -> bool {
+    let later = &evidence.history.events()[index..];
+    let is_released_later = |other: &Lease| {
+        later.iter().any(|event| {
+            matches!(event.what, What::ReleaseBegins { lease } | What::ReleaseEnds { lease, .. } if lease == other.id)
+        })
+    };
+    let shares_hold =
+        |other: &&Lease| other.mode == Mode::Shared && other.owner == lease.owner && other.id != lease.id;
+    evidence
+        .leases
+        .iter()
+        .filter(shares_hold)
+        .any(|other| other.given_back.is_none() || is_released_later(other))
 }
 
 /// Looks for `WasLost` from a lease that was valid until the result, and whose lock only its own release had removed.

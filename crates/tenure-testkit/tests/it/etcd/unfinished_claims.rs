@@ -26,7 +26,8 @@ async fn an_acquire_that_times_out_after_writing_its_entry_says_so_and_the_entry
     let Some((server, others, _)) = two_clients().await else { return };
     let mut older = Vec::new();
     for number in 0..OLDER_ENTRIES {
-        older.push(others.rw_lock("readers").read_lock().acquire().await.unwrap());
+        // With its own value, each reader has its own entry.
+        older.push(others.rw_lock("readers").read_lock().value(number.to_string()).acquire().await.unwrap());
         older.push(acquire(&others, &format!("orders/{number}"), LONG).await);
     }
     let proxy = Proxy::start(server.address(), Opaque).unwrap();

@@ -224,7 +224,11 @@ async fn r28_neither_an_observer_nor_a_rejection_reads_a_full_queue() {
     fill_queue(&server, 4096, "9999999999999");
     run(&server, "CONFIG RESETSTAT");
     assert_eq!(redis.inspect_holders(&key("a")).await.unwrap().holders.len(), 1);
-    assert_refused(&redis.fails(&acquire_request("a", 2, ALONE)).await, ErrorKind::Full, "local semaphore");
+    assert_refused(
+        &redis.fails(&acquire_request("a", 2, ALONE)).await,
+        ErrorKind::Full,
+        "4096 callers already wait",
+    );
     let read = entries_read(&server);
     assert!((1..20).contains(&read), "{read} entries were read");
 

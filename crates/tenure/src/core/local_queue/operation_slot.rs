@@ -1,5 +1,5 @@
-//! Lets a caller's task poll a queue's operation, and moves the operation to the request runtime when that is no longer
-//! enough.
+//! Lets a caller's task poll an operation of a queue, and moves the operation to the request runtime when that is no
+//! longer enough.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::base::unpoisoned::Mutex;
 use crate::core::Core;
 use crate::core::operations::Operation;
 
-/// Holds a queue's operation while a caller's task polls it.
+/// Holds an operation while a caller's task polls it. Only a queue's only operation may be put here.
 #[derive(Default)]
 pub(super) struct OperationSlot(Mutex<Option<Operation>>);
 
@@ -45,7 +45,7 @@ impl OperationSlot {
     }
 
     /// Polls the operation. Returns `Ready` when the operation has ended or has moved to the request runtime.
-    fn poll(&self, core: &Core, queue: &LocalQueue, own_waiters: usize, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll(&self, core: &Core, queue: &LocalQueue, own_tasks: usize, cx: &mut Context<'_>) -> Poll<()> {
         let mut slot = self.0.lock();
         let Some(operation) = slot.as_mut() else { return Poll::Ready(()) };
         // The operation may move to the request runtime later, so its timers and tasks must belong to that runtime.
@@ -54,7 +54,7 @@ impl OperationSlot {
             *slot = None;
             return Poll::Ready(());
         }
-        if queue.needs_background_operation(own_waiters) {
+        if queue.needs_background_operation(own_tasks) {
             if let Some(operation) = slot.take() {
                 core.spawn_operation(operation);
             }
@@ -68,25 +68,25 @@ impl OperationSlot {
 ///
 /// Dropping the poller moves an unfinished operation to the request runtime.
 pub(super) struct OperationPoller<'a> {
-    pub(super) core: &'a Core,
+    pub(super) core: &'a Arc<Core>,
     pub(super) queue: &'a Arc<LocalQueue>,
     /// Whether this task put the operation in the queue's slot.
     pub(super) owns_operation: bool,
-    /// How many of the queue's waiters belong to this task: 1 when it acquires, 0 when it releases.
-    own_waiters: usize,
+    /// How many of the queue's waiting tasks are this one: 1 when it acquires, 0 when it releases.
+    own_tasks: usize,
     /// Whether the operation has begun after the shutdown of the request runtime, on the runtime that replaces it.
     uses_fallback: bool,
 }
 
 impl<'a> OperationPoller<'a> {
     pub(super) fn new(
-        core: &'a Core,
+        core: &'a Arc<Core>,
         queue: &'a Arc<LocalQueue>,
         owns_operation: bool,
-        own_waiters: usize,
+        own_tasks: usize,
     ) -> Self {
         let uses_fallback = core.background.uses_fallback();
-        OperationPoller { core, queue, owns_operation, own_waiters, uses_fallback }
+        OperationPoller { core, queue, owns_operation, own_tasks, uses_fallback }
     }
 
     /// Drops this task's acquisition if the request runtime has shut down, because polling its timers would panic. That
@@ -94,7 +94,7 @@ impl<'a> OperationPoller<'a> {
     fn discard_operation_after_shutdown(&mut self) {
         let background = &self.core.background;
         if self.owns_operation
-            && self.own_waiters > 0
+            && self.own_tasks > 0
             && background.has_request_runtime_shut_down()
             && !self.uses_fallback
         {
@@ -115,7 +115,7 @@ impl<'a> OperationPoller<'a> {
                     return Poll::Ready(reply.ok());
                 }
                 self.owns_operation =
-                    self.queue.slot.poll(self.core, self.queue, self.own_waiters, cx).is_pending();
+                    self.queue.slot.poll(self.core, self.queue, self.own_tasks, cx).is_pending();
             }
             reply.poll_unpin(cx).map(Result::ok)
         })

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use super::LocalQueue;
+use super::serve::QueueOperation;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::time::Moment;
 use crate::core::Core;
@@ -58,48 +58,45 @@ impl Outage {
 /// Runs an acquisition. If the store is unavailable, single attempts fail immediately, and other tasks after
 /// `max_wait`.
 pub(super) async fn acquire_through_outage(
-    acquisition: &Acquisition<'_, LocalQueue>,
+    acquisition: &Acquisition<'_, QueueOperation>,
     max_wait: Duration,
 ) -> Result<Outcome> {
-    let Acquisition { core, waiters: queue, .. } = acquisition;
+    let Acquisition { core, waiters: operation, .. } = acquisition;
     let error = tokio::select! {
         biased;
         outcome = acquisition.run() => match outcome {
             Err(error) if error.kind() == ErrorKind::Unavailable => error,
             outcome => return outcome,
         },
-        never = fail_overdue_waiters(core, queue) => match never {},
+        never = fail_overdue_waiters(core, operation) => match never {},
     };
     let now = core.background.now();
-    record_failure(queue, &error, now + max_wait);
+    operation.update(|state| {
+        state.outage.record(&error, Deadline { time: now + max_wait, last_waiter_id: state.tasks.last_id() });
+        state.window.shrink_to_one();
+        state.tasks.fail_single_attempts(&error);
+    });
     let retry_at = now + core.background.jitter(MAX_RETRY_DELAY / 2..MAX_RETRY_DELAY);
     tokio::select! {
         biased;
-        () = queue.all_left() => {}
+        () = operation.surplus() => {}
         () = core.background.sleep_until(retry_at) => {}
-        never = fail_overdue_waiters(core, queue) => match never {},
+        never = fail_overdue_waiters(core, operation) => match never {},
     }
-    Ok(Outcome::Retry)
-}
-
-fn record_failure(queue: &LocalQueue, error: &Error, give_up_at: Moment) {
-    let mut state = queue.lock();
-    let deadline = Deadline { time: give_up_at, last_waiter_id: state.last_waiter_id };
-    state.outage.record(error, deadline);
-    queue.dismiss_single_attempts(state, || Err(error.clone()));
+    Ok(Outcome::Abandoned)
 }
 
 /// Fails each waiter when its deadline passes.
-async fn fail_overdue_waiters(core: &Core, queue: &LocalQueue) -> Infallible {
+async fn fail_overdue_waiters(core: &Core, operation: &QueueOperation) -> Infallible {
     loop {
-        let next = queue.lock().outage.deadlines.front().map(|deadline| deadline.time);
+        let next = operation.queue().read().outage.deadlines.front().map(|deadline| deadline.time);
         // A waiter that joins now gets its deadline with the next failure.
         let Some(next) = next else { std::future::pending().await };
         core.background.sleep_until(next).await;
-        let mut state = queue.lock();
-        if let Some((deadline, error)) = state.outage.take_due(core.background.now()) {
-            queue.dismiss(state, |waiter| waiter.id <= deadline.last_waiter_id, || Err(error.clone()));
-            queue.waiter_left.notify_one();
-        }
+        operation.update(|state| {
+            if let Some((deadline, error)) = state.outage.take_due(core.background.now()) {
+                state.tasks.fail_up_to(deadline.last_waiter_id, &error);
+            }
+        });
     }
 }

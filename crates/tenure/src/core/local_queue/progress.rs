@@ -1,30 +1,50 @@
-//! What a queue knows about its acquisition, from the [`Report`]s that the acquisition sends.
+//! What a queue knows about each of its acquisitions, from the [`Report`]s that they send.
 //!
 //! The progress is part of the queue's state and shares its mutex. A single attempt therefore either sees that the lock
-//! is held when it joins, or is already a waiter when the report arrives.
+//! is held when it joins, or already waits when the report arrives.
 
-use super::LocalQueue;
-use super::timeout::Requests;
-use crate::base::error::{Error, RestartWait, Result};
+use std::sync::Arc;
+
+use super::state::State;
+use super::timeout::Unanswered;
+use crate::base::error::Error;
 use crate::base::time::Moment;
-use crate::contract::demand::Callers;
-use crate::core::Core;
-use crate::core::queue_entry::{Blocker, QueueEntry};
-use crate::core::waiters::{Report, StoreWait, Waiters};
+use crate::core::queue_entry::QueueEntry;
+use crate::core::releases::PendingRelease;
+use crate::core::waiters::{Report, StoreWait};
 
-/// The progress of a queue's acquisition.
+/// The progress of one acquisition.
 #[derive(Default)]
 pub(super) struct Progress {
-    /// What blocked the last attempt.
-    blocker: Blocker,
-    /// Set while the acquisition waits for a lock that the store has reported as held.
-    store_wait: Option<StoreWait>,
-    pub(super) requests: Requests,
+    pub(super) id: u64,
+    pub(super) stage: Stage,
+    /// Whether the store has found the lock busy for it.
+    pub(super) was_blocked: bool,
+    pub(super) unanswered: Option<Unanswered>,
+    /// The last task that had joined when the latest request was sent.
+    asked_for: u64,
     /// When the extension of a handoff began. It stays set if that fails, until the store answers the next request.
     pub(super) handed_off_at: Option<Moment>,
     /// The error of a server that grants no lock yet. It stays set until the store answers the next request.
     pub(super) delay: Option<Error>,
-    place: Place,
+    /// Whether it must end without a grant. This and `cleanup` are [derived](State::settle).
+    pub(super) is_surplus: bool,
+    pub(super) cleanup: Option<PendingRelease>,
+}
+
+#[derive(Default)]
+pub(super) enum Stage {
+    /// A request is in flight, or about to be sent.
+    #[default]
+    Asking,
+    /// The lock is held, and the acquisition asks again after a wakeup or a delay.
+    Polling,
+    /// It has an entry in the store's queue.
+    Queued(Arc<QueueEntry>),
+    /// That entry has become the lock, which is being extended.
+    Extending(Arc<QueueEntry>),
+    /// It is removing its entry, and will then end.
+    Leaving,
 }
 
 /// What has become of the first place that a private queue took in the store's queue.
@@ -38,128 +58,96 @@ pub(crate) enum Place {
     Lost,
 }
 
-impl LocalQueue {
-    pub(crate) fn place(&self) -> Place {
-        self.lock().progress.place()
-    }
-}
-
 impl Progress {
-    pub(super) fn blocker(&self) -> Blocker {
-        self.entry().map_or_else(|| self.blocker.clone(), QueueEntry::blocker)
+    pub(super) fn new(id: u64) -> Progress {
+        Progress { id, ..Progress::default() }
     }
 
-    pub(super) fn forget_blocker(&mut self) {
-        self.blocker = Blocker::default();
-        self.delay = None;
-    }
-
-    /// Fails if a single attempt would have to wait for a restarted server.
-    pub(super) fn check_delay(&self, core: &Core) -> Result<()> {
-        let is_active = |wait: RestartWait| !wait.is_first_server && core.background.now() < wait.ends_at;
-        match &self.delay {
-            Some(error) if error.restart_wait().is_some_and(is_active) => Err(error.clone()),
-            _ => Ok(()),
+    pub(super) fn entry(&self) -> Option<&QueueEntry> {
+        match &self.stage {
+            Stage::Queued(entry) | Stage::Extending(entry) => Some(entry),
+            Stage::Asking | Stage::Polling | Stage::Leaving => None,
         }
     }
 
-    fn place(&self) -> Place {
+    pub(super) fn is_leaving(&self) -> bool {
+        matches!(self.stage, Stage::Leaving)
+    }
+
+    /// Returns whether the next reply may yield a hold, without a release by another owner.
+    pub(super) fn may_be_granted_soon(&self) -> bool {
+        matches!(self.stage, Stage::Asking | Stage::Extending(_))
+    }
+}
+
+impl State {
+    pub(super) fn current_place(&self) -> Place {
         match (self.place, self.entry()) {
             (Place::KeptUntil(_), Some(entry)) => Place::KeptUntil(entry.last_waiting_at()),
             (place, _) => place,
         }
     }
 
-    pub(super) fn end_wait(&mut self) {
-        self.place = self.place();
-        self.store_wait = None;
-    }
-
-    /// Returns whether the acquisition has an entry in the store's queue.
-    pub(super) fn is_queued(&self) -> bool {
-        self.entry().is_some()
-    }
-
-    /// Returns whether the acquisition waits for another owner. Fails if the store has become unavailable during that
-    /// wait.
-    pub(super) fn waits_for_holder(&self) -> Result<bool> {
-        match self.entry().and_then(QueueEntry::outage) {
-            Some(error) => Err(error),
-            None => Ok(self.store_wait.is_some()),
-        }
-    }
-
-    fn entry(&self) -> Option<&QueueEntry> {
-        match &self.store_wait {
-            Some(StoreWait::Queued(entry)) => Some(entry),
-            Some(StoreWait::Unqueued) | None => None,
-        }
-    }
-}
-
-impl Callers for LocalQueue {
-    fn confirm(&self) -> bool {
-        !self.is_empty()
-    }
-}
-
-impl Waiters for LocalQueue {
-    fn is_empty(&self) -> bool {
-        self.lock().waiting.is_empty()
-    }
-
-    async fn all_left(&self) {
-        while !self.is_empty() {
-            self.waiter_left.notified().await;
-        }
-    }
-
-    fn report(&self, report: Report<'_>) {
-        let mut state = self.lock();
+    /// Applies a report of the acquisition with this ID.
+    pub(super) fn record(&mut self, id: u64, report: Report<'_>) {
+        self.place = self.current_place();
+        let Some(index) = self.acquisitions.iter().position(|progress| progress.id == id) else { return };
+        let progress = &mut self.acquisitions[index];
         match report {
             Report::Sent(owner, time) => {
-                if state.progress.place != Place::NotTaken {
-                    state.progress.place = Place::Lost;
+                if self.place != Place::NotTaken {
+                    self.place = Place::Lost;
                 }
-                state.progress.requests.owner = Some(owner);
-                state.progress.requests.unanswered_since.get_or_insert(time);
+                let since = progress.unanswered.map_or(time, |earlier| earlier.since);
+                progress.unanswered = Some(Unanswered { owner: Some(owner), since });
+                progress.asked_for = self.tasks.last_id();
             }
-            Report::Answered { sent, error } => {
-                let is_contended = error.is_some_and(Error::is_contended);
-                state.progress.requests =
-                    Requests { owner: None, unanswered_since: None, last_answered: Some(sent), is_contended };
-                state.progress.handed_off_at = None;
-                state.progress.delay = None;
+            Report::Answered { at, error } => {
+                progress.unanswered = None;
+                progress.handed_off_at = None;
+                progress.delay = None;
+                self.replies.note_reply(at, error.is_some_and(Error::is_contended));
                 // An `Unavailable` reply still counts toward the time for which the policy waits.
                 if !error.is_some_and(Error::is_unavailable) {
-                    state.outage.end();
-                }
-                // An outage may have ended the last wait. Single attempts must not have to wait for that outage too, so
-                // the cleanup counts only from this reply.
-                if error.is_none() {
-                    self.register_cleanup_if_empty(&mut state);
+                    self.outage.end();
                 }
             }
             Report::Blocked { blocker, wait } => {
-                if let (Place::NotTaken, Some(StoreWait::Queued(entry))) = (state.progress.place, &wait) {
-                    state.progress.place = Place::KeptUntil(entry.last_waiting_at());
+                progress.was_blocked = true;
+                progress.stage = match wait {
+                    Some(StoreWait::Queued(entry)) => Stage::Queued(entry),
+                    Some(StoreWait::Unqueued) => Stage::Polling,
+                    None => Stage::Asking,
+                };
+                if let (Place::NotTaken, Some(entry)) = (self.place, progress.entry()) {
+                    self.place = Place::KeptUntil(entry.last_waiting_at());
                 }
-                state.progress.blocker = blocker;
-                state.progress.store_wait = wait;
-                self.dismiss_single_attempts(state, || Ok(None));
+                self.busy_up_to = self.busy_up_to.max(progress.asked_for);
+                self.blocker = blocker;
+                self.window.shrink_to_one();
             }
             Report::Delayed(error) => {
                 // The acquisition undoes or keeps whatever its request has left, so no caller has to.
                 let error = error.clone().surely();
-                state.progress.delay = Some(error.clone());
-                state.outage.end();
                 if !error.restart_wait().is_some_and(|wait| wait.is_first_server) {
-                    self.dismiss_single_attempts(state, || Err(error.clone()));
+                    self.tasks.fail_single_attempts(&error);
                 }
+                progress.delay = Some(error);
+                self.outage.end();
             }
-            Report::Extending(began) => state.progress.handed_off_at = Some(began),
-            Report::WaitEnded => state.progress.end_wait(),
-            Report::AttemptFailed(error) => self.dismiss_single_attempts(state, || Err(error.clone())),
+            Report::Extending(entry, began) => {
+                progress.stage = Stage::Extending(entry);
+                progress.handed_off_at = Some(began);
+                // If a task leaves now, an acquisition that still waits is the surplus one.
+                self.acquisitions[..=index].rotate_right(1);
+            }
+            Report::Leaving(since) => {
+                progress.stage = Stage::Leaving;
+                progress.unanswered = Some(Unanswered { owner: None, since });
+            }
+            Report::WaitEnded if progress.is_leaving() => progress.unanswered = None,
+            Report::WaitEnded => progress.stage = Stage::Asking,
+            Report::AttemptFailed(error) => self.tasks.fail_single_attempts(error),
         }
     }
 }

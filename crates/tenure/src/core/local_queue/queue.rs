@@ -1,118 +1,96 @@
-//! The state machine of a local queue, which decides whose turn it is.
+//! The transitions of a local queue that tasks, the renewer and the client cause.
 
+use std::ops::Range;
 use std::sync::{Arc, MutexGuard, Weak};
 use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot};
 
+use super::holds::ActiveHold;
 use super::operation_slot::{OperationPoller, OperationSlot};
-use super::outage::Outage;
-use super::progress::Progress;
-use super::registry::{HeldKey, QueueId};
-use super::serve::{queue_operation, release_and_serve, serve};
+use super::progress::Place;
+use super::registry::QueueId;
+use super::serve::QueueOperation;
+use super::state::State;
+use super::tasks::Task;
 use super::turn::Turn;
 use super::waiting::Waiting;
 use crate::base::background::log_off_renewal_thread;
-use crate::base::error::{Error, ErrorKind, Result, closed};
+use crate::base::error::{Error, ErrorKind, RestartWait, Result, closed};
 use crate::base::key::Token;
 use crate::base::time::Moment;
 use crate::base::unpoisoned::Mutex;
+use crate::contract::demand::Callers;
 use crate::contract::{LockEntry, Released};
 use crate::core::Core;
 use crate::core::acquire::WaitMode;
-use crate::core::arrivals::Arrivals;
 use crate::core::hold::{Hold, Settings};
-use crate::core::operations::Operation;
-use crate::core::releases::PendingRelease;
-use crate::core::renewer::Ticket;
+use crate::core::renewer::{Ticket, Wakeup};
 use crate::core::undo::{ReleaseTime, undo_lost_hold};
 
 /// Users filter logs by target, so it does not follow the module path.
 const LOG_TARGET: &str = "tenure::core::local_queue";
 
-/// The maximum number of turns on one grant, so that local handoffs do not starve other processes.
-const MAX_TURNS_PER_GRANT: u64 = 1000;
-/// How long after a grant the lock may still be handed off locally.
-const LOCAL_HANDOFF_WINDOW: Duration = Duration::from_millis(50);
-/// The maximum number of tasks that wait in one local queue.
-const MAX_WAITERS: usize = 100_000;
-
-/// The tasks of one client that want one key in one mode. See the [module documentation](super) for its states.
+/// The tasks of one client that want one key in one mode. See the [module documentation](super) for its state.
 pub(crate) struct LocalQueue {
     pub(crate) id: QueueId,
     core: Weak<Core>,
     pub(super) slot: OperationSlot,
     state: Mutex<State>,
-    /// Notified when the queue may have become empty.
-    pub(super) waiter_left: Notify,
+    /// Notified when an acquisition has become surplus, or must ask the store again for a single attempt.
+    pub(super) demand_changed: Notify,
 }
 
-#[derive(Default)]
-pub(super) struct State {
-    phase: Phase,
-    /// Set while the phase is `Held`.
-    held_key: Option<HeldKey>,
-    /// The waiting tasks in order of arrival, which is also the order of their IDs.
-    pub(super) waiting: Arrivals<Waiter>,
-    pub(super) last_waiter_id: u64,
-    /// Whether a waiter may only try once. This saves a scan of a long queue with every grant.
-    may_have_single_attempts: bool,
-    /// Set while the operation releases the lock, or cleans up after its last waiter has left.
-    cleanup: Option<PendingRelease>,
-    pub(super) progress: Progress,
-    pub(super) outage: Outage,
+/// What follows the end of a turn.
+pub(super) enum AfterTurn {
+    /// No request is needed, because the hold is lost or other tasks use it.
+    Done(Released),
+    /// The caller must run this release. It may poll it only if the queue has no other operation.
+    Release { operation: QueueOperation, is_only_operation: bool },
 }
-
-#[derive(Default)]
-enum Phase {
-    /// No task wants the key.
-    #[default]
-    Idle,
-    /// An operation is acquiring or releasing the lock.
-    Working,
-    /// One task has its turn on the hold.
-    Held(ActiveHold),
-    /// One task runs with a degraded lease.
-    Degraded(Arc<Hold>),
-}
-
-/// A hold, and the state that limits its local handoffs.
-#[derive(Clone)]
-pub(super) struct ActiveHold {
-    pub(super) hold: Arc<Hold>,
-    pub(super) ticket: Ticket,
-    since: Moment,
-    turns: u64,
-}
-
-pub(super) struct Waiter {
-    pub(super) id: u64,
-    settings: Arc<Settings>,
-    wait_mode: WaitMode,
-    reply: oneshot::Sender<Reply>,
-}
-
-/// The reply to a waiter. `None` means that a single attempt found the lock held.
-pub(crate) type Reply = Result<Option<Turn>>;
 
 impl LocalQueue {
     pub(super) fn new(core: &Arc<Core>, id: QueueId) -> LocalQueue {
         LocalQueue {
+            state: Mutex::new(State::new(&id)),
             id,
             core: Arc::downgrade(core),
             slot: OperationSlot::default(),
-            state: Mutex::default(),
-            waiter_left: Notify::new(),
+            demand_changed: Notify::new(),
         }
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, State> {
+    /// Locks the state for reading. Every change goes through [`update`](LocalQueue::update).
+    pub(super) fn read(&self) -> impl std::ops::Deref<Target = State> + '_ {
         self.state.lock()
     }
 
-    /// Adds the calling task to the queue, and starts an operation if the queue was idle.
-    ///
-    /// Returns `None` if the caller does not wait and the lock is known to be held.
+    /// Makes a transition, and starts the acquisitions that it calls for.
+    pub(super) fn update<T>(self: &Arc<Self>, core: &Arc<Core>, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.state.lock();
+        let result = change(&mut state);
+        let started = self.settle_and_unlock(core, state);
+        self.spawn_acquisitions(core, started);
+        result
+    }
+
+    fn settle_and_unlock(self: &Arc<Self>, core: &Core, mut state: MutexGuard<'_, State>) -> Range<u64> {
+        let started = state.settle(core, self);
+        let dismissed = state.tasks.take_dismissed();
+        drop(state);
+        for (task, reply) in dismissed {
+            let _ = task.reply.send(reply);
+        }
+        started
+    }
+
+    fn spawn_acquisitions(self: &Arc<Self>, core: &Arc<Core>, ids: Range<u64>) {
+        for id in ids {
+            core.spawn_operation(QueueOperation::new(core, self, id).acquire());
+        }
+    }
+
+    /// Adds the calling task to the queue. Returns `None` if it tries only once, and the lock is known to be busy.
     pub(crate) fn join<'a>(
         self: &'a Arc<Self>,
         core: &'a Arc<Core>,
@@ -120,45 +98,62 @@ impl LocalQueue {
         wait_mode: WaitMode,
     ) -> Result<Option<Waiting<'a>>> {
         let (reply, answer) = oneshot::channel();
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         // Checked under the lock that `close` takes, so that no task joins a closed queue.
         core.check_open()?;
-        let was_idle = matches!(state.phase, Phase::Idle);
+        let was_idle = state.tasks.is_empty() && !state.has_operations();
         if wait_mode == WaitMode::TryOnce {
-            state.progress.check_delay(core)?;
-            if state.is_known_to_be_held()? {
+            check_store(core, &state)?;
+            if state.is_known_to_be_busy() {
                 return Ok(None);
             }
         }
-        if state.waiting.len() >= MAX_WAITERS {
-            let what = format!("{MAX_WAITERS} tasks of this client are already waiting for this key");
-            return Err(Error::new(ErrorKind::Full, what));
+        let id = state.tasks.push(Task { settings: settings.clone(), reply })?;
+        if wait_mode == WaitMode::TryOnce {
+            state.tasks.limit_to_single_attempt(id, core.background.now());
         }
-        state.last_waiter_id += 1;
-        let id = state.last_waiter_id;
-        let settings = settings.clone();
-        state.waiting.push_back(id, Waiter { id, settings, wait_mode, reply });
-        state.may_have_single_attempts |= wait_mode == WaitMode::TryOnce;
-        state.cleanup = None;
-        if was_idle {
-            state.phase = Phase::Working;
+        if self.id.shares_holds()
+            && let State { tasks, holds, latest_hold: Some(latest), .. } = &mut *state
+            && let Some(held) = holds.get_mut(latest)
+        {
+            held.offer(core, self, tasks);
         }
-        drop(state);
-        if was_idle {
-            self.slot.put(queue_operation(core, self, serve(core.clone(), self.clone())));
+        let started = self.settle_and_unlock(core, state);
+        let owns_operation = was_idle && !started.is_empty();
+        if owns_operation {
+            self.slot.put(QueueOperation::new(core, self, started.start).acquire());
         } else {
-            // More than one task now depends on the operation.
+            self.spawn_acquisitions(core, started);
+            // This task may depend on the operation that another one polls.
             self.slot.move_to_background_unless_polled(core);
         }
-        let poller = OperationPoller::new(core, self, was_idle, 1);
+        let poller = OperationPoller::new(core, self, owns_operation, 1);
         Ok(Some(Waiting { id, reply: answer, poller }))
     }
 
+    pub(super) fn remove_task(self: &Arc<Self>, core: &Arc<Core>, id: u64) {
+        self.update(core, |state| state.tasks.remove(id));
+    }
+
+    /// Returns since when an overdue task has been waiting only for the store, because the lock was handed off to it.
+    /// Such a task becomes a single attempt, so that it waits for no further holder if the handoff is gone.
+    pub(super) fn limit_to_handoff(self: &Arc<Self>, core: &Arc<Core>, id: u64) -> Option<Moment> {
+        self.update(core, |state| {
+            let handoffs = state.acquisitions.iter().filter_map(|progress| progress.handed_off_at);
+            let latest = handoffs.clone().max()?;
+            if !state.tasks.is_among_first(handoffs.count() * state.tasks_per_grant, id) {
+                return None;
+            }
+            state.tasks.limit_to_single_attempt(id, latest);
+            Some(latest)
+        })
+    }
+
     /// Returns whether the operation must move to the request runtime, because it waits in the store's queue or because
-    /// other tasks depend on it. `own_waiters` is the number of waiters that belong to the polling task.
-    pub(super) fn needs_background_operation(&self, own_waiters: usize) -> bool {
-        let state = self.lock();
-        state.waiting.len() > own_waiters || state.progress.is_queued()
+    /// other tasks depend on it. `own_tasks` is the number of waiting tasks that are the polling task.
+    pub(super) fn needs_background_operation(&self, own_tasks: usize) -> bool {
+        let state = self.read();
+        state.tasks.len() > own_tasks || state.entry().is_some()
     }
 
     /// Moves the operation to the request runtime, if a caller's task is polling it.
@@ -166,188 +161,152 @@ impl LocalQueue {
         self.slot.move_to_background(core);
     }
 
-    pub(crate) fn is_held(&self) -> bool {
-        matches!(self.lock().phase, Phase::Held(_))
-    }
-
-    pub(super) fn remove_waiter(self: &Arc<Self>, core: &Core, id: u64) {
-        let mut state = self.lock();
-        if state.waiting.remove(id).is_some() && state.waiting.is_empty() {
-            if matches!(state.phase, Phase::Working) {
-                state.cleanup = Some(core.releases.begin(self));
-            }
-            drop(state);
-            self.waiter_left.notify_one();
-        }
-    }
-
     /// Returns the error for a single attempt that found the lock held.
     pub(crate) fn busy_error(&self) -> Error {
-        let state = self.lock();
-        let holder = state.progress.blocker().holder;
-        let who = match state.phase {
-            Phase::Held(_) => "this client",
-            _ => holder.as_deref().unwrap_or("another owner"),
-        };
+        let state = self.read();
+        let holder = state.current_blocker().holder;
+        let who =
+            if state.has_all_holds() { "this client" } else { holder.as_deref().unwrap_or("another owner") };
         Error::new(ErrorKind::TimedOut, format!("held by {who}"))
     }
 
-    /// Returns the number of waiters ahead of this queue at the store, if it is known.
+    /// Returns the number of entries ahead of this queue's oldest one at the store, if it has one.
     pub(crate) fn ahead(&self) -> Option<usize> {
-        self.lock().progress.blocker().ahead
+        self.read().entry()?.blocker().ahead
     }
 
-    /// Returns the settings and wait mode of the first waiter. If no task waits, makes the queue idle and returns
-    /// `None`.
-    pub(super) fn next_or_idle(&self) -> Option<(Arc<Settings>, WaitMode)> {
-        let mut state = self.lock();
-        while state.waiting.front().is_some_and(|waiter| waiter.reply.is_closed()) {
-            state.waiting.pop_front();
-        }
-        let first = state.waiting.front().map(|first| (first.settings.clone(), first.wait_mode));
-        state.cleanup = None;
-        state.progress.handed_off_at = None;
-        state.progress.delay = None;
-        if first.is_none() {
-            state.phase = Phase::Idle;
-        }
-        first
+    pub(crate) fn place(&self) -> Place {
+        self.read().current_place()
     }
 
-    /// Registers a new hold with the renewer and gives it to the first waiter. If no task can use the hold, returns it
-    /// so that the caller can release it.
-    pub(super) fn deliver_hold(self: &Arc<Self>, core: &Arc<Core>, hold: Arc<Hold>) -> Option<Arc<Hold>> {
-        let since = core.background.now();
-        // The renewer is woken last, so that the waiting task runs first.
-        let (ticket, _wakeup) = {
-            let queue = self.clone();
-            let client = core.clone();
-            let lost = hold.clone();
-            let on_loss = Box::new(move |time| {
-                queue.hold_lost(&client, &lost, time);
-                let LockEntry { key, owner, .. } = lost.lock_entry();
-                let cause = lost.loss().map(tracing::field::display);
-                log_off_renewal_thread(move || {
-                    tracing::warn!(target: LOG_TARGET, %key, %owner, cause, "lease lost");
-                });
+    /// Has the renewer keep a new hold, and report its loss to this queue. The renewer is woken when the result is
+    /// dropped, so that a waiting task can run first.
+    pub(super) fn renew<'a>(
+        self: &Arc<Self>,
+        core: &'a Arc<Core>,
+        hold: &Arc<Hold>,
+        now: Moment,
+    ) -> (Ticket, Wakeup<'a>) {
+        let queue = self.clone();
+        let client = core.clone();
+        let lost = hold.clone();
+        let on_loss = Box::new(move |time| {
+            queue.hold_lost(&client, &lost, time);
+            let LockEntry { key, owner, .. } = lost.lock_entry();
+            let cause = lost.loss().map(tracing::field::display);
+            log_off_renewal_thread(move || {
+                tracing::warn!(target: LOG_TARGET, %key, %owner, cause, "lease lost");
             });
-            core.renewer.add_hold(hold.clone(), since, on_loss)
-        };
-        let mut state = self.lock();
+        });
+        core.renewer.add_hold(hold.clone(), now, on_loss)
+    }
+
+    /// Gives a new hold to the oldest task. Returns false if no task can use it.
+    pub(super) fn deliver(
+        self: &Arc<Self>,
+        core: &Arc<Core>,
+        state: &mut State,
+        hold: &Arc<Hold>,
+        ticket: Ticket,
+        now: Moment,
+    ) -> bool {
         // If the renewer has already reported a loss, `hold_lost` did not find the hold in this queue and will not run
         // again.
-        let usable = hold.loss().is_none();
-        let held = ActiveHold { hold: hold.clone(), ticket, since, turns: 0 };
-        if usable && state.give_turn(core, self, &held) {
-            state.progress.forget_blocker();
-            state.progress.handed_off_at = None;
-            state.phase = Phase::Held(ActiveHold { turns: 1, ..held });
-            state.held_key = Some(core.queues.count_as_held(&self.id.key));
-            self.dismiss_single_attempts(state, || Ok(None));
-            return None;
+        if hold.loss().is_some() {
+            return false;
         }
-        drop(state);
-        core.renewer.forget(ticket);
-        Some(hold)
+        let mut held = ActiveHold::new(hold.clone(), ticket, now, core.queues.count_as_held(&self.id.key));
+        held.give_turns(core, self, &mut state.tasks, now);
+        if !held.is_in_use() {
+            return false;
+        }
+        state.holds.insert(hold.owner(), held);
+        state.latest_hold = Some(hold.owner());
+        true
     }
 
-    /// Handles a lost hold. The waiters acquire the lock again without waiting for the holder to notice the loss.
-    pub(crate) fn hold_lost(self: &Arc<Self>, core: &Arc<Core>, hold: &Arc<Hold>, time: ReleaseTime) {
+    /// Takes over a hold from another queue. This queue must be private and new.
+    pub(super) fn adopt(self: &Arc<Self>, core: &Arc<Core>, hold: &Arc<Hold>) -> Option<Turn> {
+        let (reply, mut answer) = oneshot::channel();
+        let now = core.background.now();
+        let (ticket, _wakeup) = self.renew(core, hold, now);
+        let is_delivered = self.update(core, |state| {
+            let Ok(id) = state.tasks.push(Task { settings: hold.settings.clone(), reply }) else {
+                return false;
+            };
+            let is_delivered = self.deliver(core, state, hold, ticket, now);
+            state.tasks.remove(id);
+            is_delivered
+        });
+        if !is_delivered {
+            core.renewer.forget(ticket);
+        }
+        answer.try_recv().ok()?.ok()?
+    }
+
+    /// Handles a lost hold. The tasks acquire the lock again without waiting for the holder to notice the loss.
+    pub(crate) fn hold_lost(self: &Arc<Self>, core: &Arc<Core>, hold: &Hold, time: ReleaseTime) {
         let pending = core.releases.begin(self);
         if self.detach_hold(core, hold) {
             undo_lost_hold(core, hold, time, pending);
         }
     }
 
-    /// If `hold` is this queue's current hold, stops renewing it, starts an operation for the waiters and returns true.
-    /// The hold is not released.
-    pub(crate) fn detach_hold(self: &Arc<Self>, core: &Arc<Core>, hold: &Arc<Hold>) -> bool {
-        let mut state = self.lock();
-        if !matches!(&state.phase, Phase::Held(held) if Arc::ptr_eq(&held.hold, hold)) {
-            return false;
-        }
-        let Phase::Held(held) = std::mem::replace(&mut state.phase, Phase::Working) else { return false };
-        state.held_key = None;
-        drop(state);
+    /// If this queue has `hold`, stops renewing it and returns true. The hold is not released.
+    pub(super) fn detach_hold(self: &Arc<Self>, core: &Arc<Core>, hold: &Hold) -> bool {
+        let Some(held) = self.update(core, |state| state.holds.remove(&hold.owner())) else { return false };
         core.renewer.forget(held.ticket);
-        core.spawn_operation(queue_operation(core, self, serve(core.clone(), self.clone())));
         true
     }
 
-    /// Ends a turn, and sends the outcome to `result`.
-    ///
-    /// If the next waiter can take over the hold, its turn begins and no request is sent. Otherwise this returns the
-    /// operation that releases the hold, which the caller must run.
-    pub(crate) fn end_turn(
-        self: &Arc<Self>,
-        core: &Arc<Core>,
-        hold: &Arc<Hold>,
-        result: oneshot::Sender<Result<Released>>,
-    ) -> Option<Operation> {
-        let mut state = self.lock();
-        let held = match &state.phase {
-            Phase::Held(held) if Arc::ptr_eq(&held.hold, hold) => held.clone(),
-            // The hold was lost, and the queue has already detached it.
-            _ => {
-                let _ = result.send(Ok(Released::WasLost));
-                return None;
+    pub(super) fn has_hold(&self, hold: &Hold) -> bool {
+        self.read().holds.contains_key(&hold.owner())
+    }
+
+    /// Returns the renewer's ticket for `hold` and the TTL to request, unless the hold is lost. No task joins or takes
+    /// over the hold in between, because it would not get the TTL of its settings.
+    pub(super) fn begin_extension(&self, hold: &Hold, ttl: Duration) -> Option<(Ticket, Duration)> {
+        let state = self.read();
+        Some((state.holds.get(&hold.owner())?.ticket, hold.request_ttl(ttl)))
+    }
+
+    /// Ends a turn. The hold passes to the next task if it can.
+    pub(super) fn end_turn(self: &Arc<Self>, core: &Arc<Core>, hold: &Hold) -> AfterTurn {
+        let mut ticket = None;
+        let after = self.update(core, |state| {
+            // The queue has already detached a hold that was lost.
+            let Some(held) = state.holds.get_mut(&hold.owner()) else {
+                return AfterTurn::Done(Released::WasLost);
+            };
+            held.end_turn();
+            if held.is_in_use() {
+                return AfterTurn::Done(if hold.is_held() { Released::Released } else { Released::WasLost });
             }
-        };
-        if !state.waiting.is_empty()
-            && held.allows_local_handoff(core.background.now())
-            && state.give_turn(core, self, &held)
-        {
-            state.phase = Phase::Held(ActiveHold { turns: held.turns + 1, ..held });
-            let _ = result.send(Ok(Released::Released));
-            return None;
+            held.offer(core, self, &mut state.tasks);
+            if held.is_in_use() {
+                return AfterTurn::Done(Released::Released);
+            }
+            ticket = state.holds.remove(&hold.owner()).map(|held| held.ticket);
+            let is_only_operation = !state.has_operations();
+            let id = state.begin_release(core.background.now(), core.releases.begin(self));
+            AfterTurn::Release { operation: QueueOperation::new(core, self, id), is_only_operation }
+        });
+        // The release may have to wait for a blocked request thread. The lock must then expire.
+        if let Some(ticket) = ticket {
+            core.renewer.forget(ticket);
         }
-        state.phase = Phase::Working;
-        state.held_key = None;
-        state.cleanup = Some(core.releases.begin(self));
-        drop(state);
-        // The operation may have to wait for a blocked request thread. The lock must then expire.
-        core.renewer.forget(held.ticket);
-        Some(queue_operation(core, self, release_and_serve(core.clone(), self.clone(), held, result)))
+        after
     }
 
-    /// Takes over a hold from another queue. This queue must be private and new.
-    pub(crate) fn adopt(self: &Arc<Self>, core: &Arc<Core>, hold: Arc<Hold>) -> Option<Turn> {
-        let (reply, mut answer) = oneshot::channel();
-        let settings = hold.settings.clone();
-        {
-            let mut state = self.lock();
-            state.phase = Phase::Working;
-            state.waiting.push_back(0, Waiter { id: 0, settings, wait_mode: WaitMode::Wait, reply });
-        }
-        let unusable = self.deliver_hold(core, hold);
-        if unusable.is_some() {
-            self.lock().waiting.pop_front();
-            return None;
-        }
-        answer.try_recv().ok()?.ok()?
-    }
-
-    /// Returns the renewer's ticket for `hold`, if it is this queue's current hold.
-    pub(crate) fn ticket_of(&self, hold: &Arc<Hold>) -> Option<Ticket> {
-        match &self.lock().phase {
-            Phase::Held(held) if Arc::ptr_eq(&held.hold, hold) => Some(held.ticket),
-            _ => None,
-        }
-    }
-
-    /// Fails every waiting task with `Closed`, and returns the hold, if there is one.
-    pub(crate) fn close(&self, core: &Core) -> Option<Arc<Hold>> {
-        let state = self.lock();
-        let held = match &state.phase {
-            Phase::Held(held) => Some(held.hold.clone()),
-            Phase::Degraded(hold) => Some(hold.clone()),
-            _ => None,
-        };
-        self.dismiss(state, |_| true, || Err(closed()));
-        self.waiter_left.notify_one();
+    /// Fails every waiting task with `Closed`, and returns the holds.
+    pub(crate) fn close(self: &Arc<Self>, core: &Arc<Core>) -> Vec<Arc<Hold>> {
+        let holds = self.update(core, |state| {
+            state.tasks.fail_all(&closed());
+            state.holds.values().map(|held| &held.hold).chain(&state.degraded).cloned().collect()
+        });
         // The task that owns the operation may never be polled again.
         self.slot.move_to_background(core);
-        held
+        holds
     }
 
     /// Starts a degraded turn that lasts at most `limit`, on a private queue. No request is sent, either now or when
@@ -366,81 +325,26 @@ impl LocalQueue {
             raw: None,
         };
         let hold = Arc::new(Hold::degraded(entry, settings.clone(), core.background.clone(), limit));
-        let mut state = self.lock();
-        // This is checked under the lock that `close` takes, so that no degraded lease outlives the client.
-        if core.is_closed() {
-            return None;
-        }
-        state.phase = Phase::Degraded(hold.clone());
-        drop(state);
-        Some(Turn::new(core, self, &hold, Token::DEGRADED))
+        let is_open = self.update(core, |state| {
+            // This is checked under the lock that `close` takes, so that no degraded lease outlives the client.
+            state.degraded = (!core.is_closed()).then(|| hold.clone());
+            state.degraded.is_some()
+        });
+        is_open.then(|| Turn::new(core, self, &hold, settings.clone(), Token::DEGRADED, hold.since))
     }
+}
 
-    /// Makes the queue idle after its operation was dropped, and fails the tasks that depended on the operation.
-    pub(super) fn operation_was_dropped(&self) {
-        let error = self.core.upgrade().map_or_else(closed, |core| core.closed_error());
-        let mut state = self.lock();
-        if matches!(state.phase, Phase::Working) {
-            state.phase = Phase::Idle;
-            state.progress.end_wait();
-            state.cleanup = None;
-            self.dismiss(state, |_| true, || Err(error.clone()));
-        }
-    }
+/// Fails a single attempt that would have to wait for a restarted server, or for a store that has become unavailable
+/// during the wait of the queue's entry.
+fn check_store(core: &Core, state: &State) -> Result<()> {
+    let is_active = |wait: RestartWait| !wait.is_first_server && core.background.now() < wait.ends_at;
+    let delay = state.delay().filter(|error| error.restart_wait().is_some_and(is_active));
+    delay.cloned().or_else(|| state.entry()?.outage()).map_or(Ok(()), Err)
+}
 
-    /// Returns since when an overdue task has been waiting only for the store, because the lock was handed off to it.
-    /// Such a task becomes a single attempt, so that it waits for no further holder if the handoff is gone.
-    pub(super) fn limit_to_handoff(&self, id: u64) -> Option<Moment> {
-        let mut state = self.lock();
-        let handed_off_at = state.progress.handed_off_at?;
-        state.waiting.front_mut().filter(|first| first.id == id)?.wait_mode = WaitMode::TryOnce;
-        state.may_have_single_attempts = true;
-        Some(handed_off_at)
-    }
-
-    pub(super) fn fail_all(&self, error: &Error) {
-        self.dismiss(self.lock(), |_| true, || Err(error.clone()));
-    }
-
-    pub(super) fn dismiss_single_attempts(
-        &self,
-        mut state: MutexGuard<'_, State>,
-        reply: impl Fn() -> Reply,
-    ) {
-        if std::mem::take(&mut state.may_have_single_attempts) {
-            self.dismiss(state, |waiter| waiter.wait_mode == WaitMode::TryOnce, reply);
-        }
-    }
-
-    /// Counts the operation as a release in flight if its last waiter was dismissed, because it must now remove its
-    /// entry from the store. A dismissed task moves the operation to the request runtime, so no other task has to.
-    pub(super) fn register_cleanup_if_empty(&self, state: &mut State) {
-        if state.waiting.is_empty()
-            && state.cleanup.is_none()
-            && let Some(core) = self.core.upgrade()
-        {
-            state.cleanup = Some(core.releases.begin_in_background(&self.id.key));
-        }
-    }
-
-    /// Removes the matching waiters, and replies to them after unlocking the state.
-    pub(super) fn dismiss(
-        &self,
-        mut state: MutexGuard<'_, State>,
-        matches: impl Fn(&Waiter) -> bool,
-        reply: impl Fn() -> Reply,
-    ) {
-        let dismissed = state.waiting.remove_all(matches);
-        if dismissed.is_empty() {
-            return;
-        }
-        if state.progress.is_queued() {
-            self.register_cleanup_if_empty(&mut state);
-        }
-        drop(state);
-        for waiter in dismissed {
-            let _ = waiter.reply.send(reply());
-        }
+impl Callers for LocalQueue {
+    fn confirm(&self) -> bool {
+        !self.read().tasks.is_empty()
     }
 }
 
@@ -449,45 +353,5 @@ impl Drop for LocalQueue {
         if let Some(core) = self.core.upgrade() {
             core.forget_queue(&self.id);
         }
-    }
-}
-
-impl State {
-    /// Returns whether this client holds the lock, or waits for an owner that the store has named. Fails if the store
-    /// has become unavailable during that wait.
-    fn is_known_to_be_held(&self) -> Result<bool> {
-        Ok(self.progress.waits_for_holder()? || matches!(self.phase, Phase::Held(_) | Phase::Degraded(_)))
-    }
-
-    /// Gives the next turn on a hold to the first waiter, if its settings allow that. Returns whether a turn began.
-    fn give_turn(&mut self, core: &Arc<Core>, queue: &Arc<LocalQueue>, held: &ActiveHold) -> bool {
-        while let Some(first) = self.waiting.front() {
-            if !first.settings.can_use_grant(&held.hold.settings, held.turns) {
-                return false;
-            }
-            let Some(token) = Token::new(held.hold.raw, held.turns) else { return false };
-            let Some(waiter) = self.waiting.pop_front() else { return false };
-            let turn = Turn::new(core, queue, &held.hold, token);
-            match waiter.reply.send(Ok(Some(turn))) {
-                Ok(()) => return true,
-                // The task is gone, so the turn never began. Dropping an armed turn here would deadlock on the state.
-                Err(Ok(Some(turn))) => turn.disarm(),
-                Err(_) => {}
-            }
-        }
-        false
-    }
-}
-
-impl ActiveHold {
-    /// Returns whether another task may take over the hold: other clients must get their chance, and the next task must
-    /// start with the TTL of its settings, of which more than a third is left.
-    fn allows_local_handoff(&self, now: Moment) -> bool {
-        let ttl = self.hold.settings.ttl;
-        self.turns < MAX_TURNS_PER_GRANT
-            && now.since(self.since) < LOCAL_HANDOFF_WINDOW
-            && self.hold.is_held()
-            && !self.hold.has_other_ttl()
-            && self.hold.valid_until().since(now) > ttl / 3
     }
 }

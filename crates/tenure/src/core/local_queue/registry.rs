@@ -3,13 +3,14 @@
 use std::collections::hash_map::Entry;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, MutexGuard, Weak};
+use std::time::Duration;
 
 use super::LocalQueue;
 use crate::base::key::Key;
 use crate::base::unpoisoned::Mutex;
 use crate::contract::Mode;
+use crate::core::hold::Settings;
 use crate::core::{Core, FastMap};
-use crate::policy::PolicyState;
 
 /// Identifies a local queue.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -19,6 +20,23 @@ pub(crate) struct QueueId {
     /// Separates the queues of one key and mode. It is 0 for the shared queue of locks without a policy, the policy
     /// state's number for the shared queue of a policy, and unique for a private queue.
     number: u64,
+    /// Set for a shared queue with concurrent acquisitions, because any of their grants must suit its oldest task.
+    grants: Option<GrantSettings>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct GrantSettings {
+    ttl: Duration,
+    renewal: bool,
+    value: Arc<[u8]>,
+}
+
+impl QueueId {
+    /// Returns whether tasks use a hold concurrently. Without renewal, each needs the full TTL of a new grant, and a
+    /// private queue has only one task.
+    pub(super) fn shares_holds(&self) -> bool {
+        self.mode == Mode::Shared && self.grants.as_ref().is_some_and(|grants| grants.renewal)
+    }
 }
 
 /// The local queues of a client. A queue lives as long as a lock, a lease or its operation uses it.
@@ -30,11 +48,11 @@ pub(crate) struct LocalQueues {
     held: Arc<HeldKeys>,
 }
 
-/// How many queues hold each key. A key can have any number of private queues, so a timeout must not visit them. No
+/// How many holds each key has. A key can have any number of queues, so a timeout must not visit them. No
 /// other lock is taken while this mutex is held.
 type HeldKeys = Mutex<FastMap<Key, usize>>;
 
-/// Counts a queue among the holders of its key until it is dropped.
+/// Counts a hold among those of its key until it is dropped.
 pub(super) struct HeldKey {
     held: Arc<HeldKeys>,
     key: Key,
@@ -68,24 +86,22 @@ impl LocalQueues {
 }
 
 impl Core {
-    /// Returns the shared queue of a key, in which the tasks with the same policy state take turns on one hold.
-    pub(crate) fn queue(
-        self: &Arc<Self>,
-        key: &Key,
-        mode: Mode,
-        policy_state: Option<&PolicyState>,
-    ) -> Arc<LocalQueue> {
+    /// Returns the queue that tasks with these settings share.
+    pub(crate) fn queue(self: &Arc<Self>, key: &Key, mode: Mode, settings: &Settings) -> Arc<LocalQueue> {
+        let Settings { ttl, renewal, value, policy_state, .. } = settings;
+        let grants = || GrantSettings { ttl: *ttl, renewal: *renewal, value: value.clone() };
         self.get_or_create_queue(QueueId {
             key: key.clone(),
             mode,
-            number: policy_state.map_or(0, |policy_state| policy_state.number),
+            number: policy_state.as_ref().map_or(0, |policy_state| policy_state.number),
+            grants: (mode != Mode::Exclusive).then(grants),
         })
     }
 
     /// Creates a private queue, for a task that cannot share its hold.
     pub(crate) fn private_queue(self: &Arc<Self>, key: &Key, mode: Mode) -> Arc<LocalQueue> {
         let number = self.queues.private_count.fetch_add(1, Ordering::Relaxed) + 1;
-        self.get_or_create_queue(QueueId { key: key.clone(), mode, number })
+        self.get_or_create_queue(QueueId { key: key.clone(), mode, number, grants: None })
     }
 
     fn get_or_create_queue(self: &Arc<Self>, id: QueueId) -> Arc<LocalQueue> {

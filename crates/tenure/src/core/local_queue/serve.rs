@@ -1,13 +1,13 @@
-//! The operations that acquire and release the lock for a local queue.
+//! The operations that acquire and release the lock for a local queue, and the transitions with which they end.
 
 use std::sync::Arc;
 
-use futures_util::FutureExt as _;
 use tokio::sync::oneshot;
 
 use super::outage::acquire_through_outage;
-use super::queue::{ActiveHold, LocalQueue};
-use crate::base::error::{ErrorKind, Result};
+use super::queue::LocalQueue;
+use super::state::State;
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::Ends;
 use crate::base::time::DEFAULT_TIMEOUT;
 use crate::contract::Released;
@@ -15,64 +15,189 @@ use crate::core::Core;
 use crate::core::acquire::{Acquisition, Outcome};
 use crate::core::hold::{Hold, LossCause};
 use crate::core::operations::{Operation, pending_operation};
+use crate::core::queue_entry::Blocker;
 use crate::core::undo::undo_hold;
-use crate::core::waiters::{Report, Waiters as _};
+use crate::core::waiters::{Report, Waiters};
 
-/// Creates an operation for a queue. If the operation panics, or its runtime shuts down, no task is left waiting for
-/// it.
-pub(super) fn queue_operation(
-    core: &Core,
-    queue: &Arc<LocalQueue>,
-    work: impl Future<Output = ()> + Send + 'static,
-) -> Operation {
-    let unfinished = Unfinished(Some(queue.clone()));
-    pending_operation(core, work.map(move |()| unfinished.finish()))
+/// One acquisition or release of a queue. If it panics, or its runtime shuts down, no task is left waiting for it.
+pub(super) struct QueueOperation {
+    core: Arc<Core>,
+    queue: Arc<LocalQueue>,
+    id: u64,
+    has_ended: bool,
 }
 
-/// Tells a queue if its operation is dropped before it has finished.
-struct Unfinished(Option<Arc<LocalQueue>>);
-
-impl Unfinished {
-    fn finish(mut self) {
-        self.0 = None;
+impl QueueOperation {
+    pub(super) fn new(core: &Arc<Core>, queue: &Arc<LocalQueue>, id: u64) -> QueueOperation {
+        QueueOperation { core: core.clone(), queue: queue.clone(), id, has_ended: false }
     }
-}
 
-impl Drop for Unfinished {
-    fn drop(&mut self) {
-        if let Some(queue) = &self.0 {
-            queue.operation_was_dropped();
-        }
+    pub(super) fn queue(&self) -> &LocalQueue {
+        &self.queue
     }
-}
 
-/// Acquires the lock for a queue's waiters, until one of them holds it or none is left. No other operation acquires for
-/// a queue.
-pub(super) async fn serve(core: Arc<Core>, queue: Arc<LocalQueue>) {
-    while let Some((settings, wait_mode)) = queue.next_or_idle() {
+    pub(super) fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        self.queue.update(&self.core, change)
+    }
+
+    /// Returns the operation that acquires the lock once, with the settings of the oldest task.
+    pub(super) fn acquire(mut self) -> Operation {
+        let pending = self.core.background.owe();
+        pending_operation(pending, async move {
+            // Nothing may be awaited after the outcome is known, because the queue's slot is then free for another.
+            match self.run_acquisition().await {
+                Ok(Outcome::Held(hold)) => self.end_with_hold(&hold),
+                Ok(Outcome::Busy(blocker)) => self.update(|state| {
+                    state.record(self.id, Report::Blocked { blocker, wait: None });
+                    state.end_acquisition(self.id);
+                }),
+                Ok(Outcome::Abandoned) => drop(self.update(|state| state.end_acquisition(self.id))),
+                Err(error) => self.end_with_error(&error),
+            }
+            self.mark_as_ended();
+        })
+    }
+
+    async fn run_acquisition(&self) -> Result<Outcome> {
+        let Some((settings, wait_mode)) = self.queue.read().tasks.first() else {
+            return Ok(Outcome::Abandoned);
+        };
         let acquisition = Acquisition {
-            core: &core,
-            key: &queue.id.key,
-            mode: queue.id.mode,
+            core: &self.core,
+            key: &self.queue.id.key,
+            mode: self.queue.id.mode,
             settings: &settings,
             wait_mode,
-            waiters: &*queue,
-            callers: Arc::<LocalQueue>::downgrade(&queue),
+            waiters: self,
+            callers: Arc::<LocalQueue>::downgrade(&self.queue),
         };
-        let outcome = match settings.outage_wait() {
+        match settings.outage_wait() {
             None => acquisition.run().await,
             Some(limit) => Box::pin(acquire_through_outage(&acquisition, limit)).await,
-        };
-        match outcome {
-            Ok(Outcome::Held(hold)) => match queue.deliver_hold(&core, hold) {
-                None => return,
-                Some(unwanted) => {
-                    let _ = release(&core, &unwanted).await;
-                }
-            },
-            Ok(Outcome::Busy(blocker)) => queue.report(Report::Blocked { blocker, wait: None }),
-            Ok(Outcome::Abandoned | Outcome::Retry) => {}
-            Err(error) => queue.fail_all(&error),
+        }
+    }
+
+    /// Delivers a hold, or releases it if no task can use it.
+    fn end_with_hold(&self, hold: &Arc<Hold>) {
+        let QueueOperation { core, queue, .. } = self;
+        let now = core.background.now();
+        let (ticket, _wakeup) = queue.renew(core, hold, now);
+        let release_id = self.update(|state| {
+            let progress = state.end_acquisition(self.id).unwrap_or_default();
+            if !progress.was_blocked {
+                state.window.grow();
+            }
+            if !queue.deliver(core, state, hold, ticket, now) {
+                // A single attempt that waits for this acquisition's cleanup must wait for the release too.
+                let cleanup = progress.cleanup.unwrap_or_else(|| core.releases.begin(queue));
+                return Some(state.begin_release(now, cleanup));
+            }
+            state.blocker = Blocker::default();
+            if !state.has_all_holds() {
+                state.fail_stalled_attempts(core, now);
+            }
+            None
+        });
+        if let Some(id) = release_id {
+            core.renewer.forget(ticket);
+            core.spawn_operation(QueueOperation::new(core, queue, id).release(hold.clone(), None));
+        }
+    }
+
+    /// Fails the single attempts without a request. The other tasks fail only with the last acquisition, because an
+    /// earlier one may still serve them, such as the entry that has filled the store's queue.
+    fn end_with_error(&self, error: &Error) {
+        self.update(|state| {
+            state.end_acquisition(self.id);
+            state.window.shrink_to_one();
+            if state.acquisitions.iter().all(|progress| progress.is_leaving()) {
+                state.tasks.fail_all(error);
+            } else {
+                state.tasks.dismiss_single_attempts(
+                    state.tasks_with_a_request(),
+                    |_, _| true,
+                    || Err(error.clone()),
+                );
+            }
+        });
+    }
+
+    /// Returns the operation that releases a hold, and sends the outcome to `result`.
+    pub(super) fn release(
+        mut self,
+        hold: Arc<Hold>,
+        result: Option<oneshot::Sender<Result<Released>>>,
+    ) -> Operation {
+        let pending = self.core.background.owe();
+        pending_operation(pending, async move {
+            let core = &self.core;
+            let answer = if result.as_ref().is_none_or(oneshot::Sender::is_closed) {
+                // The lease was dropped, perhaps together with very many others.
+                core.release_limit.run(hold.valid_until(), || release(core, &hold)).await
+            } else {
+                release(core, &hold).await
+            };
+            if answer.is_ok() && hold.loss() == Some(LossCause::Expired) {
+                // An unanswered update may be an acquire request that is still in transit, so the release must be
+                // repeated.
+                undo_hold(core, &hold);
+            }
+            // The notified task may acquire again immediately, and should find the queue idle.
+            self.update(|state| drop(state.releases.remove(self.id)));
+            self.mark_as_ended();
+            if let Some(result) = result {
+                let _ = result.send(answer);
+            }
+        })
+    }
+
+    fn mark_as_ended(&mut self) {
+        self.has_ended = true;
+    }
+
+    /// Resolves when the state meets a condition under which an acquisition must act.
+    async fn until(&self, condition: impl Fn(&State) -> bool) {
+        loop {
+            // A `Notified` receives `notify_waiters` from its creation on, so no change falls before the wait.
+            let changed = self.queue.demand_changed.notified();
+            if condition(&self.queue.read()) {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    fn is_surplus_in(&self, state: &State) -> bool {
+        state.acquisitions.iter().any(|progress| progress.id == self.id && progress.is_surplus)
+    }
+}
+
+impl Waiters for QueueOperation {
+    fn is_surplus(&self) -> bool {
+        self.is_surplus_in(&self.queue.read())
+    }
+
+    async fn surplus(&self) {
+        self.until(|state| self.is_surplus_in(state)).await;
+    }
+
+    async fn new_single_attempt(&self) {
+        self.until(State::has_unanswered_attempt).await;
+    }
+
+    fn report(&self, report: Report<'_>) {
+        self.update(|state| state.record(self.id, report));
+    }
+}
+
+impl Drop for QueueOperation {
+    fn drop(&mut self) {
+        if !self.has_ended {
+            let _progress = self.update(|state| {
+                state.tasks.fail_all(&self.core.closed_error());
+                state.releases.remove(self.id);
+                state.end_acquisition(self.id)
+            });
         }
     }
 }
@@ -112,32 +237,5 @@ async fn release(core: &Arc<Core>, hold: &Arc<Hold>) -> Result<Released> {
             Err(error)
         }
         done => done,
-    }
-}
-
-/// Releases a hold, sends the outcome, and then serves the remaining waiters.
-pub(super) async fn release_and_serve(
-    core: Arc<Core>,
-    queue: Arc<LocalQueue>,
-    held: ActiveHold,
-    result: oneshot::Sender<Result<Released>>,
-) {
-    let answer = if result.is_closed() {
-        // The lease was dropped, perhaps together with very many others.
-        core.release_limit.run(held.hold.valid_until(), || release(&core, &held.hold)).await
-    } else {
-        release(&core, &held.hold).await
-    };
-    if answer.is_ok() && held.hold.loss() == Some(LossCause::Expired) {
-        // An unanswered update may be an acquire request that is still in transit, so the release must be repeated.
-        undo_hold(&core, &held.hold);
-    }
-    drop(held);
-    // Update the phase first, because the notified task may acquire again immediately and should find the queue idle.
-    let idle = queue.next_or_idle().is_none();
-    let _ = result.send(answer);
-    if !idle {
-        // Boxed, so that the operation of a release stays small.
-        Box::pin(serve(core, queue)).await;
     }
 }

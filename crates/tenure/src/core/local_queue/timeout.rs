@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use super::state::State;
 use crate::base::error::{Error, ErrorKind};
 use crate::base::key::Owner;
 use crate::base::time::{DEFAULT_TIMEOUT, Moment};
@@ -17,41 +18,78 @@ const MIN_SILENCE_AFTER_REPLY: Duration = DEFAULT_TIMEOUT.checked_div(2).expect(
 /// A timeout that fires this late shows that the caller's runtime was stalled.
 pub(super) const MIN_STALL: Duration = Duration::from_millis(20);
 
-/// The progress of a queue's acquire requests.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Requests {
-    /// The owner of the latest request, while it is unanswered.
+/// A request that the store has not answered.
+#[derive(Clone, Copy)]
+pub(super) struct Unanswered {
+    /// The owner of the latest acquire request. A release has none.
     pub(super) owner: Option<Owner>,
-    /// When the oldest unanswered request was sent.
-    pub(super) unanswered_since: Option<Moment>,
-    /// When the latest request that got a reply was sent.
-    pub(super) last_answered: Option<Moment>,
-    /// Whether that reply reported contention inside the store.
-    pub(super) is_contended: bool,
+    /// When the first of its attempts was sent.
+    pub(super) since: Moment,
+}
+
+/// How the store has answered a queue's acquire requests.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Replies {
+    /// When the latest reply arrived.
+    last_at: Option<Moment>,
+    /// Whether it reported contention inside the store.
+    is_contended: bool,
+    /// The first acquisition since then that has ended without a reply.
+    failed: Option<Unanswered>,
+}
+
+impl Replies {
+    pub(super) fn note_reply(&mut self, at: Moment, is_contended: bool) {
+        *self = Replies { last_at: Some(at), is_contended, failed: None };
+    }
+
+    pub(super) fn forget_failure(&mut self) {
+        self.failed = None;
+    }
+
+    pub(super) fn note_failure(&mut self, request: Option<Unanswered>) {
+        self.failed = self.failed.or(request);
+    }
+}
+
+/// What the tasks of a queue have heard from the store.
+#[derive(Clone, Copy)]
+pub(super) struct Requests {
+    pub(super) unanswered: Option<Unanswered>,
+    replies: Replies,
 }
 
 impl Requests {
+    pub(super) fn of(state: &State) -> Requests {
+        let acquires = state.acquisitions.iter().filter_map(|progress| progress.unanswered);
+        let mut unanswered = acquires.min_by_key(|request| request.since);
+        if let Some(Unanswered { owner, since }) = state.replies.failed {
+            unanswered = Some(Unanswered { owner: unanswered.map_or(owner, |request| request.owner), since });
+        }
+        // Tasks without an acquisition wait for a release of their own client.
+        let release = state.releases.front().filter(|_| state.acquisitions.is_empty());
+        let release = release.map(|release| Unanswered { owner: None, since: release.began });
+        Requests { unanswered: unanswered.or(release), replies: state.replies }
+    }
+
     /// Returns the error for a wait that began at `began`, if the store is more likely to blame than a holder.
     pub(super) fn blame_store(self, core: &Core, began: Moment, timeout: Duration) -> Option<Error> {
-        let is_silent =
-            self.unanswered_since.is_some_and(|sent| core.background.now().since(sent) >= DEFAULT_TIMEOUT);
-        if self.is_contended && !is_silent && core.store_events.connection_failure(began).is_none() {
+        let now = core.background.now();
+        let is_silent = self.unanswered.is_some_and(|request| now.since(request.since) >= DEFAULT_TIMEOUT);
+        if self.replies.is_contended && !is_silent && core.store_events.connection_failure(began).is_none() {
             let what = format!("not granted within {timeout:?}, because of contention inside the store");
             return Some(Error::new(ErrorKind::Unavailable, what).advice("try again").inconclusive());
         }
-        let last_step =
-            self.owner.and_then(|owner| core.store_events.last_step(owner)).filter(|at| *at >= began);
-        // The silence before the wait began belongs to another task's request.
-        let silence =
-            core.background.now().since(self.unanswered_since?.max(last_step.unwrap_or(began))).min(timeout);
+        let request = self.unanswered?;
         if let Some(error) = core.store_events.connection_failure(began) {
             return Some(error.prefixed(&format!("the engine did not answer within {timeout:?}: ")));
         }
-        let has_replied = last_step.is_some() || self.last_answered.is_some_and(|sent| sent >= began);
-        if silence < if has_replied { MIN_SILENCE_AFTER_REPLY } else { MIN_SILENCE } {
-            return None;
-        }
-        Some(silence_error(timeout))
+        let last_step = request.owner.and_then(|owner| core.store_events.last_step(owner));
+        let last_reply = last_step.max(self.replies.last_at).filter(|at| *at >= began);
+        // The silence before the wait began belongs to another task's request.
+        let silence = now.since(request.since.max(last_reply.unwrap_or(began))).min(timeout);
+        let min_silence = if last_reply.is_some() { MIN_SILENCE_AFTER_REPLY } else { MIN_SILENCE };
+        (silence >= min_silence).then(|| silence_error(timeout))
     }
 }
 

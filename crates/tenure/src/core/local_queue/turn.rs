@@ -7,11 +7,12 @@ use tokio::sync::oneshot;
 
 use super::LocalQueue;
 use super::operation_slot::OperationPoller;
+use super::queue::AfterTurn;
 use crate::base::error::{Error, Result};
 use crate::base::key::{Key, Token};
 use crate::base::time::Moment;
 use crate::contract::{LockEntry, Mode, Released};
-use crate::core::hold::{Hold, LossCause};
+use crate::core::hold::{Hold, LossCause, Settings};
 use crate::core::operations::pending_operation;
 use crate::core::undo::{ReleaseTime, undo_hold};
 use crate::core::{Core, renewer};
@@ -21,6 +22,8 @@ pub(crate) struct Turn {
     pub(crate) core: Arc<Core>,
     queue: Arc<LocalQueue>,
     pub(crate) hold: Arc<Hold>,
+    /// The task's settings, whose class may differ from that of the hold.
+    pub(crate) settings: Arc<Settings>,
     pub(crate) token: Token,
     pub(crate) began: Moment,
     /// Whether dropping this value ends the turn.
@@ -28,9 +31,23 @@ pub(crate) struct Turn {
 }
 
 impl Turn {
-    pub(crate) fn new(core: &Arc<Core>, queue: &Arc<LocalQueue>, hold: &Arc<Hold>, token: Token) -> Turn {
-        let began = core.background.now();
-        Turn { core: core.clone(), queue: queue.clone(), hold: hold.clone(), token, began, armed: true }
+    pub(super) fn new(
+        core: &Arc<Core>,
+        queue: &Arc<LocalQueue>,
+        hold: &Arc<Hold>,
+        settings: Arc<Settings>,
+        token: Token,
+        began: Moment,
+    ) -> Turn {
+        Turn {
+            core: core.clone(),
+            queue: queue.clone(),
+            hold: hold.clone(),
+            settings,
+            token,
+            began,
+            armed: true,
+        }
     }
 
     pub(crate) fn key(&self) -> &Key {
@@ -43,11 +60,10 @@ impl Turn {
 
     /// Renews the hold immediately with a new TTL.
     pub(crate) async fn extend(&self, ttl: Duration) -> Result<()> {
-        let ticket = self.queue.ticket_of(&self.hold).ok_or_else(renewer::lost)?;
+        let (ticket, ttl) = self.queue.begin_extension(&self.hold, ttl).ok_or_else(renewer::lost)?;
         if !self.core.background.can_run_requests() {
             return Err(self.core.closed_error());
         }
-        self.hold.request_ttl(ttl);
         self.core.renewer.extend(ticket, ttl).await
     }
 
@@ -61,13 +77,18 @@ impl Turn {
     /// Dropping the future moves the release to the request runtime.
     pub(crate) async fn end(mut self) -> Result<Released> {
         self.armed = false;
+        let (operation, is_only_operation) = match self.queue.end_turn(&self.core, &self.hold) {
+            AfterTurn::Done(released) => return Ok(released),
+            AfterTurn::Release { operation, is_only_operation } => (operation, is_only_operation),
+        };
         let (result, mut answer) = oneshot::channel();
-        let operation = self.queue.end_turn(&self.core, &self.hold, result);
-        let owns_operation = operation.is_some();
-        if let Some(operation) = operation {
+        let operation = operation.release(self.hold.clone(), Some(result));
+        if is_only_operation {
             self.queue.slot.put(operation);
+        } else {
+            self.core.spawn_operation(operation);
         }
-        let mut poller = OperationPoller::new(&self.core, &self.queue, owns_operation, 0);
+        let mut poller = OperationPoller::new(&self.core, &self.queue, is_only_operation, 0);
         poller.wait_for(&mut answer).await.unwrap_or(Ok(Released::WasLost))
     }
 
@@ -93,7 +114,7 @@ impl Turn {
         let Turn { core, queue, hold, .. } = self;
         let raw = update_lock(core, queue, hold, mode, &hold.settings.value).await.map_err(cause_of_loss)?;
         let converted = Arc::new(hold.converted(mode, raw));
-        let turn = core.private_queue(self.key(), mode).adopt(core, converted).ok_or_else(renewer::lost)?;
+        let turn = core.private_queue(self.key(), mode).adopt(core, &converted).ok_or_else(renewer::lost)?;
         // The old hold may have been lost meanwhile. Dropping the new turn then releases the lock.
         if queue.detach_hold(core, hold) && hold.loss().is_none() { Ok(turn) } else { Err(renewer::lost()) }
     }
@@ -127,7 +148,7 @@ async fn run_detached<T: Send + 'static>(
     work: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
     let (done, answer) = oneshot::channel();
-    core.spawn_operation(pending_operation(core, async move {
+    core.spawn_operation(pending_operation(core.background.owe(), async move {
         // If the receiver is gone, a returned turn is dropped here, which ends it.
         let _ = done.send(work.await);
     }));
@@ -151,7 +172,7 @@ async fn update_lock(
         Err(error) => return Err(error),
     };
     let is_unknown = error.may_have_taken_effect();
-    if queue.ticket_of(hold).is_some() {
+    if queue.has_hold(hold) {
         // The store may still have the lock, and the holder's work has not stopped yet. The lock is therefore released
         // only when the turn or the validity ends.
         hold.lose(if is_unknown { LossCause::Expired } else { LossCause::Taken });
@@ -164,12 +185,10 @@ async fn update_lock(
 
 impl Drop for Turn {
     fn drop(&mut self) {
-        if self.armed {
-            let (result, _) = oneshot::channel();
-            let operation = self.queue.end_turn(&self.core, &self.hold, result);
-            if let Some(operation) = operation {
-                self.core.spawn_operation(operation);
-            }
+        if self.armed
+            && let AfterTurn::Release { operation, .. } = self.queue.end_turn(&self.core, &self.hold)
+        {
+            self.core.spawn_operation(operation.release(self.hold.clone(), None));
         }
     }
 }

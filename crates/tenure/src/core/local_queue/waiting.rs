@@ -6,8 +6,8 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use super::operation_slot::OperationPoller;
-use super::queue::Reply;
-use super::timeout::{MIN_STALL, blame_extension};
+use super::tasks::Reply;
+use super::timeout::{MIN_STALL, Requests, blame_extension};
 use crate::base::error::{Error, ErrorKind};
 use crate::base::process::has_own_pid;
 
@@ -40,7 +40,7 @@ impl Waiting<'_> {
         // A client that extends every handoff would otherwise give up locks that it has got in time.
         if reply.is_none()
             && core.extends_every_handoff.load(Ordering::Relaxed)
-            && let Some(handed_off_at) = queue.limit_to_handoff(self.id)
+            && let Some(handed_off_at) = queue.limit_to_handoff(core, self.id)
         {
             let allowance = (handed_off_at + EXTENSION_ALLOWANCE).since(core.background.now());
             reply = self.turn_despite_stall(allowance).await;
@@ -50,12 +50,13 @@ impl Waiting<'_> {
             Some(Ok(None)) => Err(self.timeout_error(timeout)),
             Some(reply) => reply,
             None => {
-                let requests = queue.lock().progress.requests;
-                let delay = queue.lock().progress.delay.clone();
+                let requests = Requests::of(&queue.read());
+                let delay = queue.read().delay().cloned();
                 Err(requests
                     .blame_store(core, began, timeout)
                     .or(delay)
-                    .or_else(|| blame_extension(core, queue.limit_to_handoff(self.id)?, timeout))
+                    .or_else(|| queue.read().entry()?.outage())
+                    .or_else(|| blame_extension(core, queue.limit_to_handoff(core, self.id)?, timeout))
                     .unwrap_or_else(|| self.timeout_error(timeout)))
             }
         }
@@ -71,8 +72,8 @@ impl Waiting<'_> {
         // This task may poll the request itself, so a stall of its runtime has also kept the store from replying. The
         // store gets that time back.
         let stall = core.background.now().since(deadline);
-        let is_unanswered = queue.lock().progress.requests.unanswered_since.is_some();
-        if stall < MIN_STALL || !(queue.limit_to_handoff(self.id).is_some() || is_unanswered) {
+        let is_unanswered = Requests::of(&queue.read()).unanswered.is_some();
+        if stall < MIN_STALL || !(queue.limit_to_handoff(core, self.id).is_some() || is_unanswered) {
             return None;
         }
         tokio::time::timeout(stall.min(timeout), self.turn()).await.ok()
@@ -80,8 +81,8 @@ impl Waiting<'_> {
 
     /// Returns the error for a wait that a holder has outlasted.
     fn timeout_error(&self, timeout: Duration) -> Error {
-        let state = self.poller.queue.lock();
-        let blocker = state.progress.blocker();
+        let state = self.poller.queue.read();
+        let blocker = state.current_blocker();
         let outage = state.outage.error().cloned();
         drop(state);
         let mut what = format!("not granted within {timeout:?}");
@@ -104,7 +105,8 @@ impl Waiting<'_> {
     /// Returns whether this client holds the key itself. `holder` is the `pid@host` that the store reported.
     fn is_blocked_by_own_client(&self, holder: Option<&str>) -> bool {
         let OperationPoller { core, queue, .. } = self.poller;
-        queue.is_held() || (holder.is_none_or(has_own_pid) && core.queues.holds(&queue.id.key))
+        let has_all_holds = queue.read().has_all_holds();
+        has_all_holds || (holder.is_none_or(has_own_pid) && core.queues.holds(&queue.id.key))
     }
 }
 
@@ -112,6 +114,8 @@ impl Drop for Waiting<'_> {
     fn drop(&mut self) {
         // This runs before the poller moves the operation to the background, so the operation sees that this task has
         // left.
-        self.poller.queue.remove_waiter(self.poller.core, self.id);
+        if !self.reply.is_terminated() {
+            self.poller.queue.remove_task(self.poller.core, self.id);
+        }
     }
 }

@@ -48,7 +48,7 @@ pub(super) fn apply_to_hold(
                 return HoldStatus::Superseded;
             }
             hold.set_renewal_error(None);
-            let renew_at = hold.settings.renewal.then(|| sent + hold.ttl().min(*granted) / 3);
+            let renew_at = hold.settings.renewal.then(|| sent + hold.renewal_interval(*granted));
             HoldStatus::Alive { renew_at }
         }
         // An owner that is back in the queue no longer holds the key.

@@ -153,10 +153,11 @@ impl Subject {
     }
 }
 
-/// A pending call of [`Renewer::extend`](super::Renewer::extend).
+/// The calls of [`Renewer::extend`](super::Renewer::extend) that share one request.
+#[derive(Default)]
 pub(super) struct Extension {
     pub(super) ttl: Duration,
-    pub(super) done: oneshot::Sender<Result<()>>,
+    pub(super) callers: Vec<oneshot::Sender<Result<()>>>,
 }
 
 pub(super) struct Request {

@@ -91,7 +91,7 @@ impl Rules<'_> {
         };
         let shown = self.shown(&entry);
         body.holders = vec![entry];
-        let grant = Grant { raw: token, ttl: request.ttl, made: true };
+        let grant = Grant::new(token, request.ttl);
         let reply = match self.knowledge.creation_deadline() {
             Some(deadline) => Acquired::Created(grant, deadline),
             None => Acquired::Granted(grant),
@@ -117,7 +117,7 @@ impl Rules<'_> {
         let mut body = self.next_body();
         let token = self.issue_token(&mut body)?;
         replace_entry(&mut body, Entry { token, value: request.value.clone(), ..held.clone() });
-        let grant = Grant { raw: token, ttl: self.remaining(held), made: false };
+        let grant = Grant::found(token, self.remaining(held));
         Ok(Step::Write { body, shown: Shown::Unchanged, reply: reply(grant) })
     }
 

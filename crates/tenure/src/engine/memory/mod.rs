@@ -225,7 +225,7 @@ impl Engine for Memory {
                     let raw = store::mint(counter);
                     queue.hold(new(now + request.ttl, raw));
                     queue.notify_watchers();
-                    return Ok(Answer::Granted(Grant { raw, ttl: request.ttl, made: true }));
+                    return Ok(Answer::Granted(Grant::new(raw, request.ttl)));
                 }
                 None if request.join => queue.join(new(queue_entry_expiry(request.ttl, now), 0))?,
                 None => return Ok(Answer::Busy(queue.busy(None, request.ttl, Wake::never(), now))),

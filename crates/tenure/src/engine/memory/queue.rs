@@ -125,7 +125,7 @@ impl Queue {
     /// Notifies a waiter and then grants it the lock. If the notification fails, the waiter is dropped from the queue.
     fn hand_over(&mut self, mut head: Entry, counter: &mut u64, now: Moment) {
         let ttl = handoff_ttl(head.ttl);
-        let grant = Grant { raw: *counter + 1, ttl, made: false };
+        let grant = Grant::found(*counter + 1, ttl);
         if head.mailboxes.drain(..).any(|mailbox| mailbox.send(grant).is_ok()) {
             self.hold(Entry { expires_at: now + ttl, raw: mint(counter), ..head });
         }
@@ -163,7 +163,7 @@ impl Queue {
         holder.mode = request.mode;
         holder.value.clone_from(&request.value);
         holder.raw = mint(counter);
-        let grant = Grant { raw: holder.raw, ttl: holder.expires_at.since(now), made: false };
+        let grant = Grant::found(holder.raw, holder.expires_at.since(now));
         self.notify_watchers();
         Answer::Granted(grant)
     }

@@ -289,7 +289,7 @@ impl Redis {
             FastPath::Acquired { raw } if raw > self.commands.minimum() => {
                 // An unread handoff message for this owner is now stale, and must not cause this lock to be released.
                 self.mailboxes.accept(request.owner);
-                return Ok(Answer::Granted(Grant { raw, ttl: request.ttl, made: true }));
+                return Ok(Answer::Granted(Grant::new(raw, request.ttl)));
             }
             FastPath::Acquired { .. } => {
                 // The counter was lost, so an empty server may have replaced this one behind a proxy.

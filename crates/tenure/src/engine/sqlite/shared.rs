@@ -225,7 +225,7 @@ fn parse_line(line: &[u8]) -> Option<(Key, Owner, Grant)> {
     let raw = words.next()?.parse().ok()?;
     let ttl = Duration::from_nanos(words.next()?.parse().ok()?);
     let key = Key::new(words.next()?).ok()?;
-    Some((key, owner, Grant { raw, ttl, made: false }))
+    Some((key, owner, Grant::found(raw, ttl)))
 }
 
 #[cfg(test)]
@@ -235,7 +235,7 @@ mod tests {
     #[test]
     fn golden_line_of_a_pipe() {
         let key = Key::new("a key/with ä").unwrap();
-        let grant = Grant { raw: 1_764_500_000_000_000, ttl: Duration::from_secs(3), made: false };
+        let grant = Grant::found(1_764_500_000_000_000, Duration::from_secs(3));
         let (read, write) = std::io::pipe().unwrap();
         notify(&write, &key, Owner::from_id(0xab), grant);
         let mut line = [0; 256];

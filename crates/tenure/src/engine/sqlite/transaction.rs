@@ -179,7 +179,7 @@ impl<'a> Transaction<'a> {
             if is_live && self.may_hand_over_to(head.client) {
                 let ttl = handoff_ttl(ttl);
                 let held = Entry { until: self.after(ttl), ..head };
-                let grant = Grant { raw: self.add_hold(key, &held, &value)?, ttl, made: false };
+                let grant = Grant::found(self.add_hold(key, &held, &value)?, ttl);
                 self.effects.handoffs.push(Handoff {
                     client: held.client,
                     key: key.clone(),
@@ -304,7 +304,7 @@ impl<'a> Transaction<'a> {
             host: self.me.host.clone(),
         };
         let raw = self.add_hold(&request.key, &held, &request.value)?;
-        Ok(Grant { raw, ttl: request.ttl, made: true })
+        Ok(Grant::new(raw, request.ttl))
     }
 
     /// Handles an acquire request from a current holder, which gets a new value and a new token but keeps its expiry.
@@ -329,7 +329,7 @@ impl<'a> Transaction<'a> {
         self.adjust_sum(&request.key, take - permits_of(held.mode))?;
         // A downgrade, or a smaller number of permits, may admit waiters.
         self.settle(&request.key)?;
-        Ok(Grant { raw, ttl: duration(held.until - self.now), made: false })
+        Ok(Grant::found(raw, duration(held.until - self.now)))
     }
 
     fn after(&self, duration: Duration) -> i64 {

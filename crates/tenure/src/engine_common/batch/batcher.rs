@@ -2,6 +2,7 @@
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::hash::Hash;
 use std::pin::pin;
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
@@ -43,7 +44,10 @@ pub(super) struct Batcher {
 
 #[derive(Default)]
 struct State {
+    /// The releases of held locks come first, and the other requests follow in order of arrival.
     waiting: VecDeque<Pending>,
+    /// How many requests to leave a queue each owner has in `waiting`.
+    unsent_leaves: HashMap<Owner, usize>,
     /// The number of requests in flight for each key. A request counts from when it joins a batch until it completes.
     keys_in_flight: HashMap<Key, usize>,
     /// The number of batches in flight.
@@ -63,6 +67,8 @@ struct State {
 struct Pending {
     request: Request,
     queued: Moment,
+    /// When the request first joined a batch.
+    first_sent: Option<Moment>,
     /// Whether a batch has executed part of the request.
     is_unfinished: bool,
     /// How often the request has returned to the queue because its row was locked.
@@ -73,6 +79,18 @@ struct Pending {
 impl Pending {
     fn key(&self) -> &Key {
         self.request.key()
+    }
+
+    fn releases_lock(&self) -> bool {
+        matches!(&self.request, Request::Release(entry) if entry.raw.is_some())
+    }
+
+    /// Returns the owner, if this is the release of a waiter, which is not restricted to a fencing token.
+    fn leaving_owner(&self) -> Option<Owner> {
+        match &self.request {
+            Request::Release(entry) if entry.raw.is_none() => Some(entry.owner),
+            Request::Release(_) | Request::Acquire(_) => None,
+        }
     }
 
     /// Returns whether this is an acquire request whose caller has cancelled it. A release is never discarded.
@@ -119,14 +137,23 @@ impl Batcher {
     ) -> Result<impl Future<Output = Result<Reply>> + use<>> {
         let (reply_to, receiver) = oneshot::channel();
         let now = self.background.now();
-        let pending = Pending { request, queued: now, is_unfinished: false, requeues: 0, reply_to };
+        let pending =
+            Pending { request, queued: now, first_sent: None, is_unfinished: false, requeues: 0, reply_to };
         {
             let mut state = self.lock();
             if state.waiting.len() >= MAX_QUEUED_REQUESTS {
                 let what = format!("{MAX_QUEUED_REQUESTS} requests are already queued for the store");
                 return Err(Error::new(ErrorKind::Full, what).advice("wait and try again"));
             }
-            state.waiting.push_back(pending);
+            // A lock is no longer renewed while its release waits, so that must not be behind a backlog. It can
+            // overtake only one request of its owner, that of `update::by_acquire`, which releases any lock that it
+            // creates.
+            let place = if pending.releases_lock() {
+                state.waiting.partition_point(Pending::releases_lock)
+            } else {
+                state.waiting.len()
+            };
+            state.insert(place, pending);
             state.returning.count_request(now);
             if state.gather_until(now, self.capacity).is_none() {
                 self.gathered.notify_waiters();
@@ -137,12 +164,9 @@ impl Batcher {
         Ok(async move { receiver.await.unwrap_or_else(closed) })
     }
 
-    /// Returns whether the queue has a release of a waiter, which is not restricted to a fencing token.
-    pub(super) fn has_unsent_leave(&self, key: &Key, owner: Owner) -> bool {
-        self.lock().waiting.iter().any(|pending| {
-            matches!(&pending.request, Request::Release(entry)
-                if entry.owner == owner && entry.key == *key && entry.raw.is_none())
-        })
+    /// Returns whether the queue has a request that removes this owner's entry, whether it waits or holds.
+    pub(super) fn has_unsent_leave(&self, owner: Owner) -> bool {
+        self.lock().unsent_leaves.contains_key(&owner)
     }
 
     /// Spawns the task that forms the next batch, unless one exists or no batch may be sent now.
@@ -179,6 +203,7 @@ impl Batcher {
         }
         let Capacity { of_a_key, ends_with_an_acquire, .. } = self.capacity;
         let max_requests = state.batch_size(self.capacity);
+        let now = self.background.now();
         let mut batch = Vec::new();
         let mut skipped = VecDeque::new();
         // How many more requests for each key fit into this batch.
@@ -198,7 +223,10 @@ impl Batcher {
                 let is_last = ends_with_an_acquire && matches!(pending.request, Request::Acquire(_));
                 *room = if is_last { 0 } else { *room - 1 };
                 *state.keys_in_flight.entry(pending.key().clone()).or_default() += 1;
-                batch.push(pending);
+                if let Some(owner) = pending.leaving_owner() {
+                    count_down(&mut state.unsent_leaves, owner);
+                }
+                batch.push(Pending { first_sent: pending.first_sent.or(Some(now)), ..pending });
             } else {
                 skipped.push_back(pending);
             }
@@ -326,7 +354,12 @@ impl Batcher {
             state.end_request(pending.key());
             // The next batch must not wait for this caller to return.
             state.returning.count_request(self.background.now());
-            state.waiting.push_front(Pending { requeues: pending.requeues + 1, ..pending });
+            let place = if pending.releases_lock() {
+                0
+            } else {
+                state.waiting.partition_point(Pending::releases_lock)
+            };
+            state.insert(place, Pending { requeues: pending.requeues + 1, ..pending });
         }
     }
 
@@ -399,8 +432,11 @@ impl Batcher {
     }
 
     /// Marks a request as no longer in flight, and delivers its reply.
-    fn complete(&self, pending: Pending, reply: Result<Reply>) {
+    fn complete(&self, pending: Pending, mut reply: Result<Reply>) {
         self.lock().end_request(pending.key());
+        if let (Ok(Reply::Granted(grant)), Some(first_sent)) = (&mut reply, pending.first_sent) {
+            grant.unsent_for = first_sent.since(pending.queued);
+        }
         // The caller may have been cancelled.
         let _ = pending.reply_to.send(reply);
     }
@@ -409,12 +445,14 @@ impl Batcher {
 impl State {
     /// Stops counting a request for `key` as in flight.
     fn end_request(&mut self, key: &Key) {
-        if let Entry::Occupied(mut count) = self.keys_in_flight.entry(key.clone()) {
-            *count.get_mut() -= 1;
-            if *count.get() == 0 {
-                count.remove();
-            }
+        count_down(&mut self.keys_in_flight, key.clone());
+    }
+
+    fn insert(&mut self, place: usize, pending: Pending) {
+        if let Some(owner) = pending.leaving_owner() {
+            *self.unsent_leaves.entry(owner).or_default() += 1;
         }
+        self.waiting.insert(place, pending);
     }
 
     /// Returns until when the next batch waits for further requests, or `None` if it does not.
@@ -435,6 +473,15 @@ impl State {
         }
         self.in_flight == 0
             || (self.in_flight < capacity.batches && self.waiting.len() >= self.batch_size(capacity))
+    }
+}
+
+fn count_down<K: Eq + Hash>(counts: &mut HashMap<K, usize>, key: K) {
+    if let Entry::Occupied(mut count) = counts.entry(key) {
+        *count.get_mut() -= 1;
+        if *count.get() == 0 {
+            count.remove();
+        }
     }
 }
 

@@ -29,6 +29,8 @@
 //!
 //! - **Order per key.** Requests for one key are never in two calls at once, so a release cannot overtake its acquire
 //!   request. They share a batch only if the database executes them in order.
+//! - **A backlog costs no lease.** The release of a held lock passes the queued acquire requests, and a grant's
+//!   validity does not count the time for which its request was queued.
 //! - **Bounded concurrency.** Only one batch is in flight, unless a full batch or half of the load is queued. Then up
 //!   to [`Capacity::batches`] are.
 //! - **No waiting in a batch.** A batch never waits for a locked row, so one key cannot delay the others. A lone
@@ -99,8 +101,8 @@ impl Request {
 /// The reply to one request in a batch.
 #[derive(Debug)]
 pub(crate) enum Reply {
-    /// The owner holds the lock. `made` is true if this request made the grant.
-    Granted { raw: u64, ttl: Duration, made: bool },
+    /// The owner holds the lock.
+    Granted(Grant),
     /// A holder or an earlier waiter blocks the acquire request.
     Busy(Blocker),
     /// The release is complete. The value is false if the owner had neither a lock nor a queue entry.
@@ -379,7 +381,7 @@ fn release_unwanted(batcher: &Arc<Batcher>) -> super::mailboxes::ReleaseUnwanted
         let Some(batcher) = batcher.upgrade() else { return };
         // Under overload, a waiter often gets its handoff while its request to leave is queued. That request releases
         // the lock too, and a second one would sustain the overload.
-        if batcher.has_unsent_leave(&key, owner) {
+        if batcher.has_unsent_leave(owner) {
             return;
         }
         let mode = crate::contract::Mode::Exclusive;
@@ -420,14 +422,13 @@ impl Engine for Batched {
         let is_new = self.activate(request.owner, request.ttl);
         let sent = self.batcher.background.now();
         let reply = self.batcher.send(Request::Acquire(request.clone())).await;
-        if is_new && !matches!(reply, Ok(Reply::Granted { .. } | Reply::Busy(Blocker { ahead: Some(_), .. })))
-        {
+        if is_new && !matches!(reply, Ok(Reply::Granted(_) | Reply::Busy(Blocker { ahead: Some(_), .. }))) {
             self.deactivate(request.owner);
         }
         match reply? {
-            Reply::Granted { raw, ttl, made } => {
+            Reply::Granted(grant) => {
                 self.mailboxes.accept(request.owner);
-                Ok(Answer::Granted(Grant { raw, ttl, made }))
+                Ok(Answer::Granted(grant))
             }
             Reply::Busy(blocker) => {
                 self.batcher.database.check_blocked(request).await?;
@@ -451,7 +452,7 @@ impl Engine for Batched {
         }
         match self.update_routine.call(self.queries.run(self.batcher.database.update_lock(&request))).await? {
             None => update::by_acquire(self, entry, value).await,
-            Some(Reply::Granted { raw, ttl, .. }) => Ok(Grant { raw, ttl, made: false }),
+            Some(Reply::Granted(grant)) => Ok(Grant { made: false, ..grant }),
             Some(Reply::Busy(_)) => Err(not_held()),
             Some(Reply::Refused(error)) => Err(error),
             Some(Reply::Alone) => Err(batcher::row_locked()),
@@ -477,9 +478,7 @@ impl Engine for Batched {
             Reply::Released(true) => Ok(Released::Released),
             Reply::Released(false) => Ok(Released::WasLost),
             Reply::Refused(error) => Err(error),
-            Reply::Granted { .. } | Reply::Busy(_) | Reply::Alone | Reply::Unfinished => {
-                Err(mismatched_reply())
-            }
+            Reply::Granted(_) | Reply::Busy(_) | Reply::Alone | Reply::Unfinished => Err(mismatched_reply()),
         }
     }
 

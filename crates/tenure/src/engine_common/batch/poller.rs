@@ -24,7 +24,7 @@ use super::{Database, RenewReply};
 use crate::base::background::Background;
 use crate::base::time::{Moment, refresh_interval};
 use crate::base::unpoisoned::Mutex;
-use crate::contract::{Grant, LockEntry, Wake, Woken};
+use crate::contract::{Grant, LockEntry, Mode, Wake, Woken};
 
 /// The first waiter's shortest poll interval, which is the resolution of the timer.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -87,7 +87,7 @@ impl Poller {
         }
         let renewals = self.renewals.clone();
         match self.run(async move { renewals.renew(&[entry]).await.ok()?.pop() }).await? {
-            RenewReply::Holds { ttl, raw: Some(raw) } => Some(Grant { raw, ttl, made: false }),
+            RenewReply::Holds { ttl, raw: Some(raw) } => Some(Grant::found(raw, ttl)),
             _ => None,
         }
     }
@@ -117,8 +117,8 @@ impl Poller {
             // One slow reply must not make a waiter sleep through its turn, because the whole queue would wait.
             let latency = now.since(sent).min(previous_latency);
             previous_latency = now.since(sent);
-            let interval =
-                poll_interval(ahead, now.since(advanced_at), latency).min(refresh_interval(entry.term));
+            let interval = poll_interval(turns_ahead(ahead, entry.mode), now.since(advanced_at), latency)
+                .min(refresh_interval(entry.term));
             // Jitter spreads the polls when many keys become free at the same time. The timer rounds up, by half a
             // tick on average.
             let interval = self.background.jitter(interval * 3 / 4..interval * 5 / 4);
@@ -142,6 +142,14 @@ impl Poller {
             }
             ahead = position;
         }
+    }
+}
+
+/// Returns how many holders must follow each other before a waiter's turn. Holders of permits work side by side.
+fn turns_ahead(ahead: usize, mode: Mode) -> usize {
+    match mode {
+        Mode::Permits { take, of } => ahead / (of / take) as usize,
+        Mode::Exclusive | Mode::Shared => ahead,
     }
 }
 

@@ -6,7 +6,7 @@ use super::errors::{bad_reply, version_row_missing};
 use super::pool::CallError;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::{Key, Owner, Token};
-use crate::contract::{Cursor, Holder, Mode, Page, RateReply, Record, RecordPage};
+use crate::contract::{Cursor, Grant, Holder, Mode, Page, RateReply, Record, RecordPage};
 use crate::engine_common::admission;
 use crate::engine_common::batch::{Blocker, RenewReply, Reply, Request, Snapshot, optional};
 use crate::engine_common::queue_limit::queue_full;
@@ -123,11 +123,8 @@ pub(crate) fn replies<R: Columns>(
             Some(code @ (verdict::GRANTED | verdict::ALREADY_HELD)) => {
                 let raw = row.count(2)?.filter(|raw| *raw < Token::RAW_END);
                 let raw = raw.ok_or_else(|| bad_reply("a fencing token that is out of range"))?;
-                Reply::Granted {
-                    raw,
-                    ttl: row.duration(3)?.unwrap_or_default(),
-                    made: code == verdict::GRANTED,
-                }
+                let grant = Grant::new(raw, row.duration(3)?.unwrap_or_default());
+                Reply::Granted(Grant { made: code == verdict::GRANTED, ..grant })
             }
             Some(verdict::BUSY) => Reply::Busy(row.blocker(4, 3, 5)?),
             Some(verdict::RELEASED) => Reply::Released(true),

@@ -12,7 +12,7 @@ use super::wait::WaitFor;
 use super::{QUEUE_READ_LIMIT, Store};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::time::{Moment, handoff_ttl, since_1970};
-use crate::contract::{AcquireRequest, Mode};
+use crate::contract::{AcquireRequest, Grant, Mode};
 use crate::engine::etcd::client::Failure;
 use crate::engine::etcd::client::proto::{Compare, Op, RangeRequest, TxnRequest, TxnResponse};
 use crate::engine::etcd::entries::OwnEntry;
@@ -147,7 +147,10 @@ impl Store {
             }
             (is_new, own.validity_from(sent, request.ttl))
         })?;
-        Some(Reply::Granted { raw: u64::try_from(create_revision).ok()?, ttl: validity, made: is_new })
+        Some(Reply::Granted(Grant {
+            made: is_new,
+            ..Grant::new(u64::try_from(create_revision).ok()?, validity)
+        }))
     }
 
     /// Records the position of the owner's entry, and starts waiting if necessary. Returns `None` if the entry is gone,

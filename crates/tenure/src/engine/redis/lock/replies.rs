@@ -85,7 +85,10 @@ pub(crate) fn parse_reply(value: &Value) -> Result<Reply> {
             if raw >= Token::RAW_END {
                 return Err(tokens_exhausted());
             }
-            Ok(Reply::Granted(Grant { raw, ttl: Duration::from_millis(ttl), made: *made == Value::Int(1) }))
+            Ok(Reply::Granted(Grant {
+                made: *made == Value::Int(1),
+                ..Grant::new(raw, Duration::from_millis(ttl))
+            }))
         }
         (b"k", [ttl]) => Ok(Reply::Kept(parse_millis(ttl))),
         (b"b", [ahead, remaining, holder]) => {

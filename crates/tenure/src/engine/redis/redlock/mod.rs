@@ -278,7 +278,7 @@ impl Redlock {
                 } else if let Some(bid) = self.lock().get_mut(&request.owner) {
                     bid.ballot = ballot;
                 }
-                Ok(Answer::Granted(Grant { raw: ballot, ttl: request.ttl, made: kind == BidKind::First }))
+                Ok(Answer::Granted(Grant { made: kind == BidKind::First, ..Grant::new(ballot, request.ttl) }))
             }
             Outcome::Taken { other, was_split } => {
                 self.forget(request.owner);

@@ -191,7 +191,7 @@ impl Store {
 
     /// Starts the validity of a new entry that holds the lock.
     fn record_grant(&self, node: &Node, session: &Reservation, sent: Moment) -> Grant {
-        let grant = node.update(|state| Grant { raw: state.raw_token, ttl: state.ttl, made: true });
+        let grant = node.update(|state| Grant::new(state.raw_token, state.ttl));
         // The session was chosen for this TTL, and no move can have begun yet.
         node.extend_validity(session, sent, grant.ttl);
         self.nodes.postpone_expiry(node, self.now() + grant.ttl);
@@ -237,7 +237,7 @@ impl Store {
             Status::Holds => {
                 let state = node.state();
                 let validity = state.valid_until.since(self.now());
-                Ok(Some(Answer::Granted(Grant { raw: state.raw_token, ttl: validity, made: false })))
+                Ok(Some(Answer::Granted(Grant::found(state.raw_token, validity))))
             }
             Status::Waits(watches) => {
                 Ok(Some(Answer::Busy(self.busy_reply(node, watches, OnDrop::StayQueued))))

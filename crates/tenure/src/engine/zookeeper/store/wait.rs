@@ -136,11 +136,9 @@ impl Store {
             // The deletion of a blocker proves nothing, because an entry that moves is deleted and recreated.
             match self.read_status(node).await {
                 Ok(Status::Holds) => {
-                    return Woken::Granted(node.update(|state| Grant {
-                        raw: state.raw_token,
-                        ttl: handoff_ttl(state.ttl),
-                        made: false,
-                    }));
+                    return Woken::Granted(
+                        node.update(|state| Grant::found(state.raw_token, handoff_ttl(state.ttl))),
+                    );
                 }
                 Ok(Status::Waits(new_watches)) => watches = new_watches,
                 // A queue refresh will find out what happened to the entry.

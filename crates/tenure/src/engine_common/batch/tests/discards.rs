@@ -10,8 +10,8 @@ use tokio::time::{sleep, timeout};
 use crate::base::background::Background;
 use crate::base::unpoisoned::Mutex;
 use crate::contract::{
-    AcquireRequest, Answer, Cursor, Engine, EventListener, LockEntry, Page, Record, Released, RenewRequest,
-    Renewed, View,
+    AcquireRequest, Answer, Cursor, Engine, EventListener, Grant, LockEntry, Page, Record, Released,
+    RenewRequest, Renewed, View,
 };
 use crate::engine_common::batch::{Batched, Capacity, Database, RenewReply, Reply, Request, Snapshot};
 use crate::{Error, ErrorKind, Guarantees, Key, Lock, Policy, Result, Tenure};
@@ -59,7 +59,7 @@ impl Database for Scripted {
 
     async fn execute(&self, requests: &[Request], _: bool) -> Result<Vec<Reply>> {
         let (verb, reply) = match &requests[0] {
-            Request::Acquire(request) => ("acquire", Reply::Granted { raw: 1, ttl: request.ttl, made: true }),
+            Request::Acquire(request) => ("acquire", Reply::Granted(Grant::new(1, request.ttl))),
             Request::Release(_) => ("release", Reply::Released(true)),
         };
         self.requests.lock().push(format!("{verb} {}", requests[0].key().as_str()));
@@ -181,7 +181,24 @@ async fn an_abandoned_acquire_is_not_sent() {
     }
     let _lease = tenure.semaphore("wanted", 10).acquire().await.unwrap();
     sleep(SETTLING).await;
-    assert_eq!(*database.requests.lock(), ["acquire first", "acquire wanted", "release first"]);
+    assert_eq!(*database.requests.lock(), ["acquire first", "release first", "acquire wanted"]);
+}
+
+/// The last request is queued for ten times the TTL.
+#[tokio::test(start_paused = true)]
+async fn a_backlog_of_acquires_neither_delays_a_release_nor_shortens_a_grant() {
+    let (tenure, database) = client(&[]);
+    let ttl = CALL_TIME * 5;
+    let cycle = async |number: u32| {
+        let lease = tenure.mutex(number.to_string()).ttl(ttl).renewal(false).acquire().await?;
+        let remaining = lease.remaining();
+        lease.release().await?.or_lost().map(|()| remaining)
+    };
+    let remaining = futures_util::future::try_join_all((0..25).map(cycle)).await.unwrap();
+    assert!(remaining.iter().all(|remaining| *remaining > ttl - CALL_TIME * 2), "{remaining:?}");
+    let requests = database.requests.lock();
+    assert_eq!(requests.len(), 50);
+    assert!(requests[..4].contains(&"release 0".to_owned()), "{requests:?}");
 }
 
 #[tokio::test(start_paused = true)]

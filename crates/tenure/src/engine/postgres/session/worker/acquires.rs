@@ -56,9 +56,7 @@ impl Worker {
         self.send(reissue, move |worker, reply| {
             let now = worker.now();
             let _ = done.send(match (reply, worker.hold(lock, owner)) {
-                (Ok(Some(raw)), Some(held)) => {
-                    Ok(Answer::Granted(Grant { raw, ttl: held.until.since(now), made: false }))
-                }
+                (Ok(Some(raw)), Some(held)) => Ok(Answer::Granted(Grant::found(raw, held.until.since(now)))),
                 (Ok(_), _) => Err(not_held()),
                 (Err(error), _) => Err(error),
             });
@@ -113,7 +111,7 @@ impl Worker {
             // The lock was released when its session ended.
             AcquireReply::Granted { .. } if self.connection.is_none() => Err(session_gone()),
             AcquireReply::Granted { raw } => {
-                let grant = Grant { raw, ttl: pending.ttl(), made: pending.reply.is_some() };
+                let grant = Grant { made: pending.reply.is_some(), ..Grant::new(raw, pending.ttl()) };
                 entry.held = Some(Held { owner, key: pending.request.key.clone(), until: now + grant.ttl });
                 let wake = entry.waiting.remove(&owner).and_then(|waiter| waiter.wake);
                 if !grant.made && wake.is_some_and(|wake| wake.send(Woken::Granted(grant)).is_err()) {

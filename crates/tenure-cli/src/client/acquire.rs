@@ -51,12 +51,12 @@ pub(crate) async fn with_holder(tenure: &Tenure, error: Error) -> Failure {
     let key = error.context().key.clone();
     let mut failure = Failure::from(error);
     if let (Exit::NotAcquired, Some(key), Some(message)) = (failure.exit, key, &mut failure.reason)
-        && let Ok(Ok(view)) = timeout(LOOKUP_TIMEOUT, tenure.engine().inspect_holders(&key)).await
+        && let Ok(Ok(holders)) = timeout(LOOKUP_TIMEOUT, tenure.blocking_holders(&key)).await
         // The store's reply may have named any of several holders.
-        && let Some(shown) = view.holders.iter().find(|held| is_named_in(message, held)).or(view.holders.first())
+        && let Some(shown) = holders.iter().find(|held| is_named_in(message, held)).or(holders.first())
         && let Some(host) = Host::parse(shown.host.as_deref()).describe()
     {
-        let article = if view.holders.len() == 1 { "the" } else { "one" };
+        let article = if holders.len() == 1 { "the" } else { "one" };
         if !is_named_in(message, shown) {
             message.push_str(&format!("; {article} holder is {host}"));
         }

@@ -44,7 +44,7 @@ pub(crate) async fn reporting<T>(
             time::sleep(delay).await;
             delay = if is_terminal { REDRAW_INTERVAL } else { LOG_INTERVAL };
             let Some((key, ahead)) = awaited() else { continue };
-            let mut holders = tenure.engine().inspect_holders(&key).await.map(|view| view.holders);
+            let mut holders = tenure.blocking_holders(&key).await;
             // A set that has acquired this lock meanwhile may have found itself as the holder.
             if awaited().is_none_or(|(current, _)| current != key) {
                 holders = Ok(Vec::new());

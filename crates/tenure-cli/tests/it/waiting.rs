@@ -93,6 +93,20 @@ fn proxy(setup: &Setup) -> (Proxy, String) {
     (proxy, url)
 }
 
+/// The store grants the free key, and the wait ends before that reply. The lookup of the holder then finds the grant.
+#[test]
+fn a_waiter_does_not_name_itself_as_the_holder() {
+    let setup = Setup::new();
+    let (proxy, url) = proxy(&setup);
+    proxy.delay(Direction::Reply, Duration::from_millis(80));
+    let end = retry_until_answered(|| {
+        setup.sh_on(&with_long_timeout(&url), &["--wait", "20ms", "k"], "true").end()
+    });
+    let end = end.exits(75);
+    end.says("not granted within 20ms");
+    assert!(!end.err.contains("holder is"), "{end:?}");
+}
+
 /// A lease from a handoff has a short TTL at first. The command starts only after a renewal to the full TTL.
 #[test]
 fn after_a_handoff_the_command_waits_for_the_full_ttl() {

@@ -21,7 +21,16 @@ pub(crate) fn label() -> String {
 /// Returns the label for a store that keeps it inside a name or a value. It is ASCII, and contains no separator.
 #[cfg(any(feature = "etcd", feature = "redis-plain"))]
 pub(crate) fn plain_label() -> String {
-    escaped_label(|character| character.is_ascii_alphanumeric() || "._-".contains(character))
+    escaped_label(is_plain)
+}
+
+fn is_plain(character: char) -> bool {
+    character.is_ascii_alphanumeric() || "._-".contains(character)
+}
+
+/// Returns whether this is the label of this process, in either form.
+pub(crate) fn is_own_label(label: &str) -> bool {
+    label == escaped_label(|_| true) || label == escaped_label(is_plain)
 }
 
 /// Returns whether a label has the ID of this process. A process on another host can have the same ID.

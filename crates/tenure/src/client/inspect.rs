@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::base::lookup;
+use crate::base::process::is_own_label;
 use crate::client::Tenure;
 use crate::contract::{Holder, LockEntry, Released, View};
 
@@ -62,6 +63,18 @@ impl Tenure {
         let with_context = |error: Error| self.with_context("inspect", error).key(key);
         self.core().check_open().map_err(with_context)?;
         self.core().engine.inspect_holders(key).await.map_err(with_context)
+    }
+
+    /// Returns the holders that can explain a wait of this process's only client. A lock that the store has granted to
+    /// it and that no task has received is the outcome of such a wait, so it is left out.
+    #[doc(hidden)]
+    pub async fn blocking_holders(&self, key: &Key) -> Result<Vec<Holder>> {
+        let mut holders = self.inspect_holders(key).await?.holders;
+        holders.retain(|holder| {
+            !holder.host.as_deref().is_some_and(is_own_label)
+                || holder.owner.is_some_and(|owner| self.core().renewer.has_hold(owner))
+        });
+        Ok(holders)
     }
 
     /// Lists up to `limit` held keys that start with a prefix, with one request per page.

@@ -114,8 +114,8 @@ impl Lookup {
     async fn holder(&self, tenure: &Tenure) -> Option<Holder> {
         let mut latest = self.latest.lock().await;
         if latest.as_ref().is_none_or(|seen| Moment::now() >= seen.at + LOOKUP_INTERVAL) {
-            let view = tenure.engine().inspect_holders(&Key::new(&self.key).ok()?).await.ok();
-            let holder = view.and_then(|view| view.holders.into_iter().next());
+            let holders = tenure.blocking_holders(&Key::new(&self.key).ok()?).await;
+            let holder = holders.unwrap_or_default().into_iter().next();
             *latest = Some(Seen { at: Moment::now(), holder });
         }
         latest.as_ref()?.holder.clone()

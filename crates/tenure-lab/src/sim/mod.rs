@@ -28,6 +28,7 @@
 
 mod clock;
 mod handle;
+pub mod hot_key;
 mod live;
 mod phases;
 mod setup;
@@ -46,6 +47,7 @@ pub use self::live::on_redis;
 pub use self::phases::NOBODY;
 use self::phases::run;
 pub use self::setup::Setup;
+use self::workload::Mix;
 pub use self::world::{Client, World};
 use crate::broken::Broken;
 use crate::judge::{History, Verdict, judge};
@@ -91,13 +93,16 @@ impl Simulation {
     /// If it is called inside another runtime, or if the core or the simulator panics. The seed is printed.
     #[must_use]
     pub fn run(self) -> Report {
-        let setup = Setup::of(self.seed);
+        let mut setup = Setup::of(self.seed);
+        let mut mix = Mix::default();
+        hot_key::apply(self.seed, true, &mut setup, &mut mix);
         let _replay_on_panic = ReplayOnPanic(self);
         let history = on_a_paused_clock(async {
             let store =
                 Memory::new(&Background::on_this_runtime_with(self.seed, SimClock::new(setup.store_rate)));
             let mut world =
                 World::new(self.seed, setup.clone(), self.broken, SimClock::new(1000), String::new());
+            world.mix = mix;
             for _ in 0..setup.clients {
                 let background = world.background(world.next_seed());
                 world.add_behind_chaos(Arc::new(store.client(&background)), background);

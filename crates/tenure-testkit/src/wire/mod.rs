@@ -29,6 +29,7 @@ mod run;
 mod search;
 mod store;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
 use std::sync::Arc;
@@ -36,6 +37,7 @@ use std::sync::Arc;
 use tenure::engine::Moment;
 use tenure::internals::unpoisoned::Mutex;
 use tenure_lab::broken::Broken;
+use tenure_lab::sim::hot_key::LocalPath;
 
 pub use self::checks::Script;
 pub use self::ledger::Cause;
@@ -113,6 +115,8 @@ pub struct Report {
     pub interrupted_waiters: usize,
     /// The number of acquire requests that were not sent, because their callers had left.
     pub discards: usize,
+    /// How tasks got leases without a request of their own.
+    pub local_paths: BTreeSet<LocalPath>,
     /// The run's plan, and every event and message. It is empty unless the run was [traced](Simulator::trace).
     pub trace: Vec<String>,
 }

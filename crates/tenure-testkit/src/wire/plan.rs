@@ -12,8 +12,8 @@ use tenure::internals::redlock::{AHEAD, silence};
 use tenure_lab::broken::Broken;
 use tenure_lab::chaos::Faults;
 use tenure_lab::judge::Expectations;
-use tenure_lab::sim::Setup;
 use tenure_lab::sim::workload::Mix;
+use tenure_lab::sim::{Setup, hot_key};
 
 use super::Deployment;
 
@@ -120,7 +120,7 @@ impl Plan {
         }
         let pace = pace(setup.term);
         let has_jobs = deployment != Deployment::Redlock;
-        let mix = Mix {
+        let mut mix = Mix {
             pause: pick(random, &[pace / 10, pace / 2, pace * 2]),
             settling_pause: Duration::from_secs(20),
             work: pick(random, &[pace / 30, pace / 8, pace / 2]),
@@ -132,6 +132,7 @@ impl Plan {
             retry_failed: random.random_bool(0.5),
             ttls: if mixes_ttls(seed) { mixed_ttls(setup.term) } else { Vec::new() },
         };
+        hot_key::apply(seed, deployment != Deployment::Redlock, &mut setup, &mut mix);
         let mut faults = draw_faults(deployment, random);
         if has_slow_replies(seed) {
             faults.push(Fault::SlowReplies);

@@ -223,6 +223,7 @@ fn report(plan: &Plan, world: &World, network: &mut Network, tracing: Tracing) -
         leases: evidence.lease_count(),
         interrupted_waiters: evidence.interrupted_waiter_count(),
         discards: world.recorder.discard_count(),
+        local_paths: tenure_lab::sim::hot_key::local_paths(&history),
         trace: if tracing == Tracing::On { merge(plan, &history, lines) } else { Vec::new() },
     }
 }

@@ -1,7 +1,10 @@
 //! The wire simulator on a few fixed seeds. Only virtual time decides their outcome.
 
+use std::collections::BTreeSet;
+
 use tenure_lab::broken::Broken;
 use tenure_lab::patience::rounds;
+use tenure_lab::sim::hot_key::LocalPath;
 use tenure_testkit::wire::{Deployment, Report, Simulator};
 
 const DEPLOYMENTS: [Deployment; 4] =
@@ -58,6 +61,21 @@ fn a_failover_interrupts_an_acquire_request_that_has_queued_its_owner() {
 #[test]
 fn clients_discard_acquire_requests_whose_callers_have_left() {
     is_sound_in_scenario(Deployment::Postgres, 11, |report| report.discards > 0);
+}
+
+#[test]
+fn hot_keys_take_every_path_of_a_local_queue() {
+    for deployment in [Deployment::Redis, Deployment::Postgres] {
+        let mut simulator = Simulator::start(deployment).unwrap();
+        let mut missing = BTreeSet::from(LocalPath::ALL);
+        let is_complete = (9..300).step_by(10).any(|seed| {
+            let report = simulator.run(seed);
+            assert!(report.findings.is_empty(), "{report}");
+            missing.retain(|path| !report.local_paths.contains(path));
+            missing.is_empty()
+        });
+        assert!(is_complete, "no seed has {missing:?} on {deployment:?}");
+    }
 }
 
 #[test]

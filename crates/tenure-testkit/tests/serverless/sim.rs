@@ -1,7 +1,10 @@
 //! Simulates the real core over the memory engine with many seeds. Each broken engine must be detected.
 
+use std::collections::BTreeSet;
+
 use tenure_lab::broken::Broken;
 use tenure_lab::sim::Simulation;
+use tenure_lab::sim::hot_key::{LocalPath, local_paths};
 
 use crate::simulator::{Run, Simulator, simulator_tests};
 
@@ -17,7 +20,7 @@ simulator_tests! {
     sound_0 = 0, sound_1 = 1, sound_2 = 2, sound_3 = 3, sound_4 = 4, sound_5 = 5, sound_6 = 6, sound_7 = 7;
     mod broken: Broken {
         release_without_owner_check = ReleaseWithoutOwnerCheck, 0;
-        validity_after_reply = ValidityAfterReply, 33;
+        validity_after_reply = ValidityAfterReply, 1;
         counter_restarts = CounterRestarts, 0;
         renewal_recreates = RenewalRecreates, 1;
         renewal_always_kept = RenewalAlwaysKept, 11;
@@ -38,6 +41,17 @@ simulator_tests! {
         permits_without_term = PermitsWithoutTerm, 17;
         permit_wakes_everyone = PermitWakesEveryone, 1;
     }
+}
+
+#[test]
+fn hot_keys_take_every_path_of_a_local_queue() {
+    let mut paths = BTreeSet::new();
+    for seed in [9, 19, 29, 39] {
+        let report = Simulation::new(seed).run();
+        assert!(report.verdict.is_sound(), "{report}");
+        paths.extend(local_paths(&report.history));
+    }
+    assert_eq!(paths, BTreeSet::from(LocalPath::ALL));
 }
 
 #[test]

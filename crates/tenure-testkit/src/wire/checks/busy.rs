@@ -13,15 +13,17 @@ pub(super) fn false_busy(evidence: &Evidence<'_>) -> Option<Violation> {
     let events = evidence.history.events();
     // A job that is skipped also ends as busy.
     let jobs: HashSet<Attempt> = evidence.history.annotations().iter().filter_map(job_attempt).collect();
+    let busy_tries: HashSet<Attempt> =
+        events.iter().filter_map(busy_attempt).filter(|attempt| !jobs.contains(attempt)).collect();
     let mut modes = HashMap::new();
     for (index, event) in events.iter().enumerate() {
         match event.what {
             // A writer that became a reader still counts as a writer.
             What::ClaimBegins { owner, mode } => _ = modes.entry(owner).or_insert(mode),
-            What::AcquireEnds { attempt, outcome: Outcome::Busy } if !jobs.contains(&attempt) => {
+            What::AcquireEnds { attempt, outcome: Outcome::Busy } if busy_tries.contains(&attempt) => {
                 let is_own = |other: &&Event| other.client == event.client && other.key == event.key;
                 let own: Vec<&Event> = events[..=index].iter().filter(is_own).collect();
-                if let Some(attempt) = Try::read(attempt, &own)
+                if let Some(attempt) = Try::read(attempt, &own, &busy_tries)
                     && !attempt.was_blocked(evidence, event, &modes)
                 {
                     let Event { client, key, .. } = event;
@@ -40,10 +42,14 @@ fn job_attempt(annotation: &Annotation) -> Option<Attempt> {
     if let Annotation::Job { attempt, .. } = annotation { Some(*attempt) } else { None }
 }
 
-/// A try during which no other task of its client used the key.
+fn busy_attempt(event: &Event) -> Option<Attempt> {
+    if let What::AcquireEnds { attempt, outcome: Outcome::Busy } = event.what { Some(attempt) } else { None }
+}
+
+/// A try during which no other task of its client used the key, except for tries that found it busy too.
 struct Try {
     mode: Mode,
-    /// When it began, or when the earlier request was sent whose reply it may have shared.
+    /// When it began. What was in the way of an earlier request does not count.
     since: Moment,
     /// The owners of its requests that failed with an unknown outcome, and when they did.
     failed: HashMap<Owner, Moment>,
@@ -52,13 +58,13 @@ struct Try {
 impl Try {
     /// Reads a try from its client's events for its key, up to its end. `None` if another task may have been in its
     /// way.
-    fn read(attempt: Attempt, events: &[&Event]) -> Option<Try> {
+    fn read(attempt: Attempt, events: &[&Event], busy_tries: &HashSet<Attempt>) -> Option<Try> {
         let begins =
             |event: &&Event| matches!(event.what, What::AcquireBegins { attempt: id, .. } if id == attempt);
         let (before, during) = events.split_at(events.iter().position(begins)?);
         let What::AcquireBegins { mode, .. } = during[0].what else { return None };
         let mut users = HashSet::new();
-        let mut unanswered = HashMap::new();
+        let mut unanswered = HashSet::new();
         for event in before {
             match event.what {
                 What::AcquireBegins { attempt, .. } => _ = users.insert(attempt),
@@ -69,7 +75,7 @@ impl Try {
                     users.insert(begun);
                 }
                 What::ReleaseBegins { lease } => _ = users.remove(&lease),
-                What::ClaimBegins { owner, .. } => _ = unanswered.insert(owner, event.at),
+                What::ClaimBegins { owner, .. } => _ = unanswered.insert(owner),
                 What::Granted { owner }
                 | What::Queued { owner, .. }
                 | What::Gone { owner }
@@ -80,15 +86,18 @@ impl Try {
         let mut failed = HashMap::new();
         for event in &during[1..] {
             match event.what {
-                What::AcquireBegins { .. } => return None,
-                What::ClaimUnknown { owner, .. } if !unanswered.contains_key(&owner) => {
+                What::AcquireBegins { attempt, .. } => _ = users.insert(attempt),
+                What::ClaimUnknown { owner, .. } if !unanswered.contains(&owner) => {
                     failed.insert(owner, event.at);
                 }
                 _ => {}
             }
         }
-        let since = unanswered.into_values().fold(during[0].at, Moment::min);
-        users.is_empty().then_some(Try { mode, since, failed })
+        if !users.is_empty() {
+            // The failed requests may be those of the other tries.
+            failed.clear();
+        }
+        users.is_subset(busy_tries).then_some(Try { mode, since: during[0].at, failed })
     }
 
     /// Whether the store had a waiter, or holders that do not admit the try, at some time before its `end`.

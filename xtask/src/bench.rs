@@ -14,6 +14,7 @@ mod compare;
 mod distance;
 mod failure;
 mod growth;
+mod hot_key;
 mod instructions;
 mod options;
 mod report;

@@ -34,19 +34,14 @@ public final class Clients {
         for (String line = input.readLine(); line != null; line = input.readLine()) {
             String[] words = line.split(" ");
             String library = words[0];
-            boolean contended = switch (words[1]) {
-                case "contended" -> true;
-                case "free" -> false;
-                default -> throw new IllegalArgumentException(
-                        "the workload must be free or contended, but is " + words[1]);
-            };
+            Workload workload = Workload.named(words[1]);
             int tasks = Integer.parseInt(words[2]);
-            int needed = contended ? tasks : 1;
+            int needed = workload.clients(tasks);
             List<Libraries.Client> clients = connected.computeIfAbsent(library, name -> new ArrayList<>());
             while (clients.size() < needed) {
                 clients.add(Libraries.connect(library, url));
             }
-            new Round(contended, Long.parseLong(words[3])).run(clients.subList(0, needed), tasks);
+            new Round(workload, Long.parseLong(words[3])).run(clients.subList(0, needed), tasks);
         }
     }
 }

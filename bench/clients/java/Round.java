@@ -10,22 +10,19 @@ import java.util.concurrent.atomic.AtomicInteger;
 
 /** One round of lock/unlock cycles, and its reply. */
 final class Round {
-    /** How long a contended lock is held. */
-    private static final long HOLD_NANOS = 1_000_000;
-
     private static final ExecutorService THREADS = Executors.newCachedThreadPool();
     private static final AtomicInteger ROUNDS = new AtomicInteger();
 
     /** What one task has done: the cycles that count toward the rate, and the wait of every cycle in nanoseconds. */
     private record Tally(int counted, List<Long> waits) {}
 
-    private final boolean contended;
+    private final Workload workload;
     private final long milliseconds;
     private final String prefix = "k" + ProcessHandle.current().pid() + "-" + ROUNDS.getAndIncrement();
     private final AtomicInteger lastHolder = new AtomicInteger(-1);
 
-    Round(boolean contended, long milliseconds) {
-        this.contended = contended;
+    Round(Workload workload, long milliseconds) {
+        this.workload = workload;
         this.milliseconds = milliseconds;
     }
 
@@ -44,7 +41,8 @@ final class Round {
         for (Future<Tally> task : running) {
             tallies.add(task.get());
         }
-        report(tallies, cpuNanos() - cpuAtStart, compilationMillis() - compilationAtStart);
+        int groups = workload.hasHotKey() ? clients.size() : tasks;
+        report(tallies, groups, cpuNanos() - cpuAtStart, compilationMillis() - compilationAtStart);
     }
 
     private Tally runTask(int task, Libraries.Client client, long end) throws Exception {
@@ -52,31 +50,33 @@ final class Round {
         List<Long> waits = new ArrayList<>();
         // Every task runs at least one cycle, so that even a short warm-up opens all connections.
         while (waits.isEmpty() || System.nanoTime() < end) {
-            String key = contended ? prefix : prefix + "-" + task + "-" + waits.size();
+            String key = workload == Workload.FREE ? prefix + "-" + task + "-" + waits.size() : prefix;
             long requested = System.nanoTime();
-            AutoCloseable held = client.lock(key);
+            AutoCloseable held = client.lock(key, workload.mode);
             long granted = System.nanoTime();
-            boolean isNewHolder = !contended || lastHolder.getAndSet(task) != task;
-            if (isNewHolder && granted < end) {
-                counted++;
-            }
             waits.add(granted - requested);
-            while (contended && System.nanoTime() - granted < HOLD_NANOS) {
-                Thread.onSpinWait();
+            boolean isNewHolder = workload != Workload.CONTENDED || lastHolder.getAndSet(task) != task;
+            workload.work(granted);
+            // Counting the grants of a hot key would let a round exceed the limit that its work sets.
+            long countedAt = workload.hasHotKey() ? System.nanoTime() : granted;
+            if (isNewHolder && countedAt < end) {
+                counted++;
             }
             held.close();
         }
         return new Tally(counted, waits);
     }
 
-    private void report(List<Tally> tallies, long cpuNanos, long compilationMillis) {
+    /** The tasks belong to the groups in turn, and fairness compares those. */
+    private void report(List<Tally> tallies, int groups, long cpuNanos, long compilationMillis) {
         int counted = 0;
         List<Long> waits = new ArrayList<>();
-        List<Integer> shares = new ArrayList<>();
-        for (Tally tally : tallies) {
+        List<Integer> shares = new ArrayList<>(Collections.nCopies(groups, 0));
+        for (int task = 0; task < tallies.size(); task++) {
+            Tally tally = tallies.get(task);
             counted += tally.counted();
             waits.addAll(tally.waits());
-            shares.add(tally.waits().size());
+            shares.set(task % groups, shares.get(task % groups) + tally.waits().size());
         }
         Collections.sort(waits);
         System.out.printf(

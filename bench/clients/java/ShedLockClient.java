@@ -46,7 +46,7 @@ final class ShedLockClient implements Libraries.Client {
     }
 
     @Override
-    public AutoCloseable lock(String key) throws InterruptedException {
+    public AutoCloseable lock(String key, Workload.Mode mode) throws InterruptedException {
         while (true) {
             Optional<SimpleLock> lock = provider.lock(new LockConfiguration(Instant.now(), key, TTL, Duration.ZERO));
             if (lock.isPresent()) {

@@ -11,7 +11,8 @@ use crate::process::{clean_command, output};
 pub(super) const RUST_CLIENTS: &str = "bench/clients/rust";
 pub(super) const GO_CLIENTS: &str = "bench/clients/go";
 const PYTHON_CLIENTS: &str = "bench/clients/python";
-const JAVA_SOURCES: [&str; 4] = ["Clients.java", "Libraries.java", "Round.java", "ShedLockClient.java"];
+const JAVA_SOURCES: [&str; 5] =
+    ["Clients.java", "Libraries.java", "Round.java", "ShedLockClient.java", "Workload.java"];
 const COPY_DEPENDENCIES: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies";
 /// How the URL of a temporary etcd cluster ends.
 const ACCEPT_OLD_ETCD: &str = "?accept=lease-revocation";

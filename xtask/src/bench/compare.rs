@@ -8,6 +8,7 @@ use super::build::{Program, Programs};
 use super::command;
 use super::distance::{DATABASE_DISTANCE, Proxy};
 use super::failure::Failure;
+use super::hot_key;
 use super::options::Options;
 use super::results::{Figures, Recorder};
 use super::rows::{CONTENDING_CLIENTS, Contender, DISTANT_RATE_TASKS, RATE_TASKS, Row, Runner, Workload};
@@ -179,6 +180,9 @@ impl<'a> Session<'a> {
             Workload::PythonThreads(count) => Request { library, workload: "threads", count, duration },
             Workload::PythonTasks(count) | Workload::Reused(count) => {
                 Request { library, workload: "reused", count, duration }
+            }
+            Workload::HotKey(load) => {
+                Request { library, workload: load.name, count: hot_key::TASKS, duration }
             }
             Workload::CurrentRuntime => Request { library, workload: "free", count: 1, duration },
             Workload::RateOne => Request { library, workload: "rate-one", count: RATE_TASKS, duration },

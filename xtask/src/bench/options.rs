@@ -20,6 +20,8 @@ Subcommands:
 Rows:
   STORE/N             N tasks on separate keys
   STORE/contended     Eight clients on one key
+  STORE/hot-MODE      Four clients with 16 tasks each on one key, where MODE is mutex, permits or read
+  STORE/hot-MODE-work The same with work; STORE/hot selects all six rows, and `hot` does so on five stores
   STORE/reused-N      N tasks that lock one key each
   redis/current-runtime
                       One task on a single-threaded runtime, which also runs Tenure's requests

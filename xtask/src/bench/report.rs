@@ -37,6 +37,13 @@ fn columns(workload: Workload) -> &'static [(&'static str, &'static str)] {
             ("client_cpu_us", "Client CPU, µs"),
             ("server_cpu_us", "Server CPU, µs"),
         ],
+        Workload::HotKey(_) => &[
+            ("per_second", "Cycles/s"),
+            ("p99_ms", "p99 wait, ms"),
+            ("fairness", "Fairness"),
+            ("client_cpu_us", "Client CPU, µs"),
+            ("server_cpu_us", "Server CPU, µs"),
+        ],
         Workload::RateOne | Workload::RateMany | Workload::RateWaiters | Workload::RateDistant => &[
             ("per_second", "Grants/s"),
             ("overloaded_share", "Share kept under overload"),

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use super::build::{Program, Programs};
 use super::distance::{DATABASE_DISTANCE, DISTANCE};
+use super::hot_key::{self, Load};
 use super::store::{self, STORES};
 
 pub(super) const TENURE: &str = "Tenure";
@@ -33,7 +34,7 @@ const DEFAULT_ROWS: &str = "redis/1 redis/current-runtime redis/distant redis/64
     postgres-session/32 mysql/32 mysql/contended mysql/rate-distant mysql/fence sqlite/64 command/run command/hold";
 
 /// The names that stand for several rows.
-const GROUPS: [(&str, &str); 5] = [
+const GROUPS: [(&str, &str); 6] = [
     ("command", "command/run command/hold"),
     ("fence", "sqlite/fence postgres/fence mysql/fence"),
     (
@@ -41,6 +42,7 @@ const GROUPS: [(&str, &str); 5] = [
         "redis/handoff sqlite/handoff postgres/handoff postgres-session/handoff mysql/handoff etcd/handoff \
          zookeeper/handoff",
     ),
+    ("hot", "redis/hot postgres/hot mysql/hot etcd/hot zookeeper/hot"),
     ("python", "python/threads-1 python/threads-16 python/tasks-64"),
     ("rate", "redis/rate-one redis/rate-many redis/rate-waiters postgres/rate-distant mysql/rate-distant"),
 ];
@@ -62,6 +64,7 @@ impl Peer {
             Workload::Distant(_) => matches!(self.library, "rslock" | "sqlx-10"),
             _ if self.library == "sqlx-10" => false,
             Workload::Contended => true,
+            Workload::HotKey(load) => load.peers.contains(&self.library),
             Workload::Tasks(tasks) if self.library == "shedlock" => tasks <= MAX_SHEDLOCK_TASKS,
             // The fair lock is slower than Redisson's default lock, and only contention shows what it gains.
             Workload::Tasks(..=MAX_TASKS_OF_ALL_PEERS) => self.library != "redisson-fair",
@@ -118,6 +121,8 @@ pub(super) enum Workload {
     /// One task on a single-threaded runtime, which also runs the requests.
     CurrentRuntime,
     Contended,
+    /// The tasks of four clients want one key.
+    HotKey(Load),
     Handoff,
     /// A transaction with and without a fence.
     Fence,
@@ -198,7 +203,10 @@ pub(super) fn select(names: &[String]) -> Result<Vec<Row>, String> {
 /// Returns the rows of a group or of a store, or the one row that has this name.
 fn expand(name: &str) -> Option<Vec<Row>> {
     if let Some((_, rows)) = GROUPS.iter().find(|(group, _)| *group == name) {
-        return rows.split_whitespace().map(parse).collect();
+        return rows.split_whitespace().map(expand).collect::<Option<Vec<_>>>().map(|rows| rows.concat());
+    }
+    if let Some(store) = name.strip_suffix("/hot") {
+        return hot_key::LOADS.iter().map(|load| parse(&format!("{store}/{}", load.name))).collect();
     }
     if name.contains('/') {
         return Some(vec![parse(name)?]);
@@ -226,6 +234,9 @@ fn parse(name: &str) -> Option<Row> {
             (store, Workload::RateDistant)
         }
         (store, "contended") => (store, Workload::Contended),
+        (store, name) if name.starts_with("hot-") => {
+            (store, Workload::HotKey(*hot_key::LOADS.iter().find(|load| load.name == name)?))
+        }
         (store, "handoff") => (store, Workload::Handoff),
         (store @ ("sqlite" | "postgres" | "mysql"), "fence") => (store, Workload::Fence),
         (store, workload) => match workload.split_once('-') {
@@ -245,6 +256,7 @@ impl Row {
             Workload::Reused(tasks) => format!("{}/reused-{tasks}", self.store),
             Workload::CurrentRuntime => format!("{}/current-runtime", self.store),
             Workload::Contended => format!("{}/contended", self.store),
+            Workload::HotKey(load) => format!("{}/{}", self.store, load.name),
             Workload::Handoff => format!("{}/handoff", self.store),
             Workload::Fence => format!("{}/fence", self.store),
             Workload::Run => "command/run".to_owned(),
@@ -270,6 +282,7 @@ impl Row {
             Workload::Reused(tasks) => format!("{store}, reused keys: {tasks}"),
             Workload::CurrentRuntime => format!("{store}, 1 task on a single thread"),
             Workload::Contended => format!("{store}, contended"),
+            Workload::HotKey(load) => format!("{store}, {} tasks on {}", hot_key::TASKS, load.title),
             Workload::Handoff => format!("{store}, handoff"),
             Workload::Fence => format!("{store}, fence"),
             Workload::Run => format!("`tenure run k -- true` on {store}"),
@@ -297,6 +310,7 @@ impl Row {
             | Workload::Distant(_)
             | Workload::Reused(_)
             | Workload::Contended
+            | Workload::HotKey(_)
             | Workload::RateOne
             | Workload::RateMany
             | Workload::RateWaiters
@@ -322,7 +336,7 @@ impl Row {
     fn libraries(&self, programs: &Programs) -> Vec<Contender> {
         let worker = |label: &str, program, library| Contender::new(label, Runner::Worker(program, library));
         let mut contenders = vec![worker(TENURE, Program::Rust, "tenure")];
-        if !self.workload.is_rate_limit() {
+        if !self.workload.is_rate_limit() && !matches!(self.workload, Workload::HotKey(_)) {
             contenders.push(worker(TENURE_ON_CALLER, Program::Rust, "tenure-caller"));
         }
         if let Some(commit) = &programs.baseline {
@@ -357,7 +371,9 @@ mod tests {
         };
         assert_eq!(names(&[]).unwrap(), DEFAULT_ROWS);
         assert_eq!(names(&["etcd/64", "etcd"]).unwrap(), "etcd/64 etcd/1 etcd/256 etcd/contended");
-        for (group, rows) in GROUPS {
+        assert_eq!(names(&["hot"]).unwrap().split(' ').count(), 5 * hot_key::LOADS.len());
+        assert!(names(&["etcd/hot"]).unwrap().starts_with("etcd/hot-mutex etcd/hot-mutex-work "));
+        for (group, rows) in GROUPS.into_iter().filter(|(group, _)| *group != "hot") {
             assert_eq!(names(&[group]).unwrap(), rows);
         }
         for name in [

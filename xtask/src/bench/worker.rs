@@ -37,6 +37,7 @@ impl Request {
     fn needs_setup(&self) -> bool {
         !["free", "reused", "threads", "contended"].contains(&self.workload)
             && !self.workload.starts_with("rate-")
+            && !self.workload.starts_with("hot-")
     }
 
     fn line(&self) -> String {

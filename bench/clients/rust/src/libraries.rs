@@ -6,6 +6,7 @@ use rslock::LockManager;
 use tenure::Tenure;
 
 use crate::Result;
+use crate::hot_key::{HotKeyLibrary, Mode, PERMITS};
 
 /// Tenure's default TTL, for the libraries that have no default.
 const TTL: Duration = Duration::from_secs(30);
@@ -30,6 +31,19 @@ impl Library for TenureOnThreads {
 
     async fn with_lock(&self, key: &str, work: impl FnOnce() + Send) -> Result<()> {
         with_mutex(&self.0, key, work).await
+    }
+}
+
+impl HotKeyLibrary for TenureOnThreads {
+    async fn while_held(&self, key: &str, mode: Mode, work: impl Future<Output = ()> + Send) -> Result<()> {
+        let lock = match mode {
+            Mode::Mutex => self.0.mutex(key),
+            Mode::Permit => self.0.semaphore(key, PERMITS).permits(1),
+            Mode::Read => self.0.rw_lock(key).read_lock(),
+        };
+        let lease = lock.acquire().await?;
+        work.await;
+        Ok(lease.release().await?.or_lost()?)
     }
 }
 

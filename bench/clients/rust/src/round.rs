@@ -53,13 +53,9 @@ pub(crate) async fn run<L: Library>(clients: Vec<L>, keys: Keys, duration: Durat
     for tally in tasks.join_all().await {
         let tally = tally?;
         shares.push(tally.cycles);
-        total.cycles += tally.cycles;
-        total.counted += tally.counted;
-        total.waits.extend(tally.waits);
+        total.add(tally);
     }
-    let fewest = shares.iter().copied().min().unwrap_or(0);
-    let most = shares.iter().copied().max().unwrap_or(0);
-    meter.report(total, duration, &[("fewest", fewest as f64), ("most", most as f64)]);
+    meter.report_with_shares(total, duration, &shares);
     Ok(())
 }
 
@@ -115,6 +111,12 @@ impl Tally {
     pub(crate) fn of(operations: usize) -> Tally {
         Tally { cycles: operations, counted: operations, waits: Vec::new() }
     }
+
+    pub(crate) fn add(&mut self, other: Tally) {
+        self.cycles += other.cycles;
+        self.counted += other.counted;
+        self.waits.extend(other.waits);
+    }
 }
 
 /// Measures the CPU time of this process between the two lines of a reply.
@@ -126,6 +128,13 @@ impl Meter {
     pub(crate) fn start() -> Meter {
         println!("started");
         Meter { cpu_at_start: process_cpu() }
+    }
+
+    /// `shares` are the cycles of each task or client.
+    pub(crate) fn report_with_shares(self, tally: Tally, duration: Duration, shares: &[usize]) {
+        let fewest = shares.iter().copied().min().unwrap_or(0);
+        let most = shares.iter().copied().max().unwrap_or(0);
+        self.report(tally, duration, &[("fewest", fewest as f64), ("most", most as f64)]);
     }
 
     pub(crate) fn report(self, mut tally: Tally, duration: Duration, further: &[(&str, f64)]) {

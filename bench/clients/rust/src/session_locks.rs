@@ -8,6 +8,7 @@ use sqlx::postgres::{PgAdvisoryLock, PgConnection};
 use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
 
 use crate::Result;
+use crate::hot_key::{HotKeyLibrary, Mode};
 use crate::libraries::Library;
 
 /// PostgreSQL allows 100 connections by default.
@@ -48,10 +49,34 @@ impl<const LIMIT: usize> Library for Advisory<LIMIT> {
     }
 
     async fn with_lock(&self, key: &str, work: impl FnOnce() + Send) -> Result<()> {
-        let (connection, permit) = self.0.take().await?;
-        let guard = PgAdvisoryLock::new(key).acquire(connection).await?;
-        work();
-        self.0.put(guard.release_now().await?, permit).await;
+        self.while_held(key, Mode::Mutex, async { work() }).await
+    }
+}
+
+impl<const LIMIT: usize> HotKeyLibrary for Advisory<LIMIT> {
+    async fn while_held(&self, key: &str, mode: Mode, work: impl Future<Output = ()> + Send) -> Result<()> {
+        let (mut connection, permit) = self.0.take().await?;
+        match mode {
+            Mode::Mutex => {
+                let guard = PgAdvisoryLock::new(key).acquire(connection).await?;
+                work.await;
+                connection = guard.release_now().await?;
+            }
+            // sqlx has no type for a shared lock.
+            Mode::Read => {
+                sqlx::query("SELECT pg_advisory_lock_shared(hashtext($1))")
+                    .bind(key)
+                    .execute(&mut connection)
+                    .await?;
+                work.await;
+                sqlx::query("SELECT pg_advisory_unlock_shared(hashtext($1))")
+                    .bind(key)
+                    .execute(&mut connection)
+                    .await?;
+            }
+            Mode::Permit => return Err("advisory locks have no permits".into()),
+        }
+        self.0.put(connection, permit).await;
         Ok(())
     }
 }
@@ -66,9 +91,16 @@ impl Library for GetLock {
     }
 
     async fn with_lock(&self, key: &str, work: impl FnOnce() + Send) -> Result<()> {
+        self.while_held(key, Mode::Mutex, async { work() }).await
+    }
+}
+
+impl HotKeyLibrary for GetLock {
+    async fn while_held(&self, key: &str, mode: Mode, work: impl Future<Output = ()> + Send) -> Result<()> {
+        let Mode::Mutex = mode else { return Err("a named lock is always exclusive".into()) };
         let (mut connection, permit) = self.0.take().await?;
         expect_one(&mut connection, "SELECT GET_LOCK(?, 60)", key).await?;
-        work();
+        work.await;
         expect_one(&mut connection, "SELECT RELEASE_LOCK(?)", key).await?;
         self.0.put(connection, permit).await;
         Ok(())

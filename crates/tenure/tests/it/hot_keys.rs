@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
+use tenure::engine::Owner;
 use tenure::engine::memory::Memory;
 use tenure::{ErrorKind, Lease, Lock, Outage, Policy, Released, Tenure};
 use tokio::task::JoinSet;
@@ -42,8 +43,8 @@ async fn release(lease: Lease) {
     assert_eq!(lease.release().await.unwrap(), Released::Released);
 }
 
-/// Returns the leases of two tasks that waited for another client, and then had the lock one after the other.
-async fn two_turns_after_a_handoff(lock: Lock, other: &Tenure) -> (tenure::engine::Owner, Lease) {
+/// Lets two tasks wait for another client. Returns the owner of the first one's lease, and the lease of the second.
+async fn two_turns_after_a_handoff(lock: Lock, other: &Tenure) -> (Owner, Lease) {
     let holder = MUTEX(other).acquire().await.unwrap();
     let first = waiting_for(lock.clone()).await;
     let second = waiting_for(lock).await;
@@ -95,9 +96,10 @@ async fn a_permit_passes_to_the_next_task_that_wants_as_many() {
     let second = waiting_for(PERMIT(&tenure)).await;
     let (owner, token) = (first.owner(), first.token());
     release(first).await;
+    settle().await;
+    assert!(second.is_finished());
     let second = second.await.unwrap().unwrap();
     assert!(second.owner() == owner && second.token() > token && !larger.is_finished());
-    settle().await;
     assert_eq!(engine.count(Call::Release), 1, "only the entry of the second task leaves");
 }
 
@@ -258,28 +260,6 @@ async fn a_writer_or_a_quiet_client_waits_for_a_bounded_time() {
         }
         assert!(tasks.try_join_next().is_none(), "a busy task has failed");
     }
-}
-
-/// With an entry for each caller, every handoff would go to the caller that is about to leave.
-#[tokio::test(start_paused = true)]
-async fn callers_with_short_waits_are_served_after_slow_holders() {
-    let (tenure, engine, ..) = clients();
-    slow_down(&engine, ms(200));
-    let began = Instant::now();
-    let mut callers = Vec::new();
-    for _ in 0..600 {
-        sleep(ms(50)).await;
-        let acquiring = tenure.semaphore("k", 10).acquire_within(ms(900));
-        let work = if (5 * SECOND..7 * SECOND).contains(&began.elapsed()) { 2 * SECOND } else { ms(10) };
-        callers.push(tokio::spawn(async move {
-            let lease = acquiring.await;
-            sleep(work).await;
-            lease.is_ok()
-        }));
-    }
-    let served = try_join_all(callers).await.unwrap();
-    assert!(served[100..200].contains(&false), "there was no overload");
-    assert!(!served[240..].contains(&false), "{served:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -76,10 +76,11 @@ impl LocalQueue {
 
     fn settle_and_unlock(self: &Arc<Self>, core: &Core, mut state: MutexGuard<'_, State>) -> Range<u64> {
         let started = state.settle(core, self);
-        let dismissed = state.tasks.take_dismissed();
-        drop(state);
-        for (task, reply) in dismissed {
-            let _ = task.reply.send(reply);
+        if let Some(dismissed) = state.tasks.take_dismissed() {
+            drop(state);
+            for (task, reply) in dismissed {
+                let _ = task.reply.send(reply);
+            }
         }
         started
     }

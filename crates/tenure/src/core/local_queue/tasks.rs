@@ -136,7 +136,7 @@ impl Tasks {
         }
     }
 
-    pub(super) fn take_dismissed(&mut self) -> Vec<(Task, Reply)> {
-        std::mem::take(&mut self.dismissed)
+    pub(super) fn take_dismissed(&mut self) -> Option<Vec<(Task, Reply)>> {
+        (!self.dismissed.is_empty()).then(|| std::mem::take(&mut self.dismissed))
     }
 }

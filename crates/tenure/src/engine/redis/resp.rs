@@ -178,6 +178,7 @@ impl Encoder {
         self.end()
     }
 
+    #[inline]
     pub(super) fn number(&mut self, number: u64) -> &mut Encoder {
         let mut digits = [0; 20];
         let digits = decimal(number, &mut digits);
@@ -221,6 +222,7 @@ impl Encoder {
 }
 
 /// Writes the decimal digits of a number into `space`, and returns them. This avoids `format!` on the hot path.
+#[inline]
 pub(super) fn decimal(mut number: u64, space: &mut [u8; 20]) -> &[u8] {
     let mut at = space.len();
     loop {

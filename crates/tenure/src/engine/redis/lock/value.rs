@@ -23,11 +23,11 @@ pub(crate) fn owner_prefix(owner: Owner) -> [u8; OWNER_PREFIX_BYTES] {
 }
 
 /// Returns the lowest hexadecimal digits of a number. This avoids `format!` on the hot path.
-pub(super) fn hex<const DIGITS: usize>(mut number: u128) -> [u8; DIGITS] {
+pub(super) fn hex<const DIGITS: usize>(number: u128) -> [u8; DIGITS] {
     let mut digits = [0; DIGITS];
-    for digit in digits.iter_mut().rev() {
-        *digit = b"0123456789abcdef"[(number & 15) as usize];
-        number >>= 4;
+    let (pairs, _) = digits.as_chunks_mut();
+    for (pair, byte) in pairs.iter_mut().rev().zip(number.to_le_bytes()) {
+        *pair = [byte >> 4, byte & 15].map(|digit| b"0123456789abcdef"[usize::from(digit)]);
     }
     digits
 }

@@ -101,7 +101,7 @@ async fn r30_more_callers_get_no_fewer_grants(h) needs [Faults, Permits, Shared]
         };
         let (of_few, of_many) = tokio::join!(grants(&quiet, 40), grants(&busy, 120));
         println!("{kind:?}: {of_few} and {of_many} grants");
-        assert!(of_few > 0 && of_many >= of_few, "{kind:?}: {of_few} and {of_many} grants");
+        assert!(of_few >= 40 && of_many >= of_few, "{kind:?}: {of_few} and {of_many} grants");
     }
     proxy(h).heal();
 }

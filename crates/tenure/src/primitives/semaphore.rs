@@ -35,9 +35,8 @@ use crate::primitives::lock::Lock;
 /// FIFO, if the engine guarantees [`fifo`](crate::Guarantees::fifo). Small requests do not overtake a large one, so
 /// permits may stay idle until enough of them are free.
 ///
-/// Each waiting task has its own entry in the store's queue, and fails with `Full` beyond the engine's
-/// [limit](crate::Guarantees::longest_queue). With a backlog of tasks, first acquire a local `tokio::sync::Semaphore`
-/// of the same size.
+/// The tasks of one client that want equally many permits wait in one local queue, and hand their permits to each
+/// other. A task can therefore pass an earlier task of another client.
 ///
 /// # Fencing tokens
 /// Each lease has a token, but a [fence](crate::fence) rejects them all, because no single number can show which of

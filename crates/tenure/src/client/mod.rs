@@ -13,6 +13,7 @@ pub(crate) mod connect;
 pub(crate) mod init;
 pub(crate) mod inspect;
 mod lazy;
+pub(crate) mod reservations;
 mod retry_once;
 
 use std::fmt;
@@ -20,6 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use self::reservations::Reservations;
 use crate::base::background::Background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::guarantees::Guarantees;
@@ -65,6 +67,8 @@ pub struct Tenure(Arc<Handle>);
 struct Handle {
     core: Arc<Core>,
     withdrawn_runs: WithdrawnRuns,
+    /// The slots that a search is trying.
+    tried_slots: Reservations,
 }
 
 impl Drop for Handle {
@@ -99,7 +103,11 @@ impl Tenure {
         let Guarantees { shortest_term: min_ttl, longest_term: max_ttl, .. } = engine.guarantees();
         let default_ttl = configured_ttl.unwrap_or(DEFAULT_TTL.min(max_ttl).max(min_ttl));
         let core = Core::new(engine, background, default_ttl);
-        Tenure(Arc::new(Handle { core, withdrawn_runs: WithdrawnRuns::default() }))
+        Tenure(Arc::new(Handle {
+            core,
+            withdrawn_runs: WithdrawnRuns::default(),
+            tried_slots: Reservations::default(),
+        }))
     }
 
     pub(crate) fn core(&self) -> &Arc<Core> {
@@ -108,6 +116,10 @@ impl Tenure {
 
     pub(crate) fn withdrawn_runs(&self) -> &WithdrawnRuns {
         &self.0.withdrawn_runs
+    }
+
+    pub(crate) fn tried_slots(&self) -> &Reservations {
+        &self.0.tried_slots
     }
 
     /// Returns whether both handles belong to the same client.

@@ -20,11 +20,16 @@ use crate::primitives::lease::Lease;
 use crate::primitives::lock::{BusyLock, Lock};
 use crate::primitives::{guarded, slot};
 
+/// How many locks of one set are tried concurrently.
+const MAX_CONCURRENT_TRIES: usize = 64;
+/// How long a request must go unanswered before a timeout is blamed on the store.
+const MIN_UNANSWERED_TIME: Duration = Duration::from_millis(100);
+
 /// Several locks that are acquired together: all of them or none. Use it for work that touches several resources, such
 /// as a transfer between two accounts.
 ///
-/// The locks are acquired one by one in key order, whatever order they are given in, so two sets never deadlock. While
-/// a set waits for one lock, it holds the earlier ones.
+/// A set waits for its locks in key order, whatever order they are given in, so two sets never deadlock. While it waits
+/// for one lock, it holds only the earlier ones. Once it has the first, it tries the others concurrently.
 ///
 /// A set has the same methods for acquiring and running as a [`Lock`].
 ///
@@ -218,7 +223,7 @@ impl LockSet {
         }
     }
 
-    /// Tries each lock once.
+    /// Tries each lock once. It does so in order, so that two overlapping sets cannot both fail.
     async fn attempt(&self) -> Result<Result<LeaseSet, Blocked>> {
         let locks = self.locks.as_ref().map_err(Clone::clone)?;
         let mut leases = self.empty_lease_set();
@@ -252,49 +257,69 @@ impl LockSet {
 
     async fn acquire_all(&self, wait: Option<Duration>) -> Result<LeaseSet> {
         let locks = self.locks.as_ref().map_err(Clone::clone)?;
-        let now = || locks.first().map_or_else(Moment::default, |lock| lock.tenure().core().background.now());
-        let began = now();
+        let core = locks[0].tenure().core();
+        let began = core.background.now();
+        let elapsed = || core.background.now().since(core.start_of_limit(began));
         let mut remaining = wait;
-        let start = || locks.first().map_or(began, |lock| lock.tenure().core().start_of_limit(began));
-        let remaining_wait = || wait.map(|wait| wait.saturating_sub(now().since(start())));
-        'restart: loop {
-            let mut leases = self.empty_lease_set();
-            for current_index in 0..locks.len() + usize::from(self.numbered) {
-                self.current_index.store(current_index, Ordering::Relaxed);
-                let next = async {
-                    match (locks.get(current_index), remaining) {
-                        (Some(lock), None) => lock.acquire().await,
-                        (Some(lock), Some(remaining)) => lock.acquire_within(remaining).await,
-                        (None, remaining) => locks[0].acquire_slot(remaining).await,
-                    }
-                };
-                let next = tokio::select! {
-                    biased;
-                    next = next => next,
-                    // An earlier lock was lost while this one was awaited, so the whole set starts again.
-                    _ = leases.lost() => {
-                        leases.release_partial().await;
-                        remaining = remaining_wait();
-                        continue 'restart;
-                    }
-                };
-                match next {
-                    Ok(lease) => leases.leases.push(lease),
-                    Err(error) => {
-                        leases.release_partial().await;
-                        return Err(match (remaining, wait) {
-                            (Some(remaining), Some(wait)) => error.for_whole_wait(remaining, wait),
-                            _ => error,
-                        });
-                    }
-                }
-                remaining = remaining_wait();
-            }
-            if leases.is_held() {
+        let mut leases = self.empty_lease_set();
+        let mut expects_free_locks = true;
+        loop {
+            let index = leases.leases.len();
+            let is_complete = index == locks.len() + usize::from(self.numbered);
+            if is_complete && leases.is_held() {
                 return Ok(leases);
             }
+            self.current_index.store(index, Ordering::Relaxed);
+            let group = &locks[index.min(locks.len())..locks.len().min(index + MAX_CONCURRENT_TRIES)];
+            let tries_group =
+                expects_free_locks && index > 0 && group.len() > 1 && remaining != Some(Duration::ZERO);
+            let step = async {
+                match (locks.get(index), remaining) {
+                    _ if tries_group => try_concurrently(group, remaining).await,
+                    (Some(lock), None) => Ok(vec![lock.acquire().await?]),
+                    (Some(lock), Some(remaining)) => Ok(vec![lock.acquire_within(remaining).await?]),
+                    (None, remaining) => Ok(vec![locks[0].acquire_slot(remaining).await?]),
+                }
+            };
+            let acquired = tokio::select! {
+                biased;
+                acquired = step, if !is_complete => Some(acquired),
+                _ = leases.lost(), if !is_complete => None,
+                else => None,
+            };
+            match acquired {
+                Some(Ok(acquired)) => {
+                    expects_free_locks &= !tries_group || acquired.len() == group.len();
+                    leases.leases.extend(acquired);
+                }
+                Some(Err(error)) => {
+                    leases.release_partial().await;
+                    return Err(match (remaining, wait) {
+                        (Some(remaining), Some(wait)) => error.for_whole_wait(remaining, wait),
+                        _ => error,
+                    });
+                }
+                // An earlier lock was lost, so the whole set starts again.
+                None => std::mem::replace(&mut leases, self.empty_lease_set()).release_partial().await,
+            }
+            remaining = wait.map(|wait| wait.saturating_sub(elapsed()));
         }
     }
+}
+
+/// Returns the leases of the locks up to the first that is not granted immediately. The wait for that lock then reports
+/// any error. Later locks are released again, because keeping them during that wait could deadlock.
+async fn try_concurrently(locks: &[Lock], wait: Option<Duration>) -> Result<Vec<Lease>> {
+    let trying = join_all(locks.iter().map(Lock::try_acquire))
+        .map(|attempts| attempts.into_iter().map_while(|attempt| attempt.ok().flatten()).collect());
+    let Some(wait) = wait else { return Ok(trying.await) };
+    tokio::time::timeout(wait, trying).await.map_err(|_| locks[0].with_context("acquire", no_reply(wait)))
+}
+
+/// Returns the error for tries that have outlasted the caller's wait.
+pub(super) fn no_reply(wait: Duration) -> Error {
+    let kind = if wait < MIN_UNANSWERED_TIME { ErrorKind::TimedOut } else { ErrorKind::Unavailable };
+    Error::new(kind, format!("the store did not reply within {wait:?}"))
 }
 
 impl LeaseSet {

@@ -7,13 +7,11 @@ use crate::base::key::Key;
 use crate::contract::Mode;
 use crate::primitives::lease::Lease;
 use crate::primitives::lock::Lock;
-use crate::primitives::lock_set::LockSet;
+use crate::primitives::lock_set::{LockSet, no_reply};
 
 /// The bounds of the backoff between two searches for a free slot.
 const MIN_BACKOFF: Duration = Duration::from_millis(5);
 const MAX_BACKOFF: Duration = Duration::from_millis(500);
-/// How long a search must go unanswered before a timeout is blamed on the store.
-const MIN_UNANSWERED_TIME: Duration = Duration::from_millis(100);
 /// The text around the slot number in the key of its lock. It must never change, because other versions derive the same
 /// key.
 const SLOT_PREFIX: &str = " (slot ";
@@ -26,7 +24,8 @@ impl Lock {
     /// Each slot is a separate lock named `KEY (slot NUMBER)`. It is reassigned only when that lock is free, so a dead
     /// holder keeps its slot until its TTL expires. If either the permits or the slot is lost, the whole set is lost.
     ///
-    /// Slots are tried in order, so slot 7 costs eight more requests than the permit alone.
+    /// Slots are tried in order, so slot 7 costs up to eight more requests than the permit alone. The tasks of one
+    /// client try different slots concurrently, and send no request for a slot that their client holds.
     ///
     /// Acquiring fails if this lock is not for permits, or if the key is too long with the slot suffix.
     ///
@@ -68,7 +67,20 @@ impl Lock {
     /// Acquires the lowest free slot, if there is one.
     pub(crate) async fn try_acquire_slot(&self) -> Result<Option<Lease>> {
         let Mode::Permits { of, .. } = self.mode() else { return Ok(None) };
+        // Another task's try takes its slot or finds it held. Waiting for that would grant one slot per round trip.
+        let mut postponed = Vec::new();
         for number in 0..of {
+            let slot = self.slot_lock(number);
+            let Some(_reservation) = self.tenure().tried_slots().reserve(slot.key()?) else {
+                postponed.push(number);
+                continue;
+            };
+            if let Some(lease) = slot.try_acquire().await? {
+                return Ok(Some(lease));
+            }
+        }
+        // That task may have been cancelled, or have released its slot already.
+        for number in postponed {
             if let Some(lease) = self.slot_lock(number).try_acquire().await? {
                 return Ok(Some(lease));
             }
@@ -86,10 +98,6 @@ impl Lock {
         }
         // Report that all slots are taken only after a complete pass has shown it.
         let mut obstacle = None;
-        let no_reply = |wait: Duration| {
-            let kind = if wait < MIN_UNANSWERED_TIME { ErrorKind::TimedOut } else { ErrorKind::Unavailable };
-            Error::new(kind, format!("the store did not report a free slot within {wait:?}"))
-        };
         let searching = async {
             let mut backoff = MIN_BACKOFF;
             loop {

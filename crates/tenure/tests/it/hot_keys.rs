@@ -32,13 +32,6 @@ fn clients() -> (Tenure, Arc<Scripted>, Tenure, Memory) {
     (tenure, engine, other, store)
 }
 
-/// Makes each of the next acquires and releases take this long.
-fn slow_down(engine: &Scripted, round_trip: Duration) {
-    for call in [Call::Acquire, Call::Release].repeat(10_000) {
-        engine.next(call, Fault::Distance(round_trip / 2));
-    }
-}
-
 async fn release(lease: Lease) {
     assert_eq!(lease.release().await.unwrap(), Released::Released);
 }
@@ -131,7 +124,7 @@ async fn an_entry_outlives_the_task_that_began_it() {
 async fn the_window_bounds_the_requests_and_the_newest_entries_leave() {
     let (tenure, engine, other, store) = clients();
     let _holder = other.semaphore("k", 100).permits(100).acquire().await.unwrap();
-    slow_down(&engine, ms(10));
+    engine.slow_down(&[Call::Acquire, Call::Release], ms(10));
     let mut tasks: Vec<_> = (0..500).map(|_| tokio::spawn(tenure.semaphore("k", 100).acquire())).collect();
     sleep(SECOND).await;
     assert_eq!(engine.count(Call::Acquire), 32);
@@ -166,7 +159,7 @@ async fn an_entry_that_is_leaving_serves_no_task_and_makes_no_try_busy() {
 #[tokio::test(start_paused = true)]
 async fn readers_share_a_hold_until_the_last_one_ends() {
     let (tenure, engine, _, store) = clients();
-    slow_down(&engine, ms(10));
+    engine.slow_down(&[Call::Acquire, Call::Release], ms(10));
     let mut leases = try_join_all((0..2500).map(|_| READER(&tenure).acquire())).await.unwrap();
     assert_eq!(leases.iter().map(Lease::token).collect::<BTreeSet<_>>().len(), 2500);
     assert_eq!(holders(&store, "k").await, 3);
@@ -284,7 +277,7 @@ async fn only_a_request_that_is_newer_than_a_try_makes_it_busy() {
 async fn later_tries_share_the_next_request() {
     let (tenure, engine, other, _) = clients();
     let _holder = MUTEX(&other).acquire().await.unwrap();
-    slow_down(&engine, ms(10));
+    engine.slow_down(&[Call::Acquire, Call::Release], ms(10));
     let tries = try_join_all((0..100).map(|_| MUTEX(&tenure).try_acquire())).await.unwrap();
     assert!(tries.iter().all(Option::is_none));
     assert_eq!(engine.count(Call::Acquire), 2);
@@ -305,7 +298,7 @@ async fn a_try_gets_the_last_permit_although_the_busy_reply_to_another_arrives_f
 #[tokio::test(start_paused = true)]
 async fn a_backlog_of_tries_is_bounded_and_never_busy() {
     let (tenure, engine, ..) = clients();
-    slow_down(&engine, ms(500));
+    engine.slow_down(&[Call::Acquire, Call::Release], ms(500));
     let began = Instant::now();
     let tries = join_all((0..1000).map(|_| tenure.semaphore("k", 1000).try_acquire())).await;
     assert!(began.elapsed() <= 3 * SECOND);
@@ -337,7 +330,7 @@ async fn a_failure_beside_an_entry_is_forgotten() {
     let holder = ALL_PERMITS(&other).acquire().await.unwrap();
     engine.next(Call::Acquire, Fault::Distance(ms(5)));
     engine.next(Call::Acquire, Fault::TimedOut(2 * SECOND));
-    slow_down(&engine, ms(10));
+    engine.slow_down(&[Call::Acquire, Call::Release], ms(10));
     let lock = PERMIT(&tenure).policy(Policy::new().outage(Outage::Wait(3 * SECOND)));
     let waiting = tokio::spawn(try_join_all([lock.acquire(), lock.acquire()]));
     sleep(10 * SECOND).await;

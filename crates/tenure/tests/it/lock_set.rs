@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tenure::{ErrorKind, LossCause, Released};
 
+use crate::scripted::{Call, Scripted};
 use crate::support::{assert_unused, client, force_release, holders, ms, settle, two_clients};
 
 async fn assert_settles_unused(memory: &tenure::engine::memory::Memory, keys: &[&str]) {
@@ -115,4 +116,37 @@ async fn the_timeout_of_a_later_lock_names_the_wait_of_the_caller() {
     let (acquired, ()) = tokio::join!(set.acquire_within(Duration::from_secs(5)), releasing);
     let message = acquired.unwrap_err().to_string();
     assert!(message.contains("\"b\"") && message.contains("not granted within 5s"), "{message}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn free_locks_cost_two_round_trips() {
+    let (tenure, engine) = Scripted::client(&client().1);
+    engine.slow_down(&[Call::Acquire], ms(10));
+    let set = tenure.lock_set((0..40).map(|number| tenure.mutex(format!("k{number:02}"))));
+    let leases = set.acquire_within(ms(25)).await.unwrap();
+    assert!(leases.leases().len() == 40 && leases.leases().is_sorted_by_key(|lease| lease.key().clone()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiting_set_holds_no_later_lock() {
+    let (one, other, memory) = two_clients();
+    let held = other.mutex("c").acquire().await.unwrap();
+    let waiting = tokio::spawn(one.lock_set(["a", "b", "c", "d", "e"].map(|key| one.mutex(key))).acquire());
+    assert_settles_unused(&memory, &["d", "e"]).await;
+    assert_eq!((holders(&memory, "a").await, holders(&memory, "b").await), (1, 1));
+    drop(held);
+    assert_eq!(waiting.await.unwrap().unwrap().leases().len(), 5);
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_tries_end_with_the_wait_and_blame_the_store() {
+    let (_, memory) = client();
+    let (tenure, engine) = Scripted::client(&memory);
+    drop(engine.hold_next_reply(Call::Acquire));
+    let reply = engine.hold_next_reply(Call::Acquire);
+    let set = tenure.lock_set(["a", "b", "c"].map(|key| tenure.mutex(key)));
+    let error = tokio::time::timeout(ms(400), set.acquire_within(ms(300))).await.unwrap().unwrap_err();
+    assert!(error.is_unavailable() && error.to_string().contains("within 300ms"), "{error}");
+    drop(reply);
+    assert_settles_unused(&memory, &["a", "b", "c"]).await;
 }

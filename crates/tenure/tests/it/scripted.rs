@@ -68,6 +68,13 @@ impl Scripted {
         self.faults.lock().unwrap().entry(call).or_default().push_back(fault);
     }
 
+    /// Makes each of the next 10,000 calls of these kinds take `round_trip`.
+    pub(crate) fn slow_down(&self, calls: &[Call], round_trip: Duration) {
+        for call in calls.repeat(10_000) {
+            self.next(call, Fault::Distance(round_trip / 2));
+        }
+    }
+
     /// Holds the reply to the next call of this kind until the result is dropped.
     pub(crate) fn hold_next_reply(&self, call: Call) -> oneshot::Sender<()> {
         let (held, released) = oneshot::channel();

@@ -8,6 +8,7 @@ use tenure::engine::memory::Memory;
 use tenure::engine::{AcquireRequest, Answer, Engine, Mode, Owner};
 use tenure::{ErrorKind, Key, LeaseSet, LockSet, Released, Tenure};
 
+use crate::scripted::{Call, Scripted};
 use crate::support::{another, assert_unused, client, force_release, holders, ms, settle, two_clients};
 
 fn numbered(tenure: &Tenure, total: u32) -> LockSet {
@@ -48,6 +49,32 @@ async fn each_holder_gets_the_lowest_free_slot() {
     drop((all, next));
     settle().await;
     assert_unused(&memory, &["ids", "ids (slot 0)", "ids (slot 1)", "ids (slot 2)"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_tasks_of_a_client_get_the_lowest_slots_in_one_round_trip() {
+    let (tenure, engine) = Scripted::client(&client().1);
+    engine.slow_down(&[Call::Acquire], ms(10));
+    let acquires = (0..20).map(|_| numbered(&tenure, 64).acquire_within(ms(25)));
+    let all = futures_util::future::try_join_all(acquires).await.unwrap();
+    assert_eq!(all.iter().map(number).collect::<HashSet<_>>(), (0..20).collect());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slot_that_another_task_was_trying_is_not_overlooked() {
+    let (other, memory) = client();
+    let _second_slot = other.mutex("ids (slot 1)").acquire().await.unwrap();
+    let (tenure, engine) = Scripted::client(&memory);
+    drop(engine.hold_next_reply(Call::Acquire));
+    let reply = engine.hold_next_reply(Call::Acquire);
+    let cancelled = tokio::spawn(numbered(&tenure, 2).acquire());
+    settle().await;
+    let trying = tokio::spawn(numbered(&tenure, 2).try_acquire());
+    settle().await;
+    cancelled.abort();
+    settle().await;
+    drop(reply);
+    assert_eq!(number(&trying.await.unwrap().unwrap().unwrap()), 0);
 }
 
 /// The permit of a holder that died may be free before its number is.

@@ -1,4 +1,4 @@
-// The Go service of story.rs. It is built together with the example, whose own main function is renamed.
+// The Go service of story.rs. It is built together with the client, as a user copies it.
 package main
 
 import (
@@ -54,4 +54,11 @@ func note(log string, lease Lease) {
 	defer file.Close()
 	_, err = fmt.Fprintln(file, os.Getenv("TENURE_TEST_REPLICA"), lease.Token, lease.ScheduledAt.Unix())
 	exit(err)
+}
+
+func exit(err error) {
+	if err != nil {
+		fmt.Fprintln(os.Stderr, err)
+		os.Exit(1)
+	}
 }

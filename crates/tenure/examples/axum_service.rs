@@ -5,7 +5,7 @@
 //! export DATABASE_URL=postgres://app@127.0.0.1/shop
 //! cargo run -p tenure --features postgres,sqlx-postgres,daily --example axum_service -- 127.0.0.1:3000
 //! curl -X POST 127.0.0.1:3000/products/7/refresh
-//! curl 127.0.0.1:3000/leader
+//! curl 127.0.0.1:3000/leader 127.0.0.1:3000/ready
 //! ```
 //!
 //! The locks are in the same PostgreSQL database as the data. To keep them in another store, change the builder in
@@ -21,7 +21,7 @@ use axum::routing::{get, post};
 use sqlx::PgPool;
 use tenure::fence::FenceError;
 use tenure::fence::sql::Fence;
-use tenure::{Builder, Election, ErrorKind, JobRun, Lease, Retry, Tenure};
+use tenure::{Builder, ErrorKind, JobHandle, JobRun, Leadership, Lease, Retry, Tenure};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -29,16 +29,20 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// How long a request waits for its lock. This does not limit the work that follows.
 const LOCK_WAIT: Duration = Duration::from_secs(1);
-/// How long after 02:00 a report that was missed or has failed is still written.
+/// How long after 02:00 a report that was missed is still written.
 const CATCH_UP: Duration = Duration::from_secs(6 * 3600);
 /// A report that hangs would block all replicas.
 const REPORT_LIMIT: Duration = Duration::from_secs(600);
+/// How long the job and the leader may continue after the signal to stop. Kubernetes kills the process after 30 s.
+const STOP_LIMIT: Duration = Duration::from_secs(20);
+const OUTBOX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const ELECTION: &str = "shop/leader";
 
 #[derive(Clone)]
 struct App {
     tenure: Tenure,
     database: PgPool,
+    outbox: JobHandle,
 }
 
 #[tokio::main]
@@ -73,30 +77,43 @@ pub(crate) async fn serve(
 ) -> Result<(), BoxError> {
     // In production, a migration with more privileges usually creates all tables.
     locks.init().await?;
-    let app = App { tenure: locks.connect().await?, database };
-    app.tenure.mutex("shop/migrate").run(async |_| create_tables(&app.database).await).await??;
+    let tenure = locks.connect().await?;
+    tenure.mutex("shop/migrate").run(async |_| create_tables(&database).await).await??;
 
-    let nightly = app.tenure.once("shop/report").daily_at("02:00 UTC").catch_up(CATCH_UP).retry_failed(true);
-    let database = app.database.clone();
-    let reports =
-        nightly.max_hold(REPORT_LIMIT).start(async move |run| write_report(&database, &run).await)?;
-    tokio::spawn(stand_for_election(app.tenure.election(ELECTION), name));
+    let nightly = tenure.once("shop/report").daily_at("02:00 UTC").catch_up(CATCH_UP).retries(3);
+    let pool = database.clone();
+    let reports = nightly.max_hold(REPORT_LIMIT).start(async move |run| write_report(&pool, &run).await)?;
+    let pool = database.clone();
+    let election = tenure.election(ELECTION);
+    let outbox = election.start(name, async move |leadership| send_messages(&pool, &leadership).await)?;
     let router = Router::new()
         .route("/products/{id}/refresh", post(refresh_price))
         .route("/leader", get(show_leader))
-        .with_state(app.clone());
+        .route("/ready", get(show_readiness))
+        .with_state(App { tenure: tenure.clone(), database, outbox: outbox.clone() });
 
-    // First finish the requests in progress, and then the job. Close the client last, because closing ends every lease.
-    // It also resigns, so the next leader need not wait for the TTL.
+    // The loops stop at the signal, so that no run starts while the last requests finish.
+    let loops = [reports, outbox];
+    let stopped_loops = loops.clone();
+    let stop = async move {
+        stop.await;
+        for handle in stopped_loops {
+            drop(handle.stop_within(STOP_LIMIT));
+        }
+    };
     let served = axum::serve(listener, router).with_graceful_shutdown(stop).await;
-    reports.stop().await;
-    app.tenure.close().await?;
+    for handle in loops {
+        handle.stop_within(STOP_LIMIT).await;
+    }
+    // Closing ends every lease, so it comes last.
+    tenure.close().await?;
     Ok(served?)
 }
 
 async fn create_tables(database: &PgPool) -> Result<(), BoxError> {
     let tables = "create table if not exists prices (product bigint primary key, cents bigint not null);
-                  create table if not exists reports (day date primary key, products bigint not null)";
+                  create table if not exists reports (day date primary key, products bigint not null);
+                  create table if not exists outbox (id bigserial primary key, message text not null)";
     sqlx::raw_sql(tables).execute(database).await?;
     Fence::postgres().create(&mut *database.acquire().await?).await?;
     Ok(())
@@ -105,13 +122,12 @@ async fn create_tables(database: &PgPool) -> Result<(), BoxError> {
 /// Fetches a product's price from its supplier. The lock admits one refresh per product, across all replicas.
 async fn refresh_price(State(app): State<App>, Path(product): Path<i64>) -> Result<String, Failure> {
     let lock = app.tenure.mutex(format!("shop/products/{product}")).class("products");
-    // The work is cancelled if the lease is lost or the HTTP client disconnects. The lock is released in every case.
-    let refreshed = lock.run_within(LOCK_WAIT, async move |lease| {
-        let cents = ask_supplier(product).await;
-        store_price(&app.database, lease, product, cents).await?;
-        Ok(format!("{cents}\n"))
-    });
-    refreshed.await?
+    let lease = lock.acquire_within(LOCK_WAIT).await?;
+    // A loss of the lease cancels this step.
+    let cents = lease.run(ask_supplier(product)).await?;
+    // The fence alone decides about the write. Inside `run`, a loss could turn its commit into an error.
+    store_price(&app.database, &lease, product, cents).await?;
+    Ok(format!("{cents}\n"))
 }
 
 /// Stands for a slow call to another service.
@@ -141,37 +157,45 @@ async fn show_leader(State(app): State<App>) -> Result<String, Failure> {
     }
 }
 
-/// Leads whenever this replica is elected. After a loss, an outage or a panic, it stands again.
-async fn stand_for_election(election: Election, name: String) {
-    loop {
-        let (election, value) = (election.clone(), name.clone());
-        // A panic ends only this task.
-        let leading = tokio::spawn(async move {
-            election.run(value, async |leadership| lead(leadership.token()).await).await
-        });
-        match leading.await {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) if error.kind() == ErrorKind::Closed => return,
-            Ok(Err(error)) => eprintln!("{name} is not the leader: {error}"),
-            Err(panic) => eprintln!("{name} has resigned: {panic}"),
-        }
-        tokio::time::sleep(Duration::from_secs(1)).await;
+/// Replies with this replica's role, unless it cannot reach the store of its locks.
+async fn show_readiness(State(app): State<App>) -> Result<&'static str, Failure> {
+    match app.outbox.last_error() {
+        Some(error) if error.kind() != ErrorKind::RunFailed => Err(Failure::unavailable(&error)),
+        _ => Ok(if app.outbox.is_active() { "leader\n" } else { "follower\n" }),
     }
 }
 
-/// Stands for work that only one replica may do, such as consuming a queue. It is cancelled when the leadership is
-/// lost.
-async fn lead(token: tenure::Token) {
-    println!("leading with token {token}");
-    std::future::pending().await
+/// Sends the messages of the outbox while this replica leads. A stop lets the current message finish, so that a
+/// deployment sends none twice. A loss of the leadership cancels the work.
+async fn send_messages(database: &PgPool, leadership: &Leadership) -> Result<(), BoxError> {
+    while !leadership.is_stopping() {
+        let oldest = sqlx::query_as("select id, message from outbox order by id limit 1");
+        let Some((id, message)): Option<(i64, String)> = oldest.fetch_optional(database).await? else {
+            let _ = tokio::time::timeout(OUTBOX_POLL_INTERVAL, leadership.stopping()).await;
+            continue;
+        };
+        let mut transaction = database.begin().await?;
+        Fence::postgres().enter(&mut transaction, "outbox", leadership).await?;
+        println!("sending {message:?}");
+        sqlx::query("delete from outbox where id = $1").bind(id).execute(&mut *transaction).await?;
+        transaction.commit().await?;
+    }
+    Ok(())
 }
 
-/// Writes the nightly report. A failed run is repeated, so the job is idempotent, and takes its date from the scheduled
+/// Writes the nightly report. A run may be repeated, so the job is idempotent, and takes its date from the scheduled
 /// time.
 async fn write_report(database: &PgPool, run: &JobRun) -> sqlx::Result<()> {
     let report = "insert into reports select $1::date, count(*) from prices on conflict (day) do nothing";
     let query = sqlx::query(report).bind(run.scheduled_at().map(ToString::to_string));
-    query.execute(database).await.inspect_err(|error| eprintln!("the nightly report failed: {error}"))?;
+    tokio::select! {
+        biased;
+        written = query.execute(database) => {
+            written.inspect_err(|error| eprintln!("the nightly report failed: {error}"))?;
+        }
+        // The report may take longer than a shutdown can wait, so another replica writes it.
+        () = run.stopping() => run.hand_back(),
+    }
     Ok(())
 }
 

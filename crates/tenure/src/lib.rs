@@ -133,12 +133,13 @@ pub use primitives::lease::Lease;
 pub use primitives::lock::{Lock, MAX_VALUE_BYTES};
 pub use primitives::lock_set::{LeaseSet, LockSet};
 pub use primitives::once::{
-    Begun, JobHandle, JobOutcome, JobRun, JobStatus, Jobs, LastRun, Once, Run, RunState, ScheduledTime,
+    Begun, JobOutcome, JobRun, JobStatus, Jobs, LastRun, Once, Run, RunState, ScheduledTime,
 };
 pub use primitives::rate_limit::{RateDecision, RateGrant, RateLimit};
 pub use primitives::rw_lock::RwLock;
 pub use primitives::semaphore::Semaphore;
 pub use primitives::watch::{LeaseEnd, LeaseSetWatch, LeaseWatch};
+pub use primitives::work_loop::{JobHandle, Work, WorkResult};
 
 /// The crates whose types appear in this API, and the `metrics` facade, in the versions that Tenure uses.
 pub mod reexports {

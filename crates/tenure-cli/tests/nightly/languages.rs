@@ -12,6 +12,8 @@ use tenure_lab::patience::HANG;
 use tenure_lab::proxy::{Direction, Opaque, Proxy};
 use tenure_lab::server::{RedisServer, free_port};
 
+#[path = "languages/deployment.rs"]
+mod deployment;
 #[path = "languages/service.rs"]
 mod service;
 #[path = "languages/story.rs"]
@@ -81,7 +83,11 @@ fn main() -> ExitCode {
     for service in &story::SERVICES {
         let name = format!("{}::a_job_survives_its_failures", service.name);
         let missing = service.program.and_then(missing).or_else(RedisServer::clock_missing);
-        trials.push(trial(name, missing, || story::a_job_survives_its_failures(service)));
+        trials.push(trial(name, missing.clone(), || story::a_job_survives_its_failures(service)));
+        if service.has_leader {
+            let name = format!("{}::a_leader_and_a_long_job_survive_a_deployment", service.name);
+            trials.push(trial(name, missing, || deployment::a_leader_and_a_long_job_survive(service)));
+        }
     }
     libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
 }
@@ -115,18 +121,20 @@ fn go_program(name: &str) -> PathBuf {
     static BUILT: OnceLock<TempDir> = OnceLock::new();
     let place = BUILT.get_or_init(|| {
         let place = TempDir::new().unwrap();
-        // The files of a program must be in one folder, and only one may have a main function.
-        let example = std::fs::read_to_string(Path::new(EXAMPLES).join("hold.go")).unwrap();
-        std::fs::write(place.path().join("client.go"), example.replace("func main()", "func demo()"))
-            .unwrap();
-        std::fs::write(place.path().join("hold.go"), example).unwrap();
-        for file in ["service.go", "hold_test.go"] {
-            std::fs::copy(Path::new(SOURCES).join(file), place.path().join(file)).unwrap();
+        // The files of a program must be in one folder.
+        let files = [
+            (EXAMPLES, "locks.go"),
+            (EXAMPLES, "hold.go"),
+            (SOURCES, "service.go"),
+            (SOURCES, "hold_test.go"),
+        ];
+        for (folder, file) in files {
+            std::fs::copy(Path::new(folder).join(file), place.path().join(file)).unwrap();
         }
         for arguments in [
-            "build -o hold hold.go",
-            "build -o service client.go service.go",
-            "test -c -vet=off -o tests hold.go hold_test.go",
+            "build -o hold locks.go hold.go",
+            "build -o service locks.go service.go",
+            "test -c -vet=off -o tests locks.go hold_test.go",
         ] {
             let mut go = Command::new("go");
             go.args(arguments.split(' ')).current_dir(&place);

@@ -78,6 +78,12 @@ async fn the_example_service_locks_fences_elects_and_shuts_down() {
     let second = Replica::start("second", locks(&database), &database).await;
     assert_eq!(ask(second.address, "GET /leader").await, "200 first");
 
+    until_replies(first.address, "GET /ready", "200 leader").await;
+    assert_eq!(ask(second.address, "GET /ready").await, "200 follower");
+    server.sql("insert into outbox (message) values ('hello')");
+    let unsent = || server.value("select count(*) from outbox");
+    until("the message is sent", HANG, async || unsent().as_deref() == Some("0")).await;
+
     let lease = observer.mutex(LOCK).acquire().await.unwrap();
     assert_eq!(ask(second.address, REFRESH).await, "409 another refresh is in progress");
     lease.release().await.unwrap().or_lost().unwrap();
@@ -88,17 +94,18 @@ async fn the_example_service_locks_fences_elects_and_shuts_down() {
     })
     .await;
 
-    // A request that is in progress when the leader stops is completed. A locked table keeps it in progress.
+    // A request that is in progress when the leader stops is completed, and does not delay the next leader. A
+    // locked table keeps it in progress.
     let mut blocker = database.begin().await.unwrap();
     sqlx::query("lock table prices").execute(&mut *blocker).await.unwrap();
     let request = tokio::spawn(ask(first.address, REFRESH));
     let is_blocked = "select count(*) from pg_locks where not granted and relation = 'prices'::regclass";
     until("the request is blocked", HANG, async || server.value(is_blocked).as_deref() == Some("1")).await;
     first.stop.send(()).unwrap();
+    until_replies(second.address, "GET /leader", "200 second").await;
     blocker.commit().await.unwrap();
     assert_eq!(request.await.unwrap(), "200 1007");
     in_time(first.task).await.unwrap();
-    assert_eq!(ask(second.address, "GET /leader").await, "200 second");
 
     // A mark above every token makes the next holder a stale one.
     server.sql("update prices set cents = 1; update tenure.marks set writers = 9000000000000000000");

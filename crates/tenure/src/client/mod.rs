@@ -31,6 +31,7 @@ use crate::base::time::DEFAULT_TTL;
 use crate::contract::{Engine, Mode};
 use crate::core::Core;
 use crate::primitives::lock::Lock;
+use crate::primitives::once::kept_result::KeptResults;
 use crate::primitives::once::withdrawal::WithdrawnRuns;
 
 /// How long dropping the last handle waits for releases in flight.
@@ -67,6 +68,9 @@ pub struct Tenure(Arc<Handle>);
 struct Handle {
     core: Arc<Core>,
     withdrawn_runs: WithdrawnRuns,
+    kept_results: KeptResults,
+    /// The keys for which a job or a leader has a loop.
+    started_keys: Reservations,
     /// The slots that a search is trying.
     tried_slots: Reservations,
 }
@@ -106,6 +110,8 @@ impl Tenure {
         Tenure(Arc::new(Handle {
             core,
             withdrawn_runs: WithdrawnRuns::default(),
+            kept_results: KeptResults::default(),
+            started_keys: Reservations::default(),
             tried_slots: Reservations::default(),
         }))
     }
@@ -116,6 +122,14 @@ impl Tenure {
 
     pub(crate) fn withdrawn_runs(&self) -> &WithdrawnRuns {
         &self.0.withdrawn_runs
+    }
+
+    pub(crate) fn kept_results(&self) -> &KeptResults {
+        &self.0.kept_results
+    }
+
+    pub(crate) fn started_keys(&self) -> &Reservations {
+        &self.0.started_keys
     }
 
     pub(crate) fn tried_slots(&self) -> &Reservations {

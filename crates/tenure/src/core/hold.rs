@@ -50,6 +50,8 @@ pub enum LossCause {
     Closed,
     /// The run of a job has reached its [time limit](crate::Once::max_hold). The lock ends with its validity.
     MaxHold,
+    /// The work has outlasted the [deadline of a stop](crate::JobHandle::stop_within). The lock ends with its validity.
+    Stopped,
 }
 
 /// The user's settings for a lock. A hold is handed off locally only between equal settings.
@@ -314,7 +316,7 @@ impl Hold {
             let counter = match cause {
                 LossCause::Taken => &meters.lost_taken,
                 LossCause::Expired | LossCause::MaxHold => &meters.lost_expired,
-                LossCause::Closed => &meters.lost_closed,
+                LossCause::Closed | LossCause::Stopped => &meters.lost_closed,
             };
             counter.increment(1);
         }
@@ -356,7 +358,7 @@ impl Hold {
             self.lose(LossCause::Expired);
             return true;
         }
-        matches!(self.loss(), Some(LossCause::Closed | LossCause::MaxHold))
+        matches!(self.loss(), Some(LossCause::Closed | LossCause::MaxHold | LossCause::Stopped))
     }
 
     /// Resolves when [`check_loss`](Hold::check_loss) reports a loss.

@@ -66,6 +66,9 @@ use crate::contract::interest::{AttemptKind, Interest};
 use crate::contract::{LockEntry, MAX_RENEWAL_BATCH, RenewRequest, Renewed};
 use crate::core::engine::EngineHandle;
 
+/// The wakeup of a renewer without leases. It needs no timer, which would check the clock every second.
+const NEVER: Moment = Moment::from_nanos(u64::MAX);
+
 /// Called when a hold is lost, after the hold itself was marked.
 type OnLoss = Box<dyn Fn(ReleaseTime) + Send + Sync>;
 
@@ -287,7 +290,7 @@ impl Renewer {
             tokio::select! {
                 biased;
                 () = self.changed.notified() => {}
-                () = self.background.sleep_until(next) => {}
+                () = self.background.sleep_until(next), if next != NEVER => {}
             }
         }
     }
@@ -299,8 +302,7 @@ impl Renewer {
         if schedule.closed {
             return None;
         }
-        let idle_wakeup = self.background.now() + Duration::from_secs(3600);
-        let next = schedule.by_time.first().map_or(idle_wakeup, |(due, _)| *due);
+        let next = schedule.by_time.first().map_or(NEVER, |(due, _)| *due);
         let next = schedule.next_recheck.map_or(next, |recheck| recheck.min(next));
         schedule.sleeps_until = Some(next);
         Some(next)

@@ -10,13 +10,14 @@ use crate::base::key::{Key, Token};
 use crate::contract::Mode;
 use crate::primitives::election::Leadership;
 use crate::primitives::lease::Lease;
+use crate::primitives::once::JobRun;
 
 /// The maximum length of a realm name or an engine name, in bytes.
 pub const MAX_REALM_BYTES: usize = 128;
 
 /// A fencing token together with its lock mode and the identity of its lock (engine, realm and key).
 ///
-/// Create a stamp with `Stamp::from(&lease)`. Most fence methods also accept `&lease` or `&leadership` directly. The
+/// Create a stamp with `Stamp::from(&lease)`. Most fence methods also accept `&lease`, `&leadership` or `&run`. The
 /// text form of a stamp is the value of the HTTP header `Fencing-Token`, which is a structured field item with
 /// parameters (RFC 8941).
 ///
@@ -131,6 +132,12 @@ impl From<&Lease> for Stamp {
 impl From<&Leadership> for Stamp {
     fn from(leadership: &Leadership) -> Stamp {
         leadership.lease().into()
+    }
+}
+
+impl From<&JobRun> for Stamp {
+    fn from(run: &JobRun) -> Stamp {
+        run.lease().into()
     }
 }
 

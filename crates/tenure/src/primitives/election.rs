@@ -48,19 +48,7 @@ const DEFAULT_POLICY: Policy = Policy::new().outage(Outage::Wait(Duration::from_
 /// # tenure.close().await }
 /// ```
 ///
-/// A service campaigns again after it has lost leadership:
-///
-/// ```no_run
-/// # async fn lead() {} async fn service() -> tenure::Result<()> {
-/// let election = tenure::connect("etcd://127.0.0.1").await?.election("scheduler");
-/// loop {
-///     let leadership = election.campaign("http://10.0.0.7:8080").await?; // Waits through an outage.
-///     if leadership.run(lead()).await.is_ok() {
-///         break Ok(()); // The work is done. An error means that leadership was lost.
-///     }
-/// }
-/// # }
-/// ```
+/// A service passes its work to [`start`](Election::start), which campaigns again after a loss or an error.
 ///
 /// # Fairness
 /// Candidates are elected in order of arrival if the engine guarantees [`fifo`](crate::Guarantees::fifo).
@@ -198,6 +186,11 @@ impl Election {
         self.lock.clone().value(value)
     }
 
+    /// The loop repeats a failed campaign itself, and the default policy would hide an outage from its handle.
+    pub(super) fn candidate_for_loop(&self, value: impl AsRef<[u8]>) -> Lock {
+        self.candidate(value).without_policy(DEFAULT_POLICY)
+    }
+
     /// Returns the lock that the leader holds. Use it to combine leadership with other locks in a
     /// [`lock_set`](Tenure::lock_set).
     pub fn lock(&self) -> &Lock {
@@ -333,7 +326,7 @@ impl Observer {
 }
 
 impl Leadership {
-    fn new(lease: Lease) -> Leadership {
+    pub(super) fn new(lease: Lease) -> Leadership {
         Leadership { lease, proclaiming: Arc::default() }
     }
 
@@ -348,6 +341,18 @@ impl Leadership {
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.lease.is_held()
+    }
+
+    /// Returns whether the service is stopping, so that the work of [`Election::start`] should finish its step and
+    /// return. See [`Lease::is_stopping`].
+    #[must_use]
+    pub fn is_stopping(&self) -> bool {
+        self.lease.is_stopping()
+    }
+
+    /// Resolves when the service is stopping. See [`Lease::stopping`].
+    pub async fn stopping(&self) {
+        self.lease.stopping().await;
     }
 
     /// Resolves when leadership is lost. See [`Lease::lost`].
@@ -389,7 +394,8 @@ impl Leadership {
         self.lease.turn().set_value(value.to_vec(), ordering_guard).await.map_err(with_context)
     }
 
-    /// Gives up leadership, so that the next candidate is elected immediately. See [`Lease::release`].
+    /// Gives up leadership, so that the next candidate is elected immediately. See [`Lease::release`]. The work of
+    /// [`Election::start`] resigns by returning instead.
     ///
     /// # Errors
     /// As for [`Lease::release`].

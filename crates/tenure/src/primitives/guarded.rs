@@ -97,7 +97,7 @@ fn check_after_work<T>(leases: &[Lease], operation: &'static str, result: T) -> 
     let advice = match cause {
         // A closing client keeps the lock for its work.
         LossCause::Closed => "the work ran to its end",
-        LossCause::Taken | LossCause::Expired | LossCause::MaxHold => {
+        LossCause::Taken | LossCause::Expired | LossCause::MaxHold | LossCause::Stopped => {
             "the work ran to its end, and may have overlapped with another holder's"
         }
     };

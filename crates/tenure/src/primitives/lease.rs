@@ -21,6 +21,7 @@ use crate::core::work::WorkGuard;
 use crate::primitives::guarded;
 use crate::primitives::once::ScheduledTime;
 use crate::primitives::watch::{EndSignal, LeaseWatch};
+use crate::primitives::work_loop::LoopLink;
 
 /// Users filter logs by target, so it does not follow the module path.
 const LOG_TARGET: &str = "tenure::lease";
@@ -70,6 +71,8 @@ struct Shared {
     end_signal: OnceLock<EndSignal>,
     /// Set only for the run of a daily or cron job.
     scheduled_at: OnceLock<Box<ScheduledTime>>,
+    /// Set only for the work of a job or a leader that `start` runs.
+    work_loop: OnceLock<LoopLink>,
     role: Role,
 }
 
@@ -128,6 +131,7 @@ impl Lease {
             callers: AtomicUsize::new(1),
             end_signal: OnceLock::new(),
             scheduled_at: OnceLock::new(),
+            work_loop: OnceLock::new(),
             role,
         };
         Lease { shared: Some(Arc::new(shared)), tenure, user: User::Caller }
@@ -287,6 +291,27 @@ impl Lease {
     #[must_use]
     pub fn should_stop(&self) -> bool {
         self.loss().is_some() || self.shared().callers.load(Ordering::Relaxed) == 0
+    }
+
+    /// Returns whether the service is stopping, because [`JobHandle::stop`](crate::JobHandle::stop) has been called for
+    /// the job or the leader that has this lease. It is always `false` for a lease that `start` has not acquired.
+    ///
+    /// The signal is separate from a loss: the lease stays valid, and work that ignores the signal still finishes.
+    #[doc(alias("is_shutting_down", "stop_requested"))]
+    #[must_use]
+    pub fn is_stopping(&self) -> bool {
+        self.shared().work_loop.get().is_some_and(|link| link.stop.is_raised())
+    }
+
+    /// Resolves when the service [is stopping](Lease::is_stopping).
+    ///
+    /// # Cancel safety
+    /// This method only waits.
+    pub async fn stopping(&self) {
+        match self.shared().work_loop.get() {
+            Some(link) => link.stop.raised().await,
+            None => std::future::pending().await,
+        }
     }
 
     /// Resolves when the lease is lost. The future borrows the lease, so use [`watch`](Lease::watch) in another task.
@@ -529,6 +554,10 @@ impl Lease {
         self.shared().scheduled_at.get_or_init(|| Box::new(time));
     }
 
+    pub(crate) fn link_to_loop(&self, link: LoopLink) {
+        self.shared().work_loop.get_or_init(|| link);
+    }
+
     /// Returns the current time by the client's clock.
     pub(crate) fn now(&self) -> Moment {
         self.tenure.core().background.now()
@@ -570,6 +599,7 @@ impl fmt::Display for LossCause {
             LossCause::Expired => "the lease was not renewed in time",
             LossCause::Closed => "the client was closed",
             LossCause::MaxHold => "max_hold was reached",
+            LossCause::Stopped => "the deadline of the stop has passed",
         })
     }
 }

@@ -201,6 +201,11 @@ impl Lock {
         self.with_settings(|lock| lock.policy = Some(policy))
     }
 
+    /// Removes the policy, if it is this one.
+    pub(crate) fn without_policy(self, policy: Policy) -> Lock {
+        self.with_settings(|lock| lock.policy = lock.policy.filter(|own| *own != policy))
+    }
+
     /// Returns whether the policy allows a degraded lease.
     pub(crate) fn allows_degraded_lease(&self) -> bool {
         self.policy.is_some_and(|policy| policy.degraded_limit().is_some())
@@ -209,6 +214,10 @@ impl Lock {
     /// Returns how long the policy waits for an unavailable store, if it does.
     pub(crate) fn outage_wait(&self) -> Option<Duration> {
         self.policy?.outage_wait()
+    }
+
+    pub(crate) fn current_ttl(&self) -> Duration {
+        self.ttl
     }
 
     pub(crate) fn has_policy(&self) -> bool {

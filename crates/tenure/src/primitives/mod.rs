@@ -15,10 +15,13 @@
 //! lease, and [`spawn_blocking`] keeps its lock for a thread. Both kinds of work go through [`guarded`], which reports
 //! a loss, and [`nesting`], which warns of a deadlock.
 //!
+//! [`work_loop`] has what the loop of a job and the [`leader_loop`] share, and [`time_limit`] ends their leases.
+//!
 //! [`rate_limit`] holds no lock, and shares only the client, its policies and its errors.
 
 pub(crate) mod election;
 mod guarded;
+mod leader_loop;
 pub(crate) mod lease;
 pub(crate) mod lock;
 pub(crate) mod lock_set;
@@ -30,4 +33,6 @@ pub(crate) mod rw_lock;
 pub(crate) mod semaphore;
 mod slot;
 mod spawn_blocking;
+mod time_limit;
 pub(crate) mod watch;
+pub(crate) mod work_loop;

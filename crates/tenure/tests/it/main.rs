@@ -10,6 +10,7 @@ mod future_sizes;
 mod handoffs;
 mod hot_keys;
 mod late_replies;
+mod leader_loop;
 mod lease;
 mod lock_set;
 mod logging;

@@ -10,6 +10,7 @@ mod max_hold;
 mod model;
 mod next_run;
 mod records;
+mod repeats;
 mod ticks;
 
 use std::time::Duration;

@@ -136,6 +136,8 @@ pub(super) struct Record {
     pub(super) schedule: Option<String>,
     /// The process of the last run, if it died without recording a result.
     pub(super) died: Option<String>,
+    /// The number of the last attempt, if it is counted and has not succeeded yet.
+    pub(super) attempt: Option<u32>,
 }
 
 impl Record {
@@ -147,6 +149,7 @@ impl Record {
             is_overdue: status.is_overdue,
             schedule: status.schedule,
             died: has_died.then_some(status.host),
+            attempt: status.attempt.filter(|_| status.state != RunState::Done),
         }
     }
 }

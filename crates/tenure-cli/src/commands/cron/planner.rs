@@ -162,6 +162,8 @@ impl Planner {
         let backoff = job_backoff::delay(self.retries, job.catch_up);
         let in_time = |delay| if remaining.is_zero() { delay } else { job_backoff::within(delay, remaining) };
         let delay = match report.outcome {
+            // The library decides when the retry is due.
+            _ if may_be_retried(job, report) => Some(backoff.min(job.ttl)),
             Outcome::Failed if job.retry_failed && backoff < remaining => Some(backoff),
             Outcome::Busy(_) if began <= deadline => Some(in_time(backoff)),
             // Even without an open time, the job must be registered and the store's clock read.
@@ -219,7 +221,7 @@ impl Planner {
             (Outcome::Unknown(reason), _) => format!(
                 "{key} waits for its next time: {reason}; if it has not run, start it with `tenure cron FILE --run KEY`"
             ),
-            (Outcome::Skipped, Some(host)) if is_open => {
+            (Outcome::Skipped, Some(host)) if is_open && !may_be_retried(job, report) => {
                 return Some(format!(
                     "{key} has failed: its run by {} ended without a result",
                     escape_controls(host)
@@ -239,6 +241,22 @@ impl Planner {
 
     fn unless_repeated(&mut self, line: String) -> Option<String> {
         (self.explanation.replace(line.clone()) != self.explanation).then_some(line)
+    }
+}
+
+/// Whether the last run of a job with `--retries` may need another attempt, even after the time to catch up.
+fn may_be_retried(job: &Job, report: &Report) -> bool {
+    let attempt = report.record.as_ref().and_then(|record| record.attempt);
+    match report.outcome {
+        // The next attempt reads whether a retry is left.
+        Outcome::Failed => job.retries > 0,
+        Outcome::Busy(_) => attempt.is_some_and(|attempt| attempt <= job.retries),
+        // If this time has had no run, the record is that of an earlier one, whose retries have ended.
+        Outcome::Skipped => {
+            let is_overdue = report.record.as_ref().is_some_and(|record| record.is_overdue);
+            !is_overdue && attempt.is_some_and(|attempt| attempt <= job.retries)
+        }
+        _ => false,
     }
 }
 

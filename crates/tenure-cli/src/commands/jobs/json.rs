@@ -9,9 +9,11 @@ use crate::output::holder::Host;
 use crate::output::json;
 
 #[derive(Serialize)]
-struct Line<'a> {
+pub(crate) struct Line<'a> {
     key: &'a str,
     state: String,
+    handed_back: bool,
+    attempt: Option<u32>,
     consecutive_failures: u32,
     exit_status: Option<u8>,
     cause: Option<&'a str>,
@@ -28,9 +30,15 @@ struct Line<'a> {
 }
 
 pub(super) fn line(job: &JobStatus) -> String {
-    json::line(&Line {
+    json::line(&fields(job))
+}
+
+pub(crate) fn fields(job: &JobStatus) -> Line<'_> {
+    Line {
         key: job.key.as_str(),
         state: if job.has_run { job.state.to_string() } else { "registered".to_owned() },
+        handed_back: job.is_handed_back,
+        attempt: job.attempt,
         consecutive_failures: job.consecutive_failures,
         exit_status: job.exit_status,
         cause: job.cause.as_deref(),
@@ -43,7 +51,7 @@ pub(super) fn line(job: &JobStatus) -> String {
         next_due_at: job.next_due.and_then(timestamp),
         overdue: job.is_overdue,
         from_future: job.is_from_future,
-    })
+    }
 }
 
 fn timestamp(time: SystemTime) -> Option<String> {

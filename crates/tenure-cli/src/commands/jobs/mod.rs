@@ -15,7 +15,7 @@ use crate::exit::{Exit, Failure};
 use crate::output::names::quoted;
 use crate::output::{log, streams};
 
-mod json;
+pub(crate) mod json;
 pub(super) mod prometheus;
 pub(super) mod statuses;
 pub(super) mod table;

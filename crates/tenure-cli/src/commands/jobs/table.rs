@@ -72,6 +72,7 @@ pub(crate) fn cells(job: &JobStatus, now: SystemTime) -> [String; 9] {
 fn result(job: &JobStatus) -> String {
     match (job.state, &job.cause, job.exit_status) {
         _ if !job.has_run => "registered".to_owned(),
+        _ if job.is_handed_back => "handed back".to_owned(),
         (RunState::Running, ..) => "running".to_owned(),
         (RunState::Done, ..) => "succeeded".to_owned(),
         (RunState::Failed, Some(cause), _) => format!("FAILED: {}", escape_controls(cause)),

@@ -107,10 +107,19 @@ pub(crate) struct OnceArgs {
           help_heading = heading::RUN_ONCE)]
     rewind: bool,
 
-    /// Run again if the run for this tick, time or period has failed. If a run is in progress, wait for its result.
+    /// Allow N more attempts after a run has failed, for one tick, time or period and among all machines [default: 0]
+    ///
+    /// `tenure cron` makes the attempts itself. Each invocation of `tenure run` makes at most one, and first waits for
+    /// a run in progress. A retry is due 1s after the first failure, 2s after the second, and so on, even after
+    /// --catch-up. The retries end when a later time is due.
     ///
     /// A run succeeds if the command exits with status 0. A lost lock, a signal and a crash all count as failures. The
     /// command also runs for a scheduled time whose record Redis may have lost, so it must be idempotent.
+    #[arg(long, value_name = "N", requires = "once", conflicts_with = "retry_failed", conflicts_with_all = INCOMPATIBLE,
+          allow_negative_numbers = true, help_heading = heading::RUN_ONCE)]
+    pub(crate) retries: Option<u32>,
+
+    /// Like --retries, but without a limit on their number, and only within --catch-up.
     #[arg(long, requires = "once", conflicts_with_all = INCOMPATIBLE,
           help_heading = heading::RUN_ONCE)]
     pub(crate) retry_failed: bool,
@@ -154,7 +163,7 @@ impl OnceArgs {
     /// Returns the run-once job, or `None` if the command is not one.
     pub(crate) fn job(&self, tenure: &Tenure, key: &str) -> Result<Option<Once>, Failure> {
         let mut job = tenure.once(key).class("run").retry_failed(self.retry_failed).force(self.force);
-        job = job.rewind(self.rewind).change_zone(self.change_tz);
+        job = job.retries(self.retries.unwrap_or(0)).rewind(self.rewind).change_zone(self.change_tz);
         if let Some(duration) = self.keep_for {
             job = job.keep_for(duration);
         }
@@ -217,7 +226,7 @@ impl OnceArgs {
             _ if !last.exists() => {
                 log::expected(verbosity, &format!("skipped: {key} is not due, and has never run"))
             }
-            _ if self.retry_failed && last.state == RunState::Failed => {
+            _ if (self.retry_failed || self.retries.is_some()) && last.state == RunState::Failed => {
                 log::expected(verbosity, &format!("skipped: {last_run}, but no retry is due"));
             }
             _ => log::expected(verbosity, &format!("skipped: {last_run}")),

@@ -48,6 +48,23 @@ fn each_failed_retry_is_reported_with_its_number() {
 }
 
 #[test]
+fn replicas_share_a_limited_number_of_retries() {
+    let setup = Setup::new();
+    setup.write("crontab", due("k --retries 2", "echo >> ran; false"));
+    let replicas = [(); 2].map(|()| cron(&setup, &["--engine", &setup.url()]).launch());
+    until("the last attempt has failed", || {
+        jobs(&setup.url()).first().is_some_and(|job| job["attempt"] == 3 && job["state"] == "failed")
+    });
+    for replica in replicas {
+        replica.until_stderr_has("loaded");
+        replica.end_by(Signal::TERM).exits(0);
+    }
+    setup.write("crontab", due("k --retries 2 --verbose", "echo >> ran; false"));
+    cron(&setup, &["--engine", &setup.url()]).launch().until_stderr_has("is not due");
+    assert_eq!(setup.read("ran").lines().count(), 3);
+}
+
+#[test]
 fn a_registration_does_not_count_as_a_failure() {
     let setup = Setup::new();
     setup.write("crontab", "# tenure: k --catch-up 1s\n0 0 29 2 * false\n");

@@ -25,7 +25,9 @@ pub(crate) struct Service {
     pub(crate) name: &'static str,
     /// The tool that the service needs.
     pub(crate) program: Option<&'static str>,
-    command: fn() -> Command,
+    pub(crate) command: fn() -> Command,
+    /// Whether the service can also take part in a [deployment](crate::deployment).
+    pub(crate) has_leader: bool,
     /// A part of the cause that is recorded for an error, and for a panic, if it has one.
     error_cause: &'static str,
     panic_cause: Option<&'static str>,
@@ -38,6 +40,7 @@ pub(crate) struct Service {
 pub(crate) const SERVICES: [Service; 5] = [
     Service {
         name: "rust",
+        has_leader: true,
         program: None,
         command: || Command::new(std::env::current_exe().unwrap()),
         error_cause: "Error",
@@ -47,6 +50,7 @@ pub(crate) const SERVICES: [Service; 5] = [
     },
     Service {
         name: "python_asyncio",
+        has_leader: true,
         program: Some("python3"),
         command: || python("asyncio"),
         error_cause: "ValueError",
@@ -56,6 +60,7 @@ pub(crate) const SERVICES: [Service; 5] = [
     },
     Service {
         name: "python_thread",
+        has_leader: true,
         program: Some("python3"),
         command: || python("thread"),
         error_cause: "ValueError",
@@ -65,6 +70,7 @@ pub(crate) const SERVICES: [Service; 5] = [
     },
     Service {
         name: "go",
+        has_leader: false,
         program: Some("go"),
         command: || Command::new(go_program("service")),
         error_cause: "*errors.errorString",
@@ -74,6 +80,7 @@ pub(crate) const SERVICES: [Service; 5] = [
     },
     Service {
         name: "node",
+        has_leader: false,
         program: Some("node"),
         command: || crate::script("node", SOURCES.as_ref(), "service.mjs"),
         error_cause: "RangeError",

@@ -7,11 +7,12 @@
 //!
 //! A caller may be cancelled at any await. From the write of its record on, an [`Unstarted`] withdraws the run.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::decision::{
-    Amendment, Decision, MAX_MISSED_TIMES, Plan, Request, Skip, StoreTimes, Upcoming, decide,
+    Amendment, Backoff, Decision, MAX_MISSED_TIMES, Plan, Request, Skip, StoreTimes, Upcoming, decide,
 };
 use super::record::{JobLock, RunRecord};
 use super::recorder::{Previous, Recorder};
@@ -19,7 +20,6 @@ use super::run::Run;
 use super::schedule::Rule;
 use super::withdrawal::Unstarted;
 use super::{LOG_TARGET, Once};
-use crate::base::background::log_off_renewal_thread;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::time::Moment;
 use crate::contract::Mode;
@@ -28,6 +28,7 @@ use crate::core::local_queue::{LocalQueue, Place};
 use crate::core::{Core, renewer};
 use crate::primitives::lease::Lease;
 use crate::primitives::lock::Lock;
+use crate::primitives::time_limit::lose_when;
 
 /// The first and the longest pause between two reads of the record by a waiting caller. The holder is often about to
 /// record its start, which lets the caller skip.
@@ -44,7 +45,7 @@ const MAX_RESTARTS: u32 = 3;
 
 /// One call that begins a job.
 struct Caller<'a> {
-    request: &'a Request,
+    request: Cow<'a, Request>,
     lock: &'a Lock,
     max_hold: Option<Duration>,
     began: Moment,
@@ -77,7 +78,7 @@ pub(super) async fn begin(once: &Once, timeout: Option<Duration>) -> Result<Resu
     let Once { lock, request, max_hold } = once;
     let began = lock.tenure().core().background.now();
     let caller = Caller {
-        request,
+        request: Cow::Borrowed(request),
         lock,
         max_hold: *max_hold,
         began,
@@ -86,7 +87,7 @@ pub(super) async fn begin(once: &Once, timeout: Option<Duration>) -> Result<Resu
         has_lost_place: false,
     };
     check(once)?;
-    if timeout.is_none() && (request.retry_failed || request.force || !request.schedule.is_timed()) {
+    if timeout.is_none() && (request.allows_retries() || request.force || !request.schedule.is_timed()) {
         lock.warn_of_deadlock();
     }
     caller.begin().await
@@ -104,6 +105,9 @@ pub(super) fn check(Once { lock, request, max_hold }: &Once) -> Result<()> {
     }
     if *max_hold == Some(Duration::ZERO) {
         return invalid("max_hold must be greater than zero");
+    }
+    if request.retry_failed && request.retries > 0 {
+        return invalid("retries cannot be combined with retry_failed, which sets no limit");
     }
     request.schedule.check()?;
     lock.validate()
@@ -142,6 +146,9 @@ impl Caller<'_> {
                 }
                 Attempt::Withdrawn(error) | Attempt::Failed(error) => return Err(error),
             };
+            if self.wait_for_retry(&skip).await? {
+                continue;
+            }
             match skip.upcoming {
                 _ if skip.is_for_later_tick && self.has_lost_place => return Err(overtaken(&skip)),
                 // A caller waits for one scheduled time, but again if the store's clock is slower than its own.
@@ -153,6 +160,15 @@ impl Caller<'_> {
                 _ => return Ok(Err(skip)),
             }
         }
+    }
+
+    /// Sleeps until a retry is due. Returns false if the skip has another reason, or the caller may not wait so long.
+    async fn wait_for_retry(&mut self, skip: &Skip) -> Result<bool> {
+        let backoff = skip.backoff.filter(|backoff| self.limited(backoff.delay) == backoff.delay);
+        let Some(Backoff { attempt, delay }) = backoff else { return Ok(false) };
+        self.sleep(delay).await?;
+        self.request.to_mut().has_waited_after = Some(attempt);
+        Ok(true)
     }
 
     /// Sleeps by the client's clock, which keeps running while the machine is suspended. Fails if the client is closed.
@@ -330,7 +346,7 @@ impl Caller<'_> {
         let stored = stored.map(|stored| stored.with_store_time(now));
         // The engine knows of a restart or a promotion only once that server has replied.
         let complete_since = self.core().engine.plain.records_complete_since(key);
-        let mut decision = decide(self.request, stored.as_ref(), StoreTimes { now, complete_since })?;
+        let mut decision = decide(&self.request, stored.as_ref(), StoreTimes { now, complete_since })?;
         if let (Decision::Skip(skip), Some(_)) = (&mut decision, before_withdrawn) {
             skip.amendment.get_or_insert_with(|| Box::new(Amendment { record: stored.clone() }));
         }
@@ -338,11 +354,17 @@ impl Caller<'_> {
     }
 
     async fn attempt_under(&mut self, lease: Lease) -> Result<Attempt> {
+        // No other caller can write the record now. If the lock is lost, the store rejects this caller's write.
+        let (mut decision, mut previous) = self.read_and_decide(JobLock::HeldByReader).await?;
+        if let Decision::Skip(skip) = &decision
+            && skip.needs_lock
+            && self.wait_for_retry(skip).await?
+        {
+            (decision, previous) = self.read_and_decide(JobLock::HeldByReader).await?;
+        }
         if let Some(limit) = self.max_hold {
             lose_after(&lease, limit);
         }
-        // No other caller can write the record now. If the lock is lost, the store rejects this caller's write.
-        let (decision, previous) = self.read_and_decide(JobLock::HeldByReader).await?;
         let recorder = Recorder::new(lease);
         let mut skip = match decision {
             Decision::Run(plan) => return self.start(recorder, *plan, previous).await,
@@ -370,7 +392,7 @@ impl Caller<'_> {
             // A custom engine, or a database with outdated routines, ignores the numbers of writes. There, a late copy
             // of this record would replace that of the run's success, and the job would run again. Every store rejects
             // that copy once its owner has released the lock, so the run starts under a new owner.
-            Ok(Some(unanswered)) if self.request.retry_failed => {
+            Ok(Some(unanswered)) if self.request.allows_retries() => {
                 let _ = unstarted.withdraw().await?;
                 return Ok(Attempt::Withdrawn(unanswered));
             }
@@ -401,23 +423,11 @@ impl Caller<'_> {
     }
 }
 
-/// Marks a lease as lost after `limit`, which ends its renewals. The timer runs on the renewal thread, because the job
-/// may block the caller's.
 fn lose_after(lease: &Lease, limit: Duration) {
     let background = lease.tenure().core().background.clone();
     let deadline = background.now() + limit;
-    let hold = lease.turn().hold.clone();
-    let ended = lease.watch().ended();
-    background.renewals().clone().spawn(async move {
-        tokio::select! {
-            biased;
-            _ = ended => {}
-            () = background.sleep_until(deadline) => if hold.lose(LossCause::MaxHold) {
-                let key = hold.lock_entry().key;
-                log_off_renewal_thread(move || tracing::warn!(target: LOG_TARGET, %key, "the run has reached max_hold"));
-            },
-        }
-    });
+    let log = |key| tracing::warn!(target: LOG_TARGET, %key, "the run has reached max_hold");
+    lose_when(lease, LossCause::MaxHold, async move { background.sleep_until(deadline).await }, log);
 }
 
 /// A caller that a fault has put behind a later tick must not skip its own in silence.

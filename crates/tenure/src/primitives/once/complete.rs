@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | Did not start, because the lease was lost | The previous one |
 //! | Returned, and was not asked to stop | Its result, if the store still has the lock |
-//! | Returned or was cancelled after `close` or `max_hold` | A failure |
+//! | Returned or was cancelled after `close`, `max_hold` or the deadline of a stop | A failure |
 //! | Returned or was cancelled after it was told of another loss | None, which also counts as a failure |
 
 use std::sync::{Arc, OnceLock};
@@ -17,6 +17,7 @@ use crate::core::hold::LossCause;
 use crate::core::work::WorkGuard;
 use crate::primitives::guarded;
 use crate::primitives::lease::Lease;
+use crate::primitives::work_loop::Failure;
 
 /// The state in which a job has ended, if it did so without being asked to stop.
 #[derive(Clone, Default)]
@@ -29,14 +30,6 @@ impl OwnEnd {
         }
         result
     }
-}
-
-/// Why a job has failed.
-pub(super) struct Failure {
-    /// The text for the run record.
-    pub(super) cause: String,
-    /// The text for the log.
-    pub(super) message: String,
 }
 
 impl Run {
@@ -119,7 +112,7 @@ impl Run {
         if let Some(cause) = loss {
             self.set_cause(&cause.to_string());
         }
-        if matches!(loss, Some(LossCause::Closed | LossCause::MaxHold)) {
+        if matches!(loss, Some(LossCause::Closed | LossCause::MaxHold | LossCause::Stopped)) {
             return self.write_end(RunState::Failed, operation).await;
         }
         // The store is probably unreachable or has no lock, so a write would only delay the error.

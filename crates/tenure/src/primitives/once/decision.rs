@@ -6,12 +6,14 @@
 #[cfg(feature = "daily")]
 mod by_calendar;
 mod paced;
+mod repeats;
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::time::Duration;
 
 pub(super) use self::paced::{NextCheck, Pace};
+pub(super) use self::repeats::Backoff;
 #[cfg(feature = "daily")]
 use super::calendar;
 use super::record::{Details, LastRun, RunState, StoredRun};
@@ -25,6 +27,9 @@ use crate::base::key::quoted;
 pub(super) struct Request {
     pub(super) schedule: Schedule,
     pub(super) retry_failed: bool,
+    pub(super) retries: u32,
+    /// The failed attempt whose backoff the caller has slept through. A store's clock may not show that.
+    pub(super) has_waited_after: Option<u32>,
     pub(super) rewind: bool,
     #[cfg(feature = "daily")]
     pub(super) change_zone: bool,
@@ -90,6 +95,8 @@ pub(super) struct Skip {
     pub(super) has_amended: bool,
     /// The next scheduled time, if it is near enough to wait for.
     pub(super) upcoming: Option<Upcoming>,
+    /// Set if the only reason is that a retry is not due yet.
+    pub(super) backoff: Option<Backoff>,
     /// Meaningful only for a request with a [`Pace`].
     pub(super) next_check: NextCheck,
 }
@@ -122,12 +129,28 @@ pub(super) fn decide(
     mut times: StoreTimes,
 ) -> Result<Decision> {
     // These callers accept that the job runs twice.
-    if request.retry_failed || request.force {
+    if request.allows_retries() || request.force {
         times.complete_since = None;
     }
     if let Some(pace) = request.pace {
         return paced::decide(request, pace, stored, times);
     }
+    let decision = decide_by_schedule(request, stored, times)?;
+    if let (Decision::Run(plan), Some(last)) = (&decision, stored)
+        && let Some(backoff) = request.backoff_before(plan, last)
+    {
+        let skip = if request.schedule.is_timed() {
+            Skip::after(Some(last))
+        } else {
+            // The caller of a tick waits under the lock, so that no later tick passes it.
+            Skip { needs_lock: true, ..Skip::of_tick(last, Coverage::Same) }
+        };
+        return Ok(Decision::Skip(Skip { backoff: Some(backoff), ..skip }));
+    }
+    Ok(decision)
+}
+
+fn decide_by_schedule(request: &Request, stored: Option<&StoredRun>, times: StoreTimes) -> Result<Decision> {
     let now = times.now;
     let schedule = &*request.schedule_after(stored)?;
     let last = stored.and_then(StoredRun::as_run);
@@ -152,10 +175,20 @@ pub(super) fn decide(
     let mut plan = Plan::after(last, schedule, tick, now);
     // A period names no work that could have been done, so its forced run is retried like any other.
     plan.details.is_repeat = !schedule.is_timed() && has_succeeded(last, coverage);
+    plan.details.attempt = request.attempt_after(last, coverage).filter(|_| !plan.details.is_repeat);
     Ok(Decision::Run(Box::new(plan)))
 }
 
 impl Request {
+    /// Returns the name of a setting that has no effect on a job whose runs start exactly on schedule.
+    pub(super) fn setting_that_start_ignores(&self) -> Option<&'static str> {
+        #[cfg(feature = "daily")]
+        if self.change_zone && !self.schedule.is_calendar() {
+            return Some("change_zone");
+        }
+        self.schedule.slack.map(|_| "slack").or(self.rewind.then_some("rewind"))
+    }
+
     /// Returns the schedule of this run. A forced run without a schedule continues that of the record.
     pub(super) fn schedule_after(&self, stored: Option<&StoredRun>) -> Result<Cow<'_, Schedule>> {
         match (&self.schedule.rule, stored.filter(|stored| stored.is_of_a_job())) {
@@ -170,13 +203,14 @@ impl Request {
         let Some(last) = last.filter(|_| !self.force) else { return true };
         match (coverage, last.state()) {
             (Coverage::Later, _) | (Coverage::Same, RunState::Done) => false,
+            (Coverage::Same, _) if self.continues(last) => true,
             (Coverage::Same, RunState::Failed) => self.retry_failed && !last.details().is_repeat,
             // The caller waits for the outcome.
             (Coverage::Same, RunState::Running) => self.retry_failed,
             // Callers would otherwise pile up behind a run that has outlasted its period. Without an owner, the run may
             // have died long ago.
             (Coverage::Earlier, RunState::Running) if schedule.is_timed() && last.has_owner() => {
-                self.retry_failed
+                self.allows_retries()
             }
             (Coverage::Earlier, _) => true,
         }
@@ -205,6 +239,7 @@ impl Skip {
             amendment: None,
             has_amended: false,
             upcoming: None,
+            backoff: None,
             next_check: NextCheck::default(),
         }
     }
@@ -232,8 +267,7 @@ fn failed_tick(failed: &StoredRun) -> Error {
     let what =
         format!("the run of tick {} by {} has failed{how}", quoted(failed.tick()), host.escape_debug());
     Error::new(ErrorKind::RunFailed, what).advice(
-        "to run it again, pass --force to `tenure run`, or allow retries with --retry-failed (retry_failed in a \
-         program)",
+        "to run it again, pass --force to `tenure run`, or allow more retries with --retries (retries in a program)",
     )
 }
 

@@ -9,7 +9,7 @@
 //! | --- | --- |
 //! | [`decision`], [`schedule`], [`tick`], `calendar`, [`overdue`], [`backoff`] | The rules, which perform no I/O |
 //! | [`record`] | The stored format |
-//! | [`begin`], [`run`], [`complete`], [`recorder`], [`withdrawal`] | A run, from the wait for its lock to its outcome |
+//! | [`begin`], [`run`], [`complete`], [`recorder`], [`withdrawal`], [`kept_result`] | A run, from the wait for its lock to its outcome |
 //! | [`next_run`], [`job_loop`] | The wait for the next run, and the loop in which a service runs its job |
 //! | [`status`], [`listing`] | What an operator sees |
 
@@ -22,6 +22,7 @@ mod complete;
 pub(crate) mod cron_schedule;
 mod decision;
 mod job_loop;
+pub(crate) mod kept_result;
 mod listing;
 mod next_run;
 mod overdue;
@@ -34,7 +35,6 @@ mod status;
 mod tick;
 pub(crate) mod withdrawal;
 
-use std::fmt::Display;
 use std::time::Duration;
 
 #[cfg(feature = "daily")]
@@ -42,18 +42,19 @@ use self::calendar::Calendar;
 #[cfg(feature = "daily")]
 use self::decision::Purpose;
 use self::decision::{Request, Skip};
-pub use self::job_loop::{JobHandle, JobRun};
+pub use self::job_loop::JobRun;
 pub use self::listing::Jobs;
 pub use self::record::{LastRun, RunState};
 pub use self::run::{Begun, JobOutcome, Run};
 use self::schedule::Rule;
 pub use self::scheduled_time::ScheduledTime;
 pub use self::status::JobStatus;
-use crate::base::error::Result;
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::client::Tenure;
 use crate::policy::Policy;
 use crate::primitives::lease::Lease;
 use crate::primitives::lock::Lock;
+use crate::primitives::work_loop::{JobHandle, Work, WorkResult, boxed};
 
 /// Users filter logs by target, so it does not follow the module path.
 const LOG_TARGET: &str = "tenure::once";
@@ -95,7 +96,8 @@ pub struct Once {
 
 impl Tenure {
     /// Creates a job that runs once, however many callers start it. Set its schedule with [`every`](Once::every),
-    /// [`tick`](Once::tick) or, with the feature `daily`, `daily_at` or `schedule`.
+    /// [`tick`](Once::tick) or, with the feature `daily`, `daily_at` or `schedule`. A job with two schedules is
+    /// `Invalid`.
     #[must_use = "a job does nothing until it is run"]
     pub fn once(&self, job: impl AsRef<str>) -> Once {
         Once { lock: self.mutex(job).for_job(), request: Request::default(), max_hold: None }
@@ -109,6 +111,13 @@ impl Once {
     }
 
     fn with_rule(self, rule: Rule) -> Once {
+        let rule = match (&self.request.schedule.rule, &rule) {
+            (Rule::Unset, _) | (Rule::Tick(_), Rule::Tick(_)) => rule,
+            _ => Rule::Invalid(
+                Error::new(ErrorKind::Invalid, "a job must have only one schedule")
+                    .advice("use one cron schedule for all its times, or a key for each schedule"),
+            ),
+        };
         self.with(|request| request.schedule.rule = rule)
     }
 
@@ -271,11 +280,28 @@ impl Once {
         self.with(|request| request.rewind = rewind)
     }
 
-    /// Sets whether the next caller repeats a run that has failed. With this setting, a caller that arrives during a
-    /// run waits for its outcome. An earlier tick is still skipped, and so is one that had succeeded before a
-    /// [forced](Once::force) run failed. It is off by default.
+    /// Allows `retries` more attempts after a run has failed, for one scheduled time, period or tick and among all
+    /// replicas. The default is 0.
+    ///
+    /// A retry is due 1 s after the first failure, 2 s after the second, and so on, even after the time to catch up.
+    /// The delay grows to a tenth of that time or of the period, or to 10 s if that is longer. The retries end when a
+    /// later time is due.
+    ///
+    /// The loop of [`start`](Once::start) makes the attempts itself. [`run`](Once::run) and [`begin`](Once::begin) make
+    /// one for each call, and first wait for a run in progress and for the delay.
     ///
     /// The job must be idempotent. It also runs for a scheduled time that is [unknown](crate::ErrorKind::RunUnknown).
+    #[doc(alias("max_attempts", "backoff_limit"))]
+    #[must_use]
+    pub fn retries(self, retries: u32) -> Once {
+        self.with(|request| request.retries = retries)
+    }
+
+    /// Like [`retries`](Once::retries), but without a limit on their number, and only within the time to catch up.
+    /// [`run`](Once::run) and [`begin`](Once::begin) retry without a delay. It is off by default, and cannot be
+    /// combined with `retries`.
+    ///
+    /// An earlier tick is still skipped, and so is one that had succeeded before a [forced](Once::force) run failed.
     #[must_use]
     pub fn retry_failed(self, retry: bool) -> Once {
         self.with(|request| request.retry_failed = retry)
@@ -333,11 +359,13 @@ impl Once {
     /// closed. Every replica of a service calls this once, and one of them gets each run.
     /// [`next_run`](Once::next_run) says when a job is due.
     ///
-    /// Each run calls a clone of `job`, so the closure may own a database pool. State that must outlast a run belongs
-    /// in an `Arc`. A loss of the lease or [`max_hold`](Once::max_hold) cancels the run.
+    /// The [closure](Work) may own a database pool, and [returns](WorkResult) `()` or a `Result`. A loss of the lease
+    /// or [`max_hold`](Once::max_hold) cancels the run. A stop does not, but a long job can [hand its run
+    /// back](JobRun::hand_back).
     ///
     /// An error or a panic fails only its run. It is logged through `tracing`, and the run record gets only the error's
-    /// type, unless the job [sets a cause](JobRun::set_cause). Every failure of the store is logged and retried.
+    /// type, unless the job [sets a cause](JobRun::set_cause). Every failure of the store is logged and retried. If an
+    /// outage keeps a result from being recorded, the loop records it afterwards, unless another run has begun by then.
     ///
     /// # Examples
     /// ```
@@ -356,16 +384,15 @@ impl Once {
     /// ```
     ///
     /// # Errors
-    /// As for [`validate_schedule`](Once::validate_schedule), without asking the store. `Invalid` also outside a Tokio
-    /// runtime, and `Closed` if the client is closed.
+    /// As for [`validate_schedule`](Once::validate_schedule), without asking the store. `Invalid` also for a
+    /// setting that would have no effect, such as [`slack`](Once::slack), if this client already has a loop for the
+    /// key, and outside a Tokio runtime. `Closed` if the client is closed.
     #[doc(alias("spawn", "scheduler", "serve"))]
-    pub fn start<F, Fut, E>(&self, job: F) -> Result<JobHandle>
-    where
-        F: FnOnce(JobRun) -> Fut + Clone + Send + 'static,
-        Fut: Future<Output = Result<(), E>> + Send + 'static,
-        E: Display + 'static,
-    {
-        job_loop::start(self, job).map_err(|error| self.lock.with_context("start", error))
+    pub fn start<R: WorkResult>(
+        &self,
+        job: impl AsyncFn(JobRun) -> R + Work<JobRun, R>,
+    ) -> Result<JobHandle> {
+        job_loop::start(self, boxed(job)).map_err(|error| self.lock.with_context("start", error))
     }
 
     /// Checks the job's key, schedule and settings as [`next_run`](Once::next_run) does, but without the store.
@@ -385,13 +412,13 @@ impl Once {
     ///   `catch_up`, which is five minutes by default. An [unknown](crate::ErrorKind::RunUnknown) time is only logged.
     /// - A job with a [period](Once::every) is due one whole period after its last start, or immediately if it has no
     ///   record.
-    /// - With [`retry_failed`](Once::retry_failed), a failed run is repeated after 1 s, 2 s, 4 s and so on. The delay
-    ///   grows to a tenth of the time to catch up or of the period, or to 10 s if that is longer. It grows faster
-    ///   while a failure for an earlier scheduled time stands. No retry starts after the time to catch up, so that
-    ///   must be longer than the job.
+    /// - A failed run is repeated as [`retries`](Once::retries) says, and one that was [handed back](JobRun::hand_back)
+    ///   immediately. With [`retry_failed`](Once::retry_failed), the delay grows faster while a failure for an earlier
+    ///   scheduled time stands.
     ///
-    /// The caller checks the store at least once a minute, and holds no lock in between. It logs an outage as a
-    /// warning, and waits through it.
+    /// The caller checks the store at least once a minute, or once per TTL while another replica runs the job, and
+    /// holds no lock in between. It logs an outage as a warning, and waits through it. If the result of a run that this
+    /// client got from `next_run` could not be recorded, the next call records it first.
     ///
     /// **Give each job its own task, and select only against the shutdown.** A check takes several round trips, so a
     /// `select!` with a busy branch would cancel every one of them, and the job would never run.
@@ -407,11 +434,18 @@ impl Once {
     #[doc(alias("wait_until_due", "interval"))]
     pub fn next_run(&self) -> impl Future<Output = Result<Run>> + Send + use<> {
         let once = self.clone();
-        async move {
-            Box::pin(next_run::next_run(&once))
-                .await
-                .map_err(|error| once.lock.with_context("next_run", error))
-        }
+        async move { once.next_run_reporting(|_| {}).await }
+    }
+
+    /// Like [`next_run`](Once::next_run), but passes the outcome of each check to `report`: the outage that the call
+    /// waits through, or `None` if the store has replied.
+    ///
+    /// # Errors and cancel safety
+    /// As for `next_run`.
+    #[doc(hidden)]
+    pub async fn next_run_reporting(&self, report: impl FnMut(Option<&Error>)) -> Result<Run> {
+        let next = Box::pin(next_run::next_run(self, report)).await;
+        next.map_err(|error| self.lock.with_context("next_run", error))
     }
 
     /// Runs `job` and records its outcome, unless the job has already run. The run has succeeded if `job` returns `Ok`.
@@ -511,8 +545,8 @@ impl Once {
 
     /// Like [`begin`](Once::begin), but waits at most `wait` for the job's scheduled time and its lock.
     ///
-    /// A caller has to wait for a run in progress if it has the same tick or a later one, or uses
-    /// [`retry_failed`](Once::retry_failed), and for a client that uses the key as an ordinary lock. Allow a second or
+    /// A caller has to wait for a run in progress if it has the same tick or a later one, or could
+    /// [retry](Once::retries) it, and for a client that uses the key as an ordinary lock. Allow a second or
     /// more, because another caller that is about to begin also holds the lock briefly.
     ///
     /// The wait does not cover reading and writing the run record. A caller with a deadline should also cancel the
@@ -529,8 +563,11 @@ impl Once {
 
     async fn begin_as(self, operation: &'static str, wait: Option<Duration>) -> Result<Begun> {
         let with_context = |error| self.lock.with_context(operation, error);
+        // No scheduler starts a forced run, so the machine's zone does not matter for it.
         #[cfg(feature = "daily")]
-        if let Rule::Calendar(calendar) = &self.request.schedule.rule {
+        if let Rule::Calendar(calendar) = &self.request.schedule.rule
+            && !self.request.force
+        {
             calendar.check_default_zone().map_err(with_context)?;
         }
         // The box keeps the futures of `run` and `begin` small.

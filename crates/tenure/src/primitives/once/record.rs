@@ -18,6 +18,8 @@ pub(super) const DAY_DIGITS: usize = 7;
 const BLANK_AGE: Duration = Duration::from_secs(1000 * 365 * 86_400);
 /// The cause of a run whose end was never recorded.
 const DIED: &str = "the process died or lost its lock";
+/// The cause that older clients show for a run that was handed back.
+const HANDED_BACK: &str = "the run was handed back";
 /// How far a run's start may be ahead of the store's clock, as after a failover, before it counts as wrongly dated.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
 
@@ -189,9 +191,21 @@ impl RunRecord {
     }
 
     /// Returns the record of the run's end. If that end is already recorded, the run keeps its duration.
-    pub(super) fn ended(&self, state: RunState, took: Duration) -> RunRecord {
-        let ran = (self.state == state).then(|| self.details.ran.unwrap_or(self.took));
-        RunRecord { state, took, details: Details { ran, ..self.details.clone() }, ..self.clone() }
+    pub(super) fn ended(&self, mut state: RunState, took: Duration) -> RunRecord {
+        let mut details = self.details.clone();
+        if details.is_handed_back {
+            state = RunState::Failed;
+            details.cause = Some(HANDED_BACK.to_owned());
+        }
+        details.ran = (self.state == state).then(|| self.details.ran.unwrap_or(self.took));
+        RunRecord { state, took, details, ..self.clone() }
+    }
+
+    /// Returns this record with the time zone and the registration that other callers may have given its run.
+    pub(super) fn with_amendments_of(mut self, stored: &StoredRun) -> RunRecord {
+        stored.tick().clone_into(&mut self.tick);
+        self.details.registration.clone_from(&stored.details().registration);
+        self
     }
 
     /// Returns a record with the same start and expiry, to be written `elapsed` later than this one. A write resets the
@@ -313,6 +327,11 @@ impl StoredRun {
         }
     }
 
+    /// Returns how long ago the run ended, or started if its end is unknown.
+    pub(super) fn ended_ago(&self) -> Duration {
+        self.started_ago().saturating_sub(self.duration().unwrap_or_default())
+    }
+
     pub(super) fn has_died(&self) -> bool {
         self.record.has_died()
     }
@@ -322,12 +341,13 @@ impl StoredRun {
         if self.record.has_ended() { self.details().died } else { self.details().owner }
     }
 
-    /// Returns how many runs have failed since the last success. A run in progress does not change that.
+    /// Returns how many runs have failed since the last success. A run that is in progress or was handed back does not
+    /// change that.
     pub(super) fn consecutive_failures(&self) -> u32 {
         match self.state() {
             RunState::Done => 0,
-            RunState::Running => self.details().failures,
-            RunState::Failed => self.details().failures.saturating_add(1),
+            RunState::Failed if !self.details().is_handed_back => self.details().failures.saturating_add(1),
+            RunState::Running | RunState::Failed => self.details().failures,
         }
     }
 
@@ -458,6 +478,8 @@ mod tests {
             start: seconds(7),
             served: Some(-8),
             failures: 9,
+            attempt: Some(12),
+            is_handed_back: true,
             is_repeat: true,
             died: Some(Owner::from_id(0xcd)),
             registration: Some(details::Registration {
@@ -469,7 +491,8 @@ mod tests {
         };
         let text = "run1 failed 5 77@web-1;owner=000000000000000000000000000000ab;write=0000000002;by=tick;\
                     every=1000;cron=0%202%20*%20*%20MON;slack=2000;exit=3;cause=%C3%A4%3Bkeep%3D0%0A;ran=4000;\
-                    success=5000;start=7000;served=-8;failures=9;repeat=1;died=000000000000000000000000000000cd;\
+                    success=5000;start=7000;served=-8;failures=9;attempt=12;back=1;repeat=1;\
+                    died=000000000000000000000000000000cd;\
                     next=10,11000,0%202,4%20*%20*%20*%20UTC;keep=6000 7";
         assert_eq!(record.encode(), text);
         assert_eq!(RunRecord::decode(text.replace(";exit", ";later=1;exit").as_bytes()).unwrap(), record);

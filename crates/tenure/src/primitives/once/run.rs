@@ -1,7 +1,9 @@
 //! A run in progress, and the ways to end it.
 
 use std::future::Future;
+use std::sync::Arc;
 
+use super::kept_result::KeptResult;
 use super::record::{LastRun, RunRecord, RunState};
 use super::recorder::{Previous, Recorder};
 use super::withdrawal::Unstarted;
@@ -74,9 +76,10 @@ impl Begun {
 #[must_use = "a run that is dropped has failed"]
 pub struct Run {
     pub(super) recorder: Recorder,
-    /// Boxing keeps [`Begun`] small.
-    record: Box<Mutex<RunRecord>>,
+    pub(super) record: Arc<Mutex<RunRecord>>,
     began: Moment,
+    /// Whether the client [keeps a result](super::kept_result) that it cannot record.
+    keeps_result: bool,
     /// What the store had recorded before the run began.
     pub(super) previous: Box<Previous>,
     /// This field is dropped after the lease, so that the release does not wait for the log.
@@ -88,15 +91,14 @@ pub struct Run {
 struct EndEvent {
     key: Key,
     token: Token,
-    state: RunState,
+    outcome: &'static str,
     cause: Option<String>,
     recorded: bool,
 }
 
 impl Drop for EndEvent {
     fn drop(&mut self) {
-        let EndEvent { key, token, state, cause, recorded } = &*self;
-        let outcome = if *state == RunState::Done { "succeeded" } else { "failed" };
+        let EndEvent { key, token, outcome, cause, recorded } = &*self;
         tracing::info!(target: LOG_TARGET, %key, %token, outcome, cause, recorded, "the job has ended");
     }
 }
@@ -105,11 +107,16 @@ impl Run {
     pub(super) fn new(recorder: Recorder, record: RunRecord, began: Moment, previous: Previous) -> Run {
         Run {
             recorder,
-            record: Box::new(Mutex::new(record)),
+            record: Arc::new(Mutex::new(record)),
             began,
+            keeps_result: false,
             previous: Box::new(previous),
             end_events: Box::default(),
         }
+    }
+
+    pub(super) fn keeping_its_result(self) -> Run {
+        Run { keeps_result: true, ..self }
     }
 
     /// Returns the lease that is held during the run. It provides the fencing token and reports a loss.
@@ -176,6 +183,16 @@ impl Run {
         self.finish(RunState::Failed, "fail").await
     }
 
+    /// Leaves the run to another replica, and releases the lock. See [`JobRun::hand_back`](super::JobRun::hand_back).
+    ///
+    /// # Errors and cancel safety
+    /// As for [`fail`](Run::fail).
+    #[doc(hidden)]
+    pub async fn hand_back(self) -> Result<Released> {
+        self.record.lock().details.is_handed_back = true;
+        self.finish(RunState::Failed, "hand_back").await
+    }
+
     /// Withdraws a run whose job could not start, and releases the lock. The previous record is restored, so the next
     /// caller runs the job. Do not call this if the job has done anything, because it would then run twice.
     ///
@@ -230,20 +247,39 @@ impl Run {
     }
 
     pub(super) async fn write_end(&self, state: RunState, operation: &'static str) -> Result<()> {
+        let lease = self.lease();
+        let ended_at = lease.now();
         let record = {
             let mut latest = self.record.lock();
-            *latest = latest.ended(state, self.lease().now().since(self.began));
+            *latest = latest.ended(state, ended_at.since(self.began));
             latest.clone()
         };
+        // A write that fails reports a loss itself, so this is read first.
+        let keeps_result = self.keeps_result && !lease.turn().hold.was_asked_to_stop();
         let written = self.recorder.write(&record).await;
+        if written.is_err() && keeps_result {
+            let result = KeptResult { owner: lease.owner(), record, ended_at };
+            lease.tenure().kept_results().keep(lease.key(), result);
+        }
         self.log_end_after_release(state, written.is_ok());
         written.map(drop).map_err(|error| error.called(operation))
     }
 
     pub(super) fn log_end_after_release(&self, state: RunState, recorded: bool) {
         let lease = self.lease();
-        let cause = self.record.lock().details.cause.clone();
-        let event = EndEvent { key: lease.key().clone(), token: lease.token(), state, cause, recorded };
+        let details = self.record.lock().details.clone();
+        let outcome = match state {
+            _ if details.is_handed_back => "handed back",
+            RunState::Done => "succeeded",
+            RunState::Running | RunState::Failed => "failed",
+        };
+        let event = EndEvent {
+            key: lease.key().clone(),
+            token: lease.token(),
+            outcome,
+            cause: details.cause,
+            recorded,
+        };
         self.end_events.lock().push(event);
     }
 

@@ -24,7 +24,6 @@ pub(super) const PERIOD_SLACK_DIVISOR: u32 = 10;
 pub(super) enum Rule {
     #[default]
     Unset,
-    #[cfg(feature = "daily")]
     Invalid(Error),
     Every(Duration),
     Tick(String),
@@ -76,7 +75,6 @@ impl Schedule {
     pub(super) fn check(&self) -> Result<()> {
         let invalid = |what: &str| Err(Error::new(ErrorKind::Invalid, what));
         match &self.rule {
-            #[cfg(feature = "daily")]
             Rule::Invalid(error) => Err(error.clone()),
             Rule::Every(period) if period.is_zero() => invalid("the period must be greater than zero"),
             Rule::Every(period) if self.slack.is_some_and(|slack| slack >= *period) => {

@@ -37,6 +37,12 @@ pub struct JobStatus {
     pub has_run: bool,
     /// The state of the last run.
     pub state: RunState,
+    /// Whether the last run was [handed back](super::JobRun::hand_back). Its state is then `Failed`, but it counts as
+    /// no failure, and the job is overdue.
+    pub is_handed_back: bool,
+    /// The number of the last run among the attempts for its scheduled time, if the job has
+    /// [`retries`](super::Once::retries). The first is 1.
+    pub attempt: Option<u32>,
     /// How many runs have failed since the last success. A run in progress does not reset it.
     pub consecutive_failures: u32,
     /// The process and host of the last run, as `pid@host`.
@@ -227,7 +233,10 @@ impl JobStatus {
         let past = |ago: Option<Duration>| wall_time?.checked_sub(ago?);
         let started_at = past(run.map(StoredRun::started_ago));
         let next = next_run(stored, now);
-        let next_due = match (&schedule.rule, next.as_ref().and_then(|next| next.due)) {
+        let is_handed_back = stored.details().is_handed_back;
+        let resumed_time = stored.details().served.filter(|_| is_handed_back);
+        let next_due = match (&schedule.rule, resumed_time.or(next.as_ref().and_then(|next| next.due))) {
+            (Rule::Every(_), _) if is_handed_back => started_at,
             (Rule::Every(period), _) => started_at.and_then(|start| start.checked_add(*period)),
             (_, due) => due.and_then(|due| SystemTime::UNIX_EPOCH.checked_add(seconds(due))),
         };
@@ -235,6 +244,8 @@ impl JobStatus {
             key,
             has_run: run.is_some(),
             state: last.state,
+            is_handed_back,
+            attempt: stored.details().attempt,
             consecutive_failures: run.map_or(0, StoredRun::consecutive_failures),
             host: last.host,
             tick: if let Rule::Tick(tick) = &schedule.rule { Some(tick.clone()) } else { None },
@@ -245,7 +256,7 @@ impl JobStatus {
             succeeded_at: past(run.and_then(StoredRun::succeeded_ago)),
             schedule: schedule.describe(),
             next_due,
-            is_overdue: next.is_some_and(|next| next.is_overdue),
+            is_overdue: is_handed_back || next.is_some_and(|next| next.is_overdue),
             is_from_future: false,
         }
     }

@@ -145,7 +145,8 @@ async fn adopting_the_option_repeats_no_run_of_a_released_version() {
         let calendar = Calendar::new();
         calendar.set(5, 1, 56);
         calendar.store_record(record).await;
-        let job = if is_daily { calendar.cron("").daily_at("02:00") } else { calendar.cron("0 2 * * *") };
+        let daily = calendar.tenure.once("job").daily_at("02:00").catch_up(HOUR * 6);
+        let job = if is_daily { daily } else { calendar.cron("0 2 * * *") };
         for minute in [57, 60, 70] {
             calendar.set(5, 1, minute);
             assert_eq!(serves(&job).await, None, "{record}");

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use tenure::fence::Stamp;
 use tenure::testing::Store;
 use tenure::{ErrorKind, JobHandle, JobRun, Once, RunState, Tenure};
 use tokio::time::{Instant, sleep, timeout};
@@ -112,7 +113,7 @@ async fn three_replicas_get_each_scheduled_time_once_with_growing_tokens() {
     let served = served.lock().unwrap();
     let times: Vec<&str> = served.iter().map(|(time, _)| &time[11..16]).collect();
     assert_eq!(times, ["00:30", "01:30", "02:30"]);
-    assert!(served.is_sorted_by_key(|(_, token)| token));
+    assert!(served.is_sorted_by(|(_, earlier), (_, later)| earlier < later));
 }
 
 #[tokio::test(start_paused = true)]
@@ -129,10 +130,12 @@ async fn the_loop_outlasts_an_outage_and_a_lost_lock() {
     let store = Store::new();
     let runs = Runs::default();
     store.set_available(false);
-    runs.start(&hourly(&store.client()));
+    let handle = runs.start(&hourly(&store.client()));
     sleep(MINUTE).await;
+    assert!(handle.last_error().unwrap().is_unavailable() && !handle.is_active());
     store.set_available(true);
     sleep(MINUTE).await;
+    assert!(handle.last_error().is_none() && handle.is_active());
     store.take_away("job").await.unwrap();
     sleep(HOUR + MINUTE * 10).await;
     assert_eq!((runs.count(), last_run(&store.client()).await.0), (2, RunState::Done));
@@ -147,9 +150,12 @@ async fn the_loop_outlasts_an_error_that_is_not_an_outage() {
     let in_utc = tenure.once("job").daily_at("01:00").catch_up(MINUTE);
     assert_eq!(in_utc.next_run().await.unwrap_err().kind(), ErrorKind::Invalid);
     let runs = Runs::default();
-    runs.start(&in_utc);
+    let handle = runs.start(&in_utc);
     sleep(MINUTE).await;
+    assert_error(&handle.last_error().unwrap(), ErrorKind::Invalid, "Europe/Berlin");
     assert!(in_utc.change_zone(true).begin().await.unwrap().into_run().is_err());
+    sleep(MINUTE).await;
+    assert!(handle.last_error().is_none());
     sleep(HOUR * 2).await;
     assert_eq!(runs.count(), 1);
 }
@@ -208,4 +214,89 @@ async fn closing_the_client_cancels_the_job_and_ends_the_loop() {
     sleep(MINUTE).await;
     assert_eq!(Arc::strong_count(&runs.0), 1, "the loop still has its job");
     assert_eq!(hourly(&tenure).start(|run| misbehave(0, run)).unwrap_err().kind(), ErrorKind::Closed);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_key_has_one_loop_for_each_client() {
+    let store = Store::new();
+    let tenure = store.client();
+    let first = hourly(&tenure).start(async |_| {}).unwrap();
+    assert_error(&hourly(&tenure).start(async |_| {}).unwrap_err(), ErrorKind::Invalid, "already started");
+    let leading = tenure.election("job").start("me", async |_| {});
+    assert_error(&leading.unwrap_err(), ErrorKind::Invalid, "already started");
+    hourly(&store.client()).start(async |_| {}).unwrap();
+    first.stop().await;
+    hourly(&tenure).start(async |_| {}).unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_setting_without_an_effect_is_rejected() {
+    let tenure = Store::new().client();
+    for (job, part) in [
+        (hourly(&tenure).daily(), "only one schedule"),
+        (tenure.once("job").daily_at("02:00").daily_at("14:00"), "only one schedule"),
+        (hourly(&tenure).slack(MINUTE), "`slack`"),
+        (hourly(&tenure).rewind(true), "`rewind`"),
+        (hourly(&tenure).change_zone(true), "`change_zone`"),
+        (hourly(&tenure).retries(1).retry_failed(true), "cannot be combined"),
+    ] {
+        assert_error(&job.start(async |_| {}).unwrap_err(), ErrorKind::Invalid, part);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_inner_error_fails_the_run_and_reaches_the_handle() {
+    let tenure = Store::new().client();
+    let handle = hourly(&tenure).start(async |run| run.run(async { Err::<(), _>("the disk is full") }).await);
+    sleep(MINUTE).await;
+    assert_eq!(last_run(&tenure).await, (RunState::Failed, Some("&str".to_owned())));
+    assert_error(&handle.unwrap().last_error().unwrap(), ErrorKind::RunFailed, "the disk is full");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_fence_accepts_the_run() {
+    let tenure = Store::new().client();
+    hourly(&tenure).start(async |run| assert_eq!(Stamp::from(&run).token(), run.token())).unwrap();
+    sleep(MINUTE).await;
+    assert_eq!(last_run(&tenure).await, (RunState::Done, None));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_stop_signal_is_no_loss() {
+    let tenure = Store::new().client();
+    let handle = hourly(&tenure).start(async |run| {
+        assert!(!run.is_stopping());
+        run.stopping().await;
+        assert!(run.is_stopping() && !run.should_stop());
+    });
+    sleep(MINUTE).await;
+    handle.unwrap().stop().await;
+    assert_eq!(last_run(&tenure).await, (RunState::Done, None));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_earliest_deadline_cancels_the_job_even_if_nobody_waits() {
+    let tenure = Store::new().client();
+    let handle = Runs::default().start(&hourly(&tenure));
+    sleep(MINUTE).await;
+    for limit in [HOUR, MINUTE, Duration::MAX] {
+        drop(handle.stop_within(limit));
+    }
+    let begun = Instant::now();
+    handle.stop().await;
+    assert_eq!(begun.elapsed(), MINUTE);
+    assert_eq!(
+        last_run(&tenure).await,
+        (RunState::Failed, Some("the deadline of the stop has passed".to_owned()))
+    );
+    assert!(tenure.inspect("job").await.unwrap().holders.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_outage_does_not_delay_a_stop_far_beyond_its_deadline() {
+    let store = Store::new();
+    let handle = Runs::default().start(&hourly(&store.client()).ttl(HOUR));
+    sleep(MINUTE * 4).await;
+    store.set_available(false);
+    assert!(timeout(MINUTE * 3, handle.stop_within(MINUTE * 2)).await.is_ok());
 }

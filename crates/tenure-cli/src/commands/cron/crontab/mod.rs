@@ -42,6 +42,9 @@ pub(super) struct Job {
     pub(super) key: String,
     pub(super) schedule: CronSchedule,
     pub(super) catch_up: Duration,
+    /// The TTL of the comment, or the default. The URL may set another.
+    pub(super) ttl: Duration,
+    pub(super) retries: u32,
     pub(super) retry_failed: bool,
     pub(super) change_tz: bool,
     /// The arguments of `tenure run`, including the shell and the command.
@@ -281,7 +284,7 @@ impl Parser {
             (self.number, "MISSING".to_owned())
         });
         let command = [&*self.variables["SHELL"], "-c", &entry.command];
-        let Options { key, catch_up, retry_failed, change_tz, arguments } =
+        let Options { key, catch_up, ttl, retries, retry_failed, change_tz, arguments } =
             match Options::parse(&text, &entry.schedule, &zone, &command) {
                 Ok(options) => options,
                 Err(reason) => {
@@ -305,6 +308,8 @@ impl Parser {
             key,
             schedule,
             catch_up,
+            ttl,
+            retries,
             retry_failed,
             change_tz,
             arguments,

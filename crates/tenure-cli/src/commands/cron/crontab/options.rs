@@ -14,8 +14,9 @@ use crate::output::names::quoted;
 
 const MIN_CATCH_UP: Duration = Duration::from_secs(1);
 
-/// The other options of `run` would replace the schedule, the store or the retries, or set an unused exit status.
-pub(crate) const JOB_OPTIONS: [&str; 15] = [
+/// The other options of `run` would replace the schedule, the store or the handling of outages, or set an unused exit
+/// status.
+pub(crate) const JOB_OPTIONS: [&str; 16] = [
     "--catch-up",
     "--change-tz",
     "--grace",
@@ -26,6 +27,7 @@ pub(crate) const JOB_OPTIONS: [&str; 15] = [
     "--on-lost",
     "--quiet",
     "--release-at-exit",
+    "--retries",
     "--retry-failed",
     "--ttl",
     "--value",
@@ -36,6 +38,8 @@ pub(crate) const JOB_OPTIONS: [&str; 15] = [
 pub(super) struct Options {
     pub(super) key: String,
     pub(super) catch_up: Duration,
+    pub(super) ttl: Duration,
+    pub(super) retries: u32,
     pub(super) retry_failed: bool,
     pub(super) change_tz: bool,
     /// All arguments of `tenure run`.
@@ -72,11 +76,14 @@ impl Options {
         let reason = |failure: Failure| failure.reason.unwrap_or_default();
         validate_key(&run.lock.key).map_err(reason)?;
         // The URL may set another TTL, but a file must be valid whatever the store is.
-        run.job(run.lock.ttl.unwrap_or(DEFAULT_TTL)).map_err(reason)?;
+        let ttl = run.lock.ttl.unwrap_or(DEFAULT_TTL);
+        run.job(ttl).map_err(reason)?;
         let catch_up = run.once.catch_up.filter(|catch_up| *catch_up >= MIN_CATCH_UP);
         let catch_up = catch_up.ok_or("--catch-up must be at least 1s")?;
         Ok(Options {
             catch_up,
+            ttl,
+            retries: run.once.retries.unwrap_or(0),
             retry_failed: run.once.retry_failed,
             change_tz: run.once.change_tz,
             key: run.lock.key,

@@ -19,7 +19,13 @@ fn at(second: u64) -> Now {
 }
 
 fn record(next_due: u64, is_overdue: bool) -> Option<Record> {
-    Some(Record { next_due: Duration::from_secs(next_due), is_overdue, schedule: None, died: None })
+    Some(Record {
+        next_due: Duration::from_secs(next_due),
+        is_overdue,
+        schedule: None,
+        died: None,
+        attempt: None,
+    })
 }
 
 fn busy() -> Outcome {
@@ -37,6 +43,8 @@ impl Replica {
             key: "k".to_owned(),
             schedule: tenure::internals::CronSchedule::parse(schedule).unwrap(),
             catch_up: Duration::from_secs(300),
+            ttl: Duration::from_secs(30),
+            retries: 0,
             retry_failed,
             change_tz: false,
             arguments: Vec::new(),
@@ -150,6 +158,18 @@ fn a_late_attempt_reports_an_overdue_job() {
 fn failures_are_retried_with_a_backoff_within_the_catch_up() {
     let times = Replica::new("0 2 * * *", true).repeat(DAY - 1, || Outcome::Failed, || None);
     assert_eq!(times, [0, 1, 3, 7, 15, 31, 61, 91, 121, 151, 181, 211, 241, 271]);
+}
+
+#[test]
+fn counted_retries_are_watched_once_per_ttl_beyond_the_catch_up() {
+    let of_attempt =
+        |attempt| record(TWO + DAY, false).map(|record| Record { attempt: Some(attempt), ..record });
+    let mut replica = Replica::new("0 2 * * *", false);
+    replica.job.retries = 1;
+    let times = replica.repeat(3600, busy, || of_attempt(1));
+    assert!(times.windows(2).all(|pair| pair[1] - pair[0] <= 30) && times.last() >= Some(&3570), "{times:?}");
+    assert_eq!(replica.attempt(TWO + 3630, Outcome::Skipped, of_attempt(1)), TWO + 3660);
+    assert_eq!(replica.attempt(TWO + 3660, Outcome::Skipped, of_attempt(2)), TWO + DAY);
 }
 
 #[test]

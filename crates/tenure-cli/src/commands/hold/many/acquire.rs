@@ -1,11 +1,12 @@
-//! The requests `acquire`, `campaign`, `once` and `next_run`, until their key is granted.
+//! The requests `acquire`, `campaign`, `once`, `run_now` and `next_run`, until their key is granted.
 
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use tenure::engine::{Mode, Moment};
-use tenure::{Begun, Key, LastRun, Lock, LockSet, Once, Tenure, testing};
+use tenure::internals::job_backoff::DEFAULT_CATCH_UP;
+use tenure::{Begun, Key, LastRun, Lock, LockSet, Once, Run, Tenure, testing};
 
 use super::Server;
 use super::connector::Patience;
@@ -105,9 +106,9 @@ async fn prepare_for_delivery(
 impl Acquire {
     fn patience(&self) -> Patience {
         match &self.primitive {
-            Primitive::Lock(LockFields { retry: None, policy: None, .. }) | Primitive::Job(_) => {
-                Patience::Fail(self.wait)
-            }
+            Primitive::Lock(LockFields { retry: None, policy: None, .. })
+            | Primitive::Job(_)
+            | Primitive::RunNow(_) => Patience::Fail(self.wait),
             Primitive::Lock(_) | Primitive::Election { .. } | Primitive::NextRun(_) => {
                 Patience::Continue(self.wait)
             }
@@ -181,11 +182,9 @@ impl Attempt<'_> {
                 };
                 Grant::Leadership(leadership)
             }
-            Primitive::Job(fields) => match Box::pin(self.begin(fields)).await? {
-                Begun::Now(run) => Grant::Run(Box::new(run)),
-                Begun::Already(last) => return Ok(Acquired::Skipped(last)),
-            },
-            Primitive::NextRun(fields) => Grant::Run(Box::new(Box::pin(self.job(fields).next_run()).await?)),
+            Primitive::Job(fields) => return Ok(Box::pin(self.begin(self.job(fields))).await?),
+            Primitive::RunNow(fields) => return Ok(Box::pin(self.begin(self.forced_job(fields))).await?),
+            Primitive::NextRun(fields) => Grant::Run(Box::new(Box::pin(self.next_run(fields)).await?)),
         };
         if grant.is_degraded() && request.program.is_some() {
             let message = "the store is unavailable, and a supervised program never runs without its lock";
@@ -269,16 +268,44 @@ impl Attempt<'_> {
         job(self.tenure, &self.request.key, fields).ttl(self.ttl).class(CLASS)
     }
 
-    async fn begin(&self, fields: &JobFields) -> tenure::Result<Begun> {
-        match self.wait {
-            Some(wait) => self.job(fields).begin_within(wait).await,
-            None => self.job(fields).begin().await,
+    /// The job catches up as under `next_run`. A run shortly before a scheduled time would otherwise replace that one.
+    fn forced_job(&self, fields: &JobFields) -> Once {
+        let job = self.job(fields).force(true);
+        match fields.schedule {
+            Schedule::DailyAt { .. } | Schedule::Cron { .. } => {
+                job.catch_up(fields.catch_up.unwrap_or(DEFAULT_CATCH_UP))
+            }
+            Schedule::Every(_) | Schedule::Tick { .. } => job,
         }
+    }
+
+    async fn begin(&self, job: Once) -> tenure::Result<Acquired> {
+        let begun = match self.wait {
+            Some(wait) => job.begin_within(wait).await?,
+            None => job.begin().await?,
+        };
+        Ok(match begun {
+            Begun::Now(run) => Acquired::Granted(Grant::Run(Box::new(run))),
+            Begun::Already(last) => Acquired::Skipped(last),
+        })
+    }
+
+    /// Writes an event whenever an outage begins, changes or ends.
+    async fn next_run(&self, fields: &JobFields) -> tenure::Result<Run> {
+        let mut reported = None;
+        let report = |outage: Option<&tenure::Error>| {
+            if reported.as_deref() != outage.map(tenure::Error::what) && !self.server.output.is_stalled() {
+                self.reply
+                    .send(&outage.map_or(Event::Recovered, |error| Event::Retrying(error.clone().into())));
+                reported = outage.map(|error| error.what().to_owned());
+            }
+        };
+        self.job(fields).next_run_reporting(report).await
     }
 }
 
 fn job(tenure: &Tenure, key: &str, fields: &JobFields) -> Once {
-    let job = tenure.once(key).retry_failed(fields.retry_failed);
+    let job = tenure.once(key).retries(fields.retries).retry_failed(fields.retry_failed);
     let mut job = match &fields.schedule {
         Schedule::Every(period) => job.every(*period),
         Schedule::DailyAt { time, change_zone } => job.daily_at(time).change_zone(*change_zone),

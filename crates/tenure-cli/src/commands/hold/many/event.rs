@@ -7,6 +7,7 @@ use tenure::{Error, ErrorKind};
 
 use super::ready::Capabilities;
 use crate::commands::hold::lookups::Blocker;
+use crate::commands::jobs;
 use crate::commands::who::row::{HolderRow, Row};
 use crate::errors;
 use crate::output::holder::{Host, Value};
@@ -31,6 +32,10 @@ pub(super) enum Event<'a> {
     },
     /// The leader is unknown while the store is unavailable.
     Unknown(Problem),
+    /// The wait for a job's next run continues through this outage.
+    Retrying(Problem),
+    /// The store has replied again.
+    Recovered,
     // The remaining events are final.
     Released {
         /// Why the store has not confirmed the release.
@@ -60,6 +65,7 @@ pub(super) enum Outcome<'a> {
     Validity(Validity),
     Downgraded(Granted<'a>),
     Inspected(Row),
+    Job { status: Option<Box<jobs::json::Line<'a>>> },
     Listed { keys: Vec<&'a str>, complete: bool },
     Pruned { keys: u64, records: u64 },
     Removed { removed: Vec<HolderRow> },

@@ -128,5 +128,6 @@ async fn end_run(run: Run, result: JobResult) -> tenure::Result<Released> {
             run.fail().await
         }
         JobResult::NotStarted => run.abandon().await,
+        JobResult::HandedBack => run.hand_back().await,
     }
 }

@@ -13,6 +13,7 @@ use super::event::{Event, Outcome, Problem};
 use super::reply::{Commands, Reply, interruption};
 use super::request::Query;
 use crate::commands::hold::boot_millis;
+use crate::commands::jobs;
 use crate::commands::who::row::{HolderRow, Row};
 
 /// Serves a query. Only `observe` and `prune` can be cancelled, because the others end by themselves.
@@ -31,6 +32,15 @@ pub(super) async fn serve(server: &Server, client: u32, query: Query, reply: Rep
                 Ok(listing) => {
                     let keys = listing.keys.iter().map(Key::as_str).collect();
                     reply.finish(&Event::Done(Outcome::Listed { keys, complete: listing.complete }));
+                }
+                Err(problem) => reply.fail(problem),
+            };
+        }
+        Query::JobStatus { key } => {
+            return match async { Ok::<_, Problem>(tenure().await?.job_status(&key).await?) }.await {
+                Ok(status) => {
+                    let status = status.as_ref().map(|status| Box::new(jobs::json::fields(status)));
+                    reply.finish(&Event::Done(Outcome::Job { status }));
                 }
                 Err(problem) => reply.fail(problem),
             };

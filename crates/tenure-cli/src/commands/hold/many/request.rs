@@ -31,6 +31,8 @@ pub(super) enum JobResult {
     },
     /// The client never began the job, so the run does not count.
     NotStarted,
+    /// The client is stopping, and leaves the run to another replica.
+    HandedBack,
 }
 
 impl JobResult {
@@ -50,7 +52,7 @@ pub(super) enum Operation {
     Query(Query),
 }
 
-/// A request that holds a key: `acquire`, `campaign`, `once` or `next_run`.
+/// A request that holds a key: `acquire`, `campaign`, `once`, `run_now` or `next_run`.
 pub(super) struct Acquire {
     pub(super) key: String,
     pub(super) ttl: Option<Duration>,
@@ -64,6 +66,7 @@ pub(super) enum Primitive {
     Lock(LockFields),
     Election { value: Vec<u8>, policy: Option<Policy> },
     Job(JobFields),
+    RunNow(JobFields),
     NextRun(JobFields),
 }
 
@@ -82,6 +85,7 @@ pub(super) struct JobFields {
     pub(super) schedule: Schedule,
     pub(super) slack: Option<Duration>,
     pub(super) catch_up: Option<Duration>,
+    pub(super) retries: u32,
     pub(super) retry_failed: bool,
     pub(super) keep_for: Option<Duration>,
 }
@@ -111,6 +115,7 @@ pub(super) enum LeaseAction {
 pub(super) enum Query {
     Ping,
     Inspect { key: String },
+    JobStatus { key: String },
     List { prefix: String, limit: u32 },
     ForceRelease { key: String, owners: Option<Vec<String>> },
     Observe { key: String },
@@ -147,8 +152,10 @@ fn job_result(fields: &mut Fields) -> Result<JobResult, String> {
         Some("succeeded") => Ok(JobResult::Succeeded),
         Some("failed") | None => Ok(JobResult::Failed { cause }),
         Some("not_started") => Ok(JobResult::NotStarted),
+        Some("handed_back") => Ok(JobResult::HandedBack),
         Some(_) => {
-            Err("the field \"result\" must be \"succeeded\", \"failed\" or \"not_started\"".to_owned())
+            Err(r#"the field "result" must be "succeeded", "failed", "not_started" or "handed_back""#
+                .to_owned())
         }
     }
 }
@@ -177,6 +184,7 @@ fn operation(name: &str, fields: &mut Fields) -> Result<Operation, String> {
             return acquire(Primitive::Election { value: value(fields)?, policy: policy(fields)? }, fields);
         }
         "once" => return acquire(Primitive::Job(job(fields)?), fields),
+        "run_now" => return acquire(Primitive::RunNow(job(fields)?), fields),
         "next_run" => return acquire(Primitive::NextRun(job(fields)?), fields),
         "validate_schedule" => {
             // A client can send the fields of its `next_run` unchanged.
@@ -192,6 +200,7 @@ fn operation(name: &str, fields: &mut Fields) -> Result<Operation, String> {
         "proclaim" => return about_lease(LeaseAction::Proclaim(value(fields)?), fields),
         "ping" => Query::Ping,
         "inspect" => Query::Inspect { key: fields.required("key")? },
+        "job_status" => Query::JobStatus { key: fields.required("key")? },
         "list" => Query::List {
             prefix: fields.optional("prefix")?.unwrap_or_default(),
             limit: fields.optional("limit")?.unwrap_or(DEFAULT_LIST_LIMIT),
@@ -325,9 +334,17 @@ fn job(fields: &mut Fields) -> Result<JobFields, String> {
         }
     };
     let slack = if matches!(schedule, Schedule::Tick { .. }) { None } else { fields.optional("slack_ms")? };
+    let retries = fields.optional("retries")?.unwrap_or(0);
     let retry_failed = fields.flag("retry_failed")?;
     let catch_up = fields.optional("catch_up_ms")?;
-    Ok(JobFields { schedule, slack, catch_up, retry_failed, keep_for: fields.optional("keep_for_ms")? })
+    Ok(JobFields {
+        schedule,
+        slack,
+        catch_up,
+        retries,
+        retry_failed,
+        keep_for: fields.optional("keep_for_ms")?,
+    })
 }
 
 fn program(fields: &mut Fields) -> Result<ProgramFields, String> {

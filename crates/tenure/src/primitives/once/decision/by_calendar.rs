@@ -59,7 +59,12 @@ pub(super) fn decide(
         Ordering::Greater if timing == Timing::Early && !is_from_future => Coverage::Same,
         Ordering::Greater => Coverage::Later,
     };
-    let is_too_old = schedule.catch_up.is_some_and(|catch_up| case.time_since(time) > catch_up);
+    // A run that was handed back needs a successor, even if that is the run for a later time.
+    let is_continued = last.is_some_and(|last| {
+        request.continues(last) && (coverage == Coverage::Same || last.details().is_handed_back)
+    });
+    let is_too_old =
+        !is_continued && schedule.catch_up.is_some_and(|catch_up| case.time_since(time) > catch_up);
     let is_due = request.is_due(schedule, last, coverage) && (request.force || !is_too_old);
     // A record that says `running` for an earlier time may be stale too, so it does not make this time known.
     let is_wanted = request.purpose == Purpose::Run && coverage == Coverage::Earlier && !is_too_old;
@@ -77,6 +82,7 @@ pub(super) fn decide(
     let mut plan = Plan::after(last, schedule, calendar.tick(second, served, schedule.slack), now);
     plan.details.served = Some(served);
     plan.details.is_repeat = has_succeeded(last, coverage);
+    plan.details.attempt = request.attempt_after(last, coverage).filter(|_| !plan.details.is_repeat);
     plan.details.registration = case.registration(calendar.time_after(served));
     plan.scheduled_at = Some(calendar.scheduled_time(if request.force { time } else { served }));
     if let Some(first) = case.first_unserved().filter(|_| timing == Timing::Exact) {
@@ -108,7 +114,7 @@ impl Case<'_> {
             );
             Error::new(ErrorKind::RunUnknown, what).advice(
                 "if it has not run, pass --force to `tenure run` once; if it may run twice, allow retries with \
-                 --retry-failed (retry_failed in a program)",
+                 --retries (retries in a program)",
             )
         })
     }

@@ -47,12 +47,16 @@ pub(super) fn decide(
 ) -> Result<Decision> {
     let last = stored.and_then(StoredRun::as_run);
     let position = Position::of(&request.schedule, last, times.now)?;
-    let is_settled = position.time.is_some() && position.time == pace.settled;
+    let is_running = last.is_some_and(|last| last.state() == RunState::Running);
+    // A run that was ending may have looked dead when this call settled its time.
+    let is_continued = !is_running && last.is_some_and(|last| request.continues(last));
+    let is_settled = !is_continued && position.time.is_some() && position.time == pace.settled;
     let until_retry = last
         .filter(|last| request.retry_failed && last.state() == RunState::Failed)
         .map(|failed| position.until_retry(failed));
     let single_check = Request {
         retry_failed: until_retry == Some(Duration::ZERO),
+        retries: if is_running { 0 } else { request.retries },
         purpose: if is_settled { Purpose::Repair } else { request.purpose },
         pace: None,
         #[cfg(feature = "daily")]
@@ -65,12 +69,14 @@ pub(super) fn decide(
     let mut decision = super::decide(&single_check, stored, times)?;
     let Decision::Skip(skip) = &mut decision else { return Ok(decision) };
 
-    let may_be_withdrawn =
-        last.is_some_and(|last| last.unfinished_owner().is_some() || last.state() == RunState::Running);
-    let recheck = match until_retry {
+    let may_be_withdrawn = last.is_some_and(|last| last.unfinished_owner().is_some());
+    let recheck = match (skip.backoff, until_retry) {
         _ if is_settled => None,
-        Some(delay) => Some(delay).filter(|delay| !delay.is_zero() && *delay < position.remaining),
-        None => position.until_recheck().filter(|_| may_be_withdrawn),
+        (Some(backoff), _) => Some(backoff.delay),
+        (None, Some(delay)) => Some(delay).filter(|delay| !delay.is_zero() && *delay < position.remaining),
+        // The run may be handed back or retried, however long it takes.
+        (None, None) if is_running => Some(position.until_recheck().unwrap_or(Duration::MAX)),
+        (None, None) => position.until_recheck().filter(|_| may_be_withdrawn),
     };
     skip.next_check = NextCheck {
         delay: recheck.unwrap_or(Duration::MAX).min(position.until_next),
@@ -111,7 +117,7 @@ impl Position {
         Position { time: None, elapsed, window: period, remaining: until_next, until_next }
     }
 
-    /// The delay counts from the end of the failed run, or from its start if it has recorded no end.
+    /// Returns the rest of the delay for `retry_failed`.
     fn until_retry(&self, failed: &StoredRun) -> Duration {
         let mut delay = backoff::delay(failed.consecutive_failures().saturating_sub(1), self.window);
         if self.time.is_some() {
@@ -119,8 +125,7 @@ impl Position {
             // therefore capped at the time that has passed since the scheduled time, plus the first delay.
             delay = delay.min(self.elapsed.saturating_sub(failed.started_ago()) + FIRST_DELAY);
         }
-        let ended_ago = failed.started_ago().saturating_sub(failed.duration().unwrap_or_default());
-        delay.saturating_sub(ended_ago)
+        delay.saturating_sub(failed.ended_ago())
     }
 
     /// Returns when to look at an unfinished run again, unless no run can start any more.

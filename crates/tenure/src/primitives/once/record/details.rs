@@ -16,6 +16,8 @@
 //! | `start` | The run's start by the store's clock, unless the job has named ticks |
 //! | `served` | The latest scheduled time that a run has served, in Unix seconds |
 //! | `failures` | The number of consecutive failures before this run |
+//! | `attempt` | The number of this attempt for its tick, period or scheduled time, if the job limits its retries |
+//! | `back` | `1`, if the run was handed back. Its state is then `failed`. |
 //! | `repeat` | `1`, if the run was forced after its tick or scheduled time had succeeded |
 //! | `died` | The owner that began a run that never recorded its end, if another owner has written the record again |
 //! | `next` | The [`Registration`] of a job that catches up, as `due,catch_up,schedule` |
@@ -47,6 +49,8 @@ pub(crate) struct Details {
     pub(crate) start: Option<Duration>,
     pub(crate) served: Option<i64>,
     pub(crate) failures: u32,
+    pub(crate) attempt: Option<u32>,
+    pub(crate) is_handed_back: bool,
     pub(crate) is_repeat: bool,
     pub(super) died: Option<Owner>,
     pub(crate) registration: Option<Registration>,
@@ -103,6 +107,8 @@ impl Details {
                 "start" => details.start = duration(),
                 "served" => details.served = value.parse().ok(),
                 "failures" => details.failures = value.parse().unwrap_or(0),
+                "attempt" => details.attempt = value.parse().ok(),
+                "back" => details.is_handed_back = value == "1",
                 "repeat" => details.is_repeat = value == "1",
                 "died" => details.died = value.parse().ok(),
                 "next" => details.registration = text().as_deref().and_then(Registration::parse),
@@ -134,6 +140,8 @@ impl fmt::Display for Details {
             ("start", self.start.map(|start| start.as_millis().to_string())),
             ("served", self.served.map(|time| time.to_string())),
             ("failures", (self.failures > 0).then(|| self.failures.to_string())),
+            ("attempt", self.attempt.map(|attempt| attempt.to_string())),
+            ("back", self.is_handed_back.then(|| "1".to_owned())),
             ("repeat", self.is_repeat.then(|| "1".to_owned())),
             ("died", self.died.map(|owner| owner.to_string())),
             ("next", self.registration.as_ref().map(registration)),

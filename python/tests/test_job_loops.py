@@ -17,7 +17,7 @@ from support import EXPECT_LOSS, HANG, HOUR, helper_pid, on_a_thread, redis_serv
 from test_jobs import JobCase
 
 import tenure
-from tenure import _jobs
+from tenure import _loop
 
 OFTEN = 0.02
 FAILURES = (ValueError("hunter2"), SystemExit(0), KeyboardInterrupt(), BaseException(), asyncio.CancelledError(), GeneratorExit())
@@ -50,7 +50,7 @@ class LoopCase(JobCase):
         self.pause(0.01)
 
     def pause(self, seconds: float) -> None:
-        patch = mock.patch.object(_jobs, "_RETRY_DELAY", seconds)
+        patch = mock.patch.object(_loop, "_RETRY_DELAY", seconds)
         patch.start()
         self.addCleanup(patch.stop)
 
@@ -120,7 +120,38 @@ class Starting(LoopCase):
                             start()
                         self.assertEqual(raised.exception.kind, kind)
                         self.assertNotIn("hunter2", str(raised.exception))
-                    self.assertFalse(any(locks in loop.owners for loop in list(_jobs._loops)))
+                    self.assertFalse(any(locks in loop.owners for loop in list(_loop.loops)))
+
+    def test_a_second_loop_for_a_key_is_rejected_until_the_first_stops(self) -> None:
+        first = self.start(id)
+        self.assertRaisesRegex(tenure.Invalid, "already started", self.start, id, every=HOUR)
+        self.assertRaisesRegex(tenure.Invalid, "already started", asyncio.run, self.start_async(idle))
+        self.assertRaisesRegex(tenure.Invalid, "already started", self.locks.election(self.key).start, "", id)
+        self.start(id, self.other)
+        first.stop()
+        self.start(id)
+
+    def test_a_setting_without_an_effect_is_rejected(self) -> None:
+        for options in ({"slack": 1}, {"wait": 1}, {"rewind": True}, {"change_tz": True}, {"retries": 1, "retry_failed": True}):
+            self.assertRaisesRegex(tenure.Invalid, next(iter(options)), self.start, id, every=HOUR, **options)
+
+    def test_a_function_that_the_job_decorates_is_rejected(self) -> None:
+        job = self.locks.once(self.key, every=HOUR)
+        self.assertRaisesRegex(TypeError, "remove the decorator", job.start, job(lambda lease: None))
+        self.assertRaisesRegex(TypeError, "remove the decorator", asyncio.run, job.start_async(job(idle)))
+
+    def test_annotations_may_name_what_is_not_defined(self) -> None:
+        self.assert_program_passes("""
+            def report(lease: Lease) -> Nothing: ...
+            locks.once(key, every=3600).start(report).stop()
+
+            class Account:
+                @locks.synchronized(key + "/{amount}")
+                @locks.lock("{shop}/" + key)
+                def transfer(self, to: Account, amount: int): ...
+
+            Account().transfer(None, 1)
+        """)
 
     def test_the_job_gets_its_lease_and_not_the_context_of_its_starter(self) -> None:
         variable = contextvars.ContextVar("request", default=None)
@@ -222,6 +253,58 @@ class Failures(LoopCase):
         self.start(hang, max_hold=0.2)
         until(lambda: len(runs) >= 2)
 
+    def test_hung_threads_are_abandoned_up_to_a_limit(self) -> None:
+        runs, finish = [], threading.Event()
+        self.addCleanup(finish.set)
+
+        def hang_in_a_socket(lease: tenure.Lease) -> None:
+            runs.append(lease)
+            finish.wait()
+
+        with mock.patch.object(_loop, "_MAX_ABANDONED_RUNS", 3), self.assertLogs("tenure", "ERROR") as logs:
+            handle = self.start(hang_in_a_socket, max_hold=0.1, ttl=1)
+            until(lambda: "stuck" in str(handle.last_error))
+            self.assertEqual((len(runs), handle.is_active), (3, False))
+            self.assertEqual(sum("in hang_in_a_socket" in line for line in logs.output), 3)
+            finish.set()
+            until(lambda: len(runs) > 3)
+
+    def test_a_task_that_survives_its_cancellation_is_abandoned(self) -> None:
+        runs = []
+
+        async def hang_in_cleanup(lease: tenure.Lease) -> None:
+            runs.append(lease)
+            if len(runs) == 1:
+                with contextlib.suppress(asyncio.CancelledError):
+                    await asyncio.sleep(HOUR)
+                await asyncio.sleep(HOUR)
+
+        async def serve() -> None:
+            handle = await self.start_async(hang_in_cleanup, max_hold=0.2, ttl=1)
+            await until_async(lambda: len(runs) > 1)
+            self.assertTrue(await handle.stop_async(HANG))
+
+        with self.assertLogs("tenure", "ERROR") as logs:
+            asyncio.run(serve())
+        self.assertIn("hang_in_cleanup", logs.output[0])
+
+    def test_a_run_inherits_no_thread_local_state(self) -> None:
+        local, seen = threading.local(), []
+        self.start(lambda _: (seen.append(vars(local).copy()), setattr(local, "connection", "broken")))
+        until(lambda: len(seen) > 1)
+        self.assertEqual(seen[:2], [{}, {}])
+
+    def test_retries_are_shared_by_all_replicas(self) -> None:
+        runs = []
+        handles = [
+            self.start(lambda _: runs.append(0) or 1 / 0, client, every=HOUR, retries=1) for client in (self.locks, self.other)
+        ]
+        job = self.other.once(self.key, every=HOUR, retries=1)
+        until(lambda: (status := job.status()) and status.consecutive_failures == 2)
+        with job.attempt() as lease:
+            self.assertEqual((lease, len(runs), job.status().attempt), (None, 2, 2))
+        until(lambda: any(isinstance(getattr(handle.last_error, "__cause__", None), ZeroDivisionError) for handle in handles))
+
     def test_a_stuck_event_loop_blocks_nobody_and_does_not_run_without_its_lock(self) -> None:
         options = {"every": HOUR, "max_hold": 0.5, "retry_failed": True}
 
@@ -259,24 +342,46 @@ class Failures(LoopCase):
                 self.assertRaises(queue.Empty, runs.get, timeout=0.2)
             runs.get(timeout=HANG)
 
-    def test_an_invalid_request_is_repeated_after_a_pause_that_a_stop_ends(self) -> None:
+    def test_the_handle_shows_an_outage_during_the_wait(self) -> None:
+        with tenure.testing.Store() as store:
+            # The replica checks a run in progress every second.
+            running = store.client().once(self.key, every=HOUR, ttl=HOUR).next_run()
+            with running:
+                handle = self.start(id, store.client(), every=HOUR, ttl=1)
+                until(lambda: handle._loop.stop.hold)
+                with store.outage():
+                    until(lambda: isinstance(handle.last_error, tenure.Unavailable))
+                until(lambda: handle.last_error is None)
+
+    def test_a_result_is_recorded_when_the_store_returns(self) -> None:
+        with tenure.testing.Store() as store, self.assertLogs("tenure", "WARNING"):
+            job = store.client().once(self.key, every=HOUR, ttl=3)
+            handle = job.start(lambda _: store.start_outage())
+            until(lambda: isinstance(handle.last_error, tenure.Unavailable))
+            store.end_outage()
+            until(lambda: job.status().state == "done")
+
+    def test_an_invalid_request_is_logged_once_and_repeated_after_a_pause_that_a_stop_ends(self) -> None:
         with self.other.once(self.key, daily_at="02:00", tz="Asia/Tokyo").attempt():
             pass
         job = self.locks.once(self.key, daily_at="02:00", tz="Europe/Berlin")
 
-        async def serve(is_async: bool, count: int) -> list[str]:
-            with self.assertLogs("tenure", "WARNING") as logs:
+        async def serve(is_async: bool, count: int) -> int:
+            """Returns the number of requests."""
+            requests = mock.patch.object(tenure.NextRun, "_request", autospec=True, side_effect=tenure.NextRun._request)
+            with self.assertLogs("tenure", "WARNING") as logs, requests as request:
                 handle = await job.start_async(idle) if is_async else job.start(id)
-                await until_async(lambda: len(logs.output) >= count)
+                await until_async(lambda: request.call_count >= count and isinstance(handle.last_error, tenure.Invalid))
                 await asyncio.sleep(0.1)
                 self.assertTrue(await handle.stop_async(HANG))
-            return logs.output
+            self.assertEqual(["Invalid" in line for line in logs.output], [True])
+            return request.call_count
 
         for is_async in (False, True):
             self.pause(0.01)
-            self.assertIn("Invalid", asyncio.run(serve(is_async, 2))[1])
+            asyncio.run(serve(is_async, 3))
             self.pause(HOUR)
-            self.assertEqual(len(asyncio.run(serve(is_async, 1))), 1)
+            self.assertEqual(asyncio.run(serve(is_async, 1)), 1)
 
 
 class Stopping(LoopCase):
@@ -288,6 +393,68 @@ class Stopping(LoopCase):
         waiting = on_a_thread(handle.stop)
         finish.set()
         self.assertEqual((waiting.result(HANG), handle.stop(0), len(runs), self.status()["state"]), (True, True, 1, "done"))
+
+    def test_another_replica_resumes_a_run_that_is_handed_back(self) -> None:
+        times = []
+
+        def job(lease: tenure.Lease) -> None:
+            self.assertRaises(tenure.Invalid, lease.hand_back)
+            times.append(lease.scheduled_at)
+            lease.wait_for_stop()
+            lease.hand_back()
+
+        async def async_job(lease: tenure.Lease) -> None:
+            times.append(lease.scheduled_at)
+            await lease.wait_for_stop_async()
+            lease.hand_back()
+
+        async def serve() -> None:
+            handle = await self.start_async(async_job, **yearly, catch_up=1)
+            await until_async(lambda: len(times) == 2)
+            self.assertTrue(await handle.stop_async(HANG))
+
+        yearly = {"every": None, "schedule": "0 0 1 1 *"}
+        # With retries, the time is due even on a store that has started since.
+        handle = self.start(job, **yearly, catch_up=366 * 24 * HOUR, retries=1)
+        until(lambda: times)
+        self.assertTrue(handle.is_active and handle.stop(HANG))
+        status = self.other.once(self.key, **yearly).status()
+        self.assertEqual((status.is_handed_back, status.is_overdue, status.consecutive_failures), (True, True, 0))
+        asyncio.run(serve())
+        self.start(lambda lease: times.append(lease.scheduled_at), **yearly, catch_up=1)
+        until(lambda: self.status()["state"] == "done")
+        self.assertEqual(times, [status.next_due] * 3)
+
+    def test_a_deadline_cancels_a_task(self) -> None:
+        async def serve() -> None:
+            handle = await self.start_async(lambda _: asyncio.sleep(HOUR))
+            await until_async(lambda: handle.is_active)
+            self.assertFalse(await handle.stop_async(0, cancel_after=0.05))
+            self.assertTrue(await handle.stop_async(HANG))
+
+        with self.assertLogs("tenure", "ERROR"):
+            asyncio.run(serve())
+        until(lambda: not self.is_locked())
+        self.assertEqual(self.status()["cause"], "the deadline of the stop has passed")
+
+    def test_a_deadline_abandons_a_thread_and_records_its_hand_back(self) -> None:
+        runs, finish = [], threading.Event()
+        self.addCleanup(finish.set)
+
+        def job(lease: tenure.Lease) -> None:
+            runs.append(lease)
+            lease.wait_for_stop()
+            lease.hand_back()
+            finish.wait()
+
+        with self.assertLogs("tenure", "ERROR"):
+            handle = self.start(job, every=HOUR)
+            until(lambda: runs)
+            self.assertTrue(handle.stop(HANG, cancel_after=0))
+        with self.assertRaises(tenure.Lost) as raised:
+            runs[0].check()
+        self.assertEqual((raised.exception.cause, type(handle.last_error)), ("stopped", tenure.RunFailed))
+        until(lambda: self.status()["handed_back"] and not self.is_locked())
 
     def test_a_stop_wakes_the_wait_itself(self) -> None:
         handle = self.start(id, every=HOUR)
@@ -377,12 +544,14 @@ class Stopping(LoopCase):
             threads = set(threading.enumerate())
             async with tenure.Client() as locks:
                 locks.once(self.key, every=OFTEN).start(lambda _: runs.append("thread"))
-                (thread,) = set(threading.enumerate()) - threads
                 await locks.once(f"{self.key}/2", every=OFTEN).start_async(job)
                 gc.collect()
                 await until_async(lambda: min(runs.count("task"), runs.count("thread")) >= 2)
             loop = asyncio.get_running_loop()
-            await until_async(lambda: not thread.is_alive() and len(asyncio.all_tasks(loop)) == 1)
+            await until_async(
+                lambda: not any(thread.name.startswith("tenure-") for thread in set(threading.enumerate()) - threads)
+            )
+            await until_async(lambda: len(asyncio.all_tasks(loop)) == 1)
 
         asyncio.run(serve())
 
@@ -402,11 +571,13 @@ class Stopping(LoopCase):
             events.append("cleaned up")
 
         async def serve() -> list[tenure.JobHandle]:
-            handles = [await self.start_async(job), await self.start_async(job)]
+            replicas = [client.once(self.key, every=OFTEN) for client in (self.locks, self.other, third)]
+            handles = [await replicas[0].start_async(job), await replicas[1].start_async(job)]
             await until_async(lambda: events)
-            return [*handles, await self.start_async(job)]
+            return [*handles, await replicas[2].start_async(job)]
 
-        handles = on_a_thread(lambda: asyncio.run(serve())).result(HANG)
+        with tenure.Client() as third:
+            handles = on_a_thread(lambda: asyncio.run(serve())).result(HANG)
         self.assertEqual((events, [handle.stop(0) for handle in handles]), (["began", "cleaned up"], [True] * 3))
 
 
@@ -415,7 +586,26 @@ class Exiting(LoopCase):
 
     def output(self, text: str) -> list[str]:
         imports = "import threading, time, warnings; warnings.filterwarnings('ignore', '.*fork')"
-        return self.assert_program_passes(text, before=f"{self.before}\n{imports}").split()
+        expect_exit = "import logging; logging.getLogger('tenure').addFilter(lambda record: 'main thread' not in record.msg)"
+        return self.assert_program_passes(text, before=f"{self.before}\n{imports}\n{expect_exit}").split()
+
+    def test_a_program_that_only_starts_a_job_is_told_to_run_forever(self) -> None:
+        self.assertIn("call run_forever()", self.run_program("locks.once(key, every=1).start(id)", before=self.before).stderr)
+
+    def test_run_forever_stops_all_loops_at_a_signal_and_restores_the_handlers(self) -> None:
+        program = """
+            import signal
+            def lead(leadership):
+                while signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+                    time.sleep(0.01)
+                os.kill(os.getpid(), signal.SIGTERM)
+                print(leadership.wait_for_stop())
+            locks.once(key, every=0.02).start(id)
+            tenure.Client().election(key + "/leader").start("", lead)
+            locks.run_forever()
+            print(signal.getsignal(signal.SIGTERM) == signal.SIG_DFL)
+        """
+        self.assertEqual(self.output(program), ["True", "True"])
 
     def test_the_exit_stops_all_loops_first_and_waits_for_a_job_that_uses_a_pool(self) -> None:
         program = """

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import datetime
 import json
 import os
 import subprocess
@@ -20,6 +21,31 @@ class JobCase(Case):
     def status(self) -> dict[str, object]:
         line = [os.environ["TENURE_COMMAND"], "jobs", "--json", self.key]
         return json.loads(subprocess.run(line, capture_output=True, timeout=HANG, check=False).stdout)
+
+
+class ByHand(JobCase):
+    def test_a_job_runs_now_and_shows_its_status(self) -> None:
+        job = self.locks.once(self.key, daily_at="02:00", catch_up=1)
+        self.assertIsNone(job.status())
+        scheduled_at = job.run_now(lambda lease: lease.scheduled_at)
+        done = job.status()
+        self.assertEqual((done.state, done.schedule, done.needs_attention), ("done", "daily at 02:00 UTC", False))
+        self.assertEqual(done.next_due - scheduled_at, datetime.timedelta(days=1))
+
+        async def fail(_lease: tenure.Lease) -> None:
+            raise KeyError("hunter2")
+
+        self.assertRaises(KeyError, asyncio.run, job.run_now_async(fail))
+        failed = asyncio.run(job.status_async())
+        self.assertEqual((failed.cause, failed.consecutive_failures, failed.needs_attention), ("KeyError", 1, True))
+        self.assertLessEqual(abs(failed.succeeded_at - done.succeeded_at), datetime.timedelta(seconds=HANG))
+
+    def test_retries_must_be_a_count(self) -> None:
+        self.assertRaises(tenure.Invalid, self.locks.once, self.key, every=1, retries=-1)
+        self.assertRaises(TypeError, self.locks.once, self.key, every=1, retries=True)
+
+    def test_run_forever_needs_a_loop(self) -> None:
+        self.assertIn("nothing to run", self.run_program("locks.run_forever()").stderr)
 
 
 class Causes(JobCase):

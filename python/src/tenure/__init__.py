@@ -20,10 +20,10 @@ from ._client import Client
 from ._decorator import current_lease
 from ._election import Campaign, Election, Leadership
 from ._errors import Busy, Deadlock, Error, Full, Invalid, Lost, RunFailed, RunUnknown, Stopped, Unavailable, Unsupported
-from ._inspection import Holder, KeyState, LastRun, Leader, Pruned, Waiting
-from ._jobs import JobHandle
+from ._inspection import Holder, JobStatus, KeyState, LastRun, Leader, Pruned, Waiting
 from ._lease import Lease
 from ._lock import Attempt, Lock, ReadWriteLock, Semaphore
+from ._loop import JobHandle
 from ._once import NextRun, Once
 from ._policy import Policy, Retry
 
@@ -40,6 +40,7 @@ __all__ = [
     "Holder",
     "Invalid",
     "JobHandle",
+    "JobStatus",
     "Key",
     "KeyState",
     "LastRun",

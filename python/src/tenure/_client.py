@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import os
 import re
 import threading
+import time
 import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, ClassVar, Unpack, cast
 
-from . import _arguments, _closing, _jobs, _supervision
+from . import _arguments, _closing, _loop, _polling, _serving, _supervision
 from ._channel import working_directory
 from ._claim import Claim, Terms
 from ._connection import Connection, encode_fields
@@ -190,6 +192,7 @@ class Client:
         catch_up: Duration | None = None,
         rewind: bool = False,
         change_tz: bool = False,
+        retries: int = 0,
         retry_failed: bool = False,
         keep_for: Duration | None = None,
         wait: Duration | None = None,
@@ -211,7 +214,9 @@ class Client:
             A call within the slack before the next time waits for it. See :attr:`Lease.scheduled_at`.
         :param rewind: Run this tick even if a later one has run.
         :param change_tz: Replace the time zone that is stored with the key, instead of raising :class:`Invalid`.
-        :param retry_failed: Repeat a run that has failed. A caller that arrives during a run waits for its outcome.
+        :param retries: Allow so many more attempts after a failed run, among all replicas and with a backoff, until a later time
+            is due. ``start`` makes them itself. Any other call makes one, after waiting for a run in progress and the backoff.
+        :param retry_failed: Like ``retries``, but without a limit on their number, and only within ``catch_up``.
         :param keep_for: Let the record of a run expire after this time. By default, it is kept.
         :param wait: How long to wait for the job's scheduled time and its lock. By default, wait indefinitely.
         """
@@ -225,6 +230,7 @@ class Client:
             "catch_up": catch_up,
             "rewind": rewind,
             "change_tz": change_tz,
+            "retries": retries,
             "retry_failed": retry_failed,
             "keep_for": keep_for,
             "wait": wait,
@@ -277,8 +283,28 @@ class Client:
         """Like :meth:`prune`."""
         return pruned_of(await self._call_async({"op": "prune", "idle_ms": _arguments.milliseconds("idle", idle)}))
 
+    def run_forever(self, *, cancel_after: Duration | None = None) -> None:
+        """Serves a process that only runs jobs and leaders. Call it on the main thread, after starting them.
+
+        SIGTERM or SIGINT stops the loops of all clients, as :meth:`JobHandle.stop` does, and this returns when they have ended.
+        A further SIGINT cancels their work. No other call installs signal handlers, and this one restores the earlier ones.
+
+        :param cancel_after: How long after the signal the work is cancelled or abandoned. By default, it may finish.
+        """
+        if asyncio._get_running_loop() is not None:
+            raise Invalid("run_forever() would block the event loop; use `await run_forever_async()`")
+        with _serving.stopping_on_signals(_polling.limit("cancel_after", cancel_after)) as pauses:
+            for pause in pauses:
+                time.sleep(pause)
+
+    async def run_forever_async(self, *, cancel_after: Duration | None = None) -> None:
+        """Like :meth:`run_forever`."""
+        with _serving.stopping_on_signals(_polling.limit("cancel_after", cancel_after)) as pauses:
+            for pause in pauses:
+                await asyncio.sleep(pause)
+
     def close(self) -> None:
-        """Releases the client's locks, ends the loops of its jobs, and lets the helper process exit. The next use reconnects.
+        """Releases the client's locks, ends its jobs and leaders, and lets the helper process exit. The next use reconnects.
 
         A block that is still running is told of a loss, but keeps its lock until it ends. This waits up to 5 s for that.
         """
@@ -347,7 +373,7 @@ class Client:
 
     def _disconnect(self) -> tuple[Connection | None, list[Hold]]:
         """Returns the client's own connection, and its holds, including those in a test store."""
-        _jobs.stop_loops_of(self)
+        _loop.stop_loops_of(self)
         _supervision.excuse(self)
         connection, self._connection = self._connection, None
         store = self._test_store()

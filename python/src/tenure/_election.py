@@ -14,13 +14,18 @@ from ._lease import Lease
 from ._lock import Acquirable
 from ._policy import policy_fields
 from ._request import ANSWERED, PENDING, Request
+from ._stop import Stoppable
+from ._task_loop import TaskLoop
+from ._thread_loop import ThreadLoop
+from ._work import check_function
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Generator
+    from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 
     from ._arguments import Duration, Value
     from ._channel import Event
     from ._client import Client
+    from ._loop import JobHandle
 
 
 class Leadership(Lease):
@@ -38,6 +43,10 @@ class Leadership(Lease):
 class Campaign(Acquirable[Leadership]):
     """A candidacy, which is used like a :class:`Lock`. Entering it waits until elected, and leaving it resigns."""
 
+    _lease_class = Leadership
+
+
+class _StoppableCampaign(Stoppable[Leadership]):
     _lease_class = Leadership
 
 
@@ -62,6 +71,33 @@ class Election:
         """
         claim = Claim(self._client, Terms(self._describe, value, wait), self._key)
         return Campaign(claim, claim.terms.wait)
+
+    def start(self, value: Value, function: Callable[[Leadership], object]) -> JobHandle:
+        """Starts a thread that calls ``function`` whenever this process is elected, and resigns when that returns.
+
+        The function must return once :attr:`Lease.is_stopping` is set. A thread cannot be cancelled, so it must also call
+        :meth:`Lease.check` between its steps. :meth:`Lease.wait_for_stop` does both.
+
+        The loop campaigns again after a loss, an error of the store, and the end or exception of the function, but never before
+        the function has ended. Its pause grows from 1 s to 10 s, until a leadership has lasted that long.
+
+        :param value: What other clients see while this process leads, such as its address.
+        :raises Invalid: If the key, the value, the function or the URL is wrong, or this client already has a loop for the key.
+        :raises Unavailable: If the store rejects the login. An outage raises nothing.
+        """
+        check_function(function, self._key, can_await=False)
+        return ThreadLoop(self._claim_of_loop(value), _StoppableCampaign, function).start()
+
+    async def start_async(self, value: Value, function: Callable[[Leadership], Awaitable[object]]) -> JobHandle:
+        """Like :meth:`start`, but awaits ``function`` in a task of the running event loop. A loss cancels it."""
+        check_function(function, self._key, can_await=True)
+        return await TaskLoop(self._claim_of_loop(value), _StoppableCampaign, function).start()
+
+    def _claim_of_loop(self, value: Value) -> Claim:
+        claim = self.campaign(value)._claim
+        claim.check()
+        # The loop repeats a failed campaign itself, and the default policy would hide an outage from its handle.
+        return claim.with_fields(policy={}) if self._options["policy"] is None else claim
 
     def _describe(self, terms: Terms, value: object, wait: object) -> dict[str, Any]:
         options = self._options

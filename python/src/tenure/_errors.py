@@ -37,7 +37,7 @@ class Stopped(Error):
 
 
 class RunFailed(Error):
-    """The run of the job's tick has failed, and the job does not retry failed runs."""
+    """The run of the job's tick has failed, and has no retry left. See also :attr:`JobHandle.last_error`."""
 
 
 class RunUnknown(Error):
@@ -47,7 +47,8 @@ class RunUnknown(Error):
 class Lost(Error):
     """The lock was lost. Another client may already hold it, or may acquire it soon."""
 
-    #: ``"expired"``, ``"taken"``, ``"closed"``, ``"released"``, ``"forked"``, ``"helper_exited"`` or ``"downgrade_failed"``.
+    #: ``"expired"``, ``"taken"``, ``"closed"``, ``"stopped"``, ``"released"``, ``"forked"``, ``"helper_exited"`` or
+    #: ``"downgrade_failed"``.
     cause: str | None = None
 
 

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from ._channel import Event
     from ._claim import Claim
     from ._connection import Connection
-    from ._jobs import Stop
+    from ._stop import Stop
 
 _EXPLANATIONS = {
     "closed": "its client was closed",
@@ -37,6 +37,7 @@ _EXPLANATIONS = {
     "loop_closed": "its event loop was closed",
     "max_hold": "it was held for as long as max_hold allows",
     "released": "it was released by another thread or task",
+    "stopped": "the deadline of the stop has passed",
     "taken": "the store no longer lists this holder",
 }
 _CLOSED: Event = {"event": "failed", "kind": "closed", "message": "the client was closed before the lock was acquired"}
@@ -58,7 +59,10 @@ class Hold(Request):
     exception: type[BaseException] | None = None
     #: What the job wants recorded in place of that type.
     cause: str | None = None
-    #: The event that ends the wait for a job.
+    is_handed_back = False
+    #: The outage through which the wait for a job continues.
+    outage: Event | None = None
+    #: The event that ends the wait for a job or for leadership, and that tells its work of the stop.
     stop: threading.Event | asyncio.Event | Stop | None = None
 
     def __init__(self, connection: Connection, claim: Claim, wait: float | None) -> None:
@@ -94,11 +98,15 @@ class Hold(Request):
             if self.grant is None:
                 self.held_until = event.get("held_until_boot_ms", math.inf)
                 self.grant = event
+            self.outage = None
             self.advance(ANSWERED)
+        elif name in ("retrying", "recovered"):
+            self.outage = event if name == "retrying" else None
         elif name == "waiting" and self.claim.terms.wait_callback is not None:
             self.connection.defer(partial(self.connection.start_callback, self.claim.terms.wait_callback, waiting_of(event)))
 
     def finish(self, event: Event) -> None:
+        self.outage = None
         if self.grant is not None:
             if event["event"] == "lost":
                 self.renewal_error = event.get("renewal_error")
@@ -122,6 +130,12 @@ class Hold(Request):
                 self.connection.defer_warning(self.describe_loss(cause))
         for entry in self.entries[:]:
             entry.lose(self.loss)
+
+    def cancel_work(self) -> None:
+        """Reports a loss at the deadline of a stop. The work keeps the lock for its grace period."""
+        if self.loss is None:
+            self.cause = _EXPLANATIONS["stopped"]
+            self.revoke("stopped")
 
     def ends_by_itself(self) -> bool:
         return not self.claim.terms.is_renewed or self.held_until != math.inf
@@ -252,6 +266,8 @@ class Hold(Request):
         # A caller that was cancelled before it received the grant must not use up the job's period.
         if not any(entry.serial for entry in self.entries):
             return {"result": "not_started"}
+        if self.is_handed_back:
+            return {"result": "handed_back"}
         if succeeded and self.loss is None:
             return {"result": "succeeded"}
         cause = self.cause or (None if self.exception is None else self.exception.__name__)

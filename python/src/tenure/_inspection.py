@@ -43,12 +43,51 @@ class LastRun:
 
 
 @dataclass(frozen=True)
+class JobStatus:
+    """What the run record of a job says about it. A field is ``None`` if its value is unknown."""
+
+    key: str
+    #: ``"running"``, ``"done"`` or ``"failed"``, or ``"registered"`` before the first run.
+    state: str
+    #: Whether the last run was handed back. Its state is then ``"failed"``, but it counts as no failure, and the job is overdue.
+    is_handed_back: bool
+    #: The number of the last run among the attempts for its scheduled time, if the job has ``retries``. The first is 1.
+    attempt: int | None
+    #: How many runs have failed since the last success.
+    consecutive_failures: int
+    host: str | None
+    #: The process of the last run. For a Python program, this is its helper process.
+    pid: int | None
+    tick: str | None
+    started_at: datetime | None
+    #: How many seconds the last run took, or has taken so far.
+    duration: float | None
+    exit_status: int | None
+    #: Why the last run failed.
+    cause: str | None
+    #: When the last successful run ended.
+    succeeded_at: datetime | None
+    #: The schedule, as text for people.
+    schedule: str | None
+    #: When the next run is or was due.
+    next_due: datetime | None
+    is_overdue: bool
+    #: Whether the record is dated in the future, because the store's clock is or was wrong.
+    is_from_future: bool
+
+    @property
+    def needs_attention(self) -> bool:
+        """Whether an operator should look at the job, because a failure stands or it is overdue."""
+        return self.consecutive_failures > 0 or self.is_overdue
+
+
+@dataclass(frozen=True)
 class KeyState:
     """The holders and waiters of a key."""
 
     key: str
     holders: tuple[Holder, ...]
-    #: The number of entries in the store's queue. The callers of one client that want an exclusive lock share one entry.
+    #: The number of entries in the store's queue. The callers of one client share their entries.
     waiting: int
     last_run: LastRun | None
 
@@ -104,6 +143,30 @@ def last_run_of(fields: dict[str, Any]) -> LastRun:
     milliseconds = fields["started_ago_ms"]
     started_ago = None if milliseconds is None else milliseconds / 1000
     return LastRun(fields["state"], started_ago, fields["host"], fields["pid"], fields["tick"])
+
+
+def job_status_of(fields: dict[str, Any] | None) -> JobStatus | None:
+    if fields is None:
+        return None
+    return JobStatus(
+        key=fields["key"],
+        state=fields["state"],
+        is_handed_back=fields["handed_back"],
+        attempt=fields["attempt"],
+        consecutive_failures=fields["consecutive_failures"],
+        host=fields["host"],
+        pid=fields["pid"],
+        tick=fields["tick"],
+        started_at=_time_of(fields["started_at"]),
+        duration=None if fields["duration_ms"] is None else fields["duration_ms"] / 1000,
+        exit_status=fields["exit_status"],
+        cause=fields["cause"],
+        succeeded_at=_time_of(fields["last_success_at"]),
+        schedule=fields["schedule"],
+        next_due=_time_of(fields["next_due_at"]),
+        is_overdue=fields["overdue"],
+        is_from_future=fields["from_future"],
+    )
 
 
 def state_of(fields: dict[str, Any]) -> KeyState:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import datetime
+import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from . import _arguments, _callers, _nesting
+from . import _arguments, _callers, _nesting, _polling
 from ._connection import boot_clock_ms, encode_fields
 from ._errors import Invalid, Lost, quoted
 from ._release import Release
@@ -60,7 +62,7 @@ class Lease:
 
     @property
     def token(self) -> int:
-        """The fencing token, which increases with every acquisition of the key.
+        """The fencing token, which is greater than those of all earlier leases that this one excludes.
 
         Send it with every write, so that the resource can reject a stale holder.
         """
@@ -134,6 +136,48 @@ class Lease:
             error.key = self.key
             error.cause = "released"
             raise error
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether the service is stopping, because the loop of this job or leader was told to. The lease stays valid.
+
+        A loss does not set it. It is always false for a lease that neither ``start`` nor ``next_run`` has acquired.
+        """
+        return self._hold.stop is not None and self._hold.stop.is_set()
+
+    def wait_for_stop(self, timeout: Duration | None = None) -> bool:
+        """Sleeps until the service is stopping, at most for ``timeout``, and returns :attr:`is_stopping`.
+
+        :raises Lost: If the lease is lost first.
+        """
+        for pause in _polling.pauses(_polling.limit("timeout", timeout), self._check_for_stop):
+            time.sleep(pause)
+        return self.is_stopping
+
+    async def wait_for_stop_async(self, timeout: Duration | None = None) -> bool:
+        """Like :meth:`wait_for_stop`."""
+        # A loop around this call must let other tasks run, even without a timeout.
+        await asyncio.sleep(0)
+        for pause in _polling.pauses(_polling.limit("timeout", timeout), self._check_for_stop):
+            await asyncio.sleep(pause)
+        return self.is_stopping
+
+    def _check_for_stop(self) -> bool:
+        if not self.is_stopping:
+            self.check()
+        return self.is_stopping
+
+    def hand_back(self) -> None:
+        """Leaves the run of a job to another replica. Return from the job afterwards.
+
+        Within about one TTL, another replica **starts the job from its beginning**, for the same scheduled time and even after
+        ``catch_up``. The run counts as no failure, but the job is overdue until then. A later time that has passed runs instead.
+
+        :raises Invalid: Unless this is the lease of a job whose service :attr:`is_stopping`.
+        """
+        if not self._hold.claim.terms.is_job or not self.is_stopping:
+            raise Invalid("only a job whose service is stopping can hand its run back; check lease.is_stopping first")
+        self._hold.is_handed_back = True
 
     def on_lost(self, call: Callable[[], object]) -> None:
         """Runs ``call`` on another thread when the lock is lost, or immediately if it is already lost."""

@@ -3,28 +3,28 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import datetime
 import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, overload
 
 from . import _arguments
-from ._errors import Error, Invalid, Stopped, quoted
-from ._hold import STOPPED
-from ._jobs import JobHandle, Stop, TaskLoop, ThreadLoop, check_function
+from ._errors import Invalid, quoted
+from ._inspection import job_status_of
 from ._lease import Lease
 from ._lock import Attempt
 from ._section import Section
+from ._stop import Stoppable
+from ._task_loop import TaskLoop
+from ._thread_loop import ThreadLoop
+from ._work import check_function, reject_lazy
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Coroutine, Iterator
+    from collections.abc import Awaitable, Coroutine
 
     from ._claim import Claim, Terms
-    from ._entry import Entry
-    from ._errors import Deadlock
-    from ._hold import Hold
-    from ._inspection import LastRun
+    from ._inspection import JobStatus, LastRun
+    from ._loop import JobHandle
 
 
 def describe_job(terms: Terms, options: dict[str, Any]) -> dict[str, Any]:
@@ -48,6 +48,9 @@ def describe_job(terms: Terms, options: dict[str, Any]) -> dict[str, Any]:
     for name in ("every", "slack", "catch_up", "keep_for"):
         if options[name] is not None:
             fields[f"{name}_ms"] = _arguments.milliseconds(name, options[name])
+    if isinstance(options["retries"], bool):
+        raise _arguments.wrong_type("retries", "a whole number", options["retries"])
+    fields["retries"] = _arguments.count("retries", options["retries"], minimum=0)
     for name in ("rewind", "retry_failed", "change_tz"):
         if options[name]:
             fields[name] = True
@@ -87,49 +90,8 @@ def _tick(given: object) -> str:
     raise _arguments.wrong_type("tick", "a string, a whole number, a date or a datetime", given)
 
 
-@contextlib.contextmanager
-def _tolerating_outages() -> Iterator[None]:
-    """Lets a service start while its store is unavailable. The job's loop meets the same failure, and logs it."""
-    try:
-        yield
-    except Error as error:
-        if isinstance(error, Invalid) or error.kind in ("denied", "closed"):
-            raise
-
-
-class NextRun(Section[Lease]):
+class NextRun(Stoppable[Lease]):
     """A block that is entered when its job is due. Create it with :meth:`Once.next_run`."""
-
-    def __init__(self, claim: Claim, stop: threading.Event | asyncio.Event | Stop | None) -> None:
-        super().__init__(claim, None)
-        self._stop = stop
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self._claim, self._stop)
-
-    def _request(self, entry: Entry, wait: float | None, loop: asyncio.AbstractEventLoop | None) -> tuple[Hold, Deadlock | None]:
-        if self._stop is not None and self._stop.is_set():
-            raise self._stopped()
-        hold, error_if_busy = super()._request(entry, wait, loop)
-        hold.stop = self._stop
-        if isinstance(self._stop, Stop):
-            self._stop.watch(hold)
-        return hold, error_if_busy
-
-    def _admit(self, entry: Entry, hold: Hold, is_optional: bool, error_if_busy: Deadlock | None) -> Lease | None:
-        # A grant that has raced with the stop is released as not started, like that of any block that is never entered.
-        hold.refuse_if_stopped()
-        if hold.refusal is STOPPED:
-            raise self._stopped()
-        if hold.grant is not None and hold.refusal is None:
-            # The caller may have been blocked since the grant, and another replica may have repeated the run.
-            entry.raise_if_lost()
-        return super()._admit(entry, hold, is_optional, error_if_busy)
-
-    def _stopped(self) -> Stopped:
-        error = Stopped(f"the wait for {quoted(self._claim.keys[0])} was stopped")
-        error.key = self._claim.keys[0]
-        return error
 
 
 class Once:
@@ -154,7 +116,10 @@ class Once:
 
     def __call__(self, function: Callable[..., Any]) -> Any:
         """Decorates the job's function. A call returns ``None`` without running it if the job is not due."""
-        return self.attempt()(function)
+        decorated = self.attempt()(function)
+        # Other decorators copy this attribute, by which `start` rejects the function.
+        vars(getattr(decorated, "__func__", decorated))["_tenure_job"] = self._claim.keys[0]
+        return decorated
 
     def attempt(self) -> Attempt:
         """Returns a block that is entered with the run's lease, or with ``None`` if the job is not due.
@@ -170,29 +135,55 @@ class Once:
         Any exception fails only that run. It is logged, as is a failure of the store, and the loop continues until it is stopped
         or the client is closed. A thread cannot be cancelled, so the job must call :meth:`Lease.check` between its steps.
 
-        When the main thread ends, the loop stops, and Python waits until a running job has ended or lost its lock.
+        When the main thread ends, the loop stops, and Python waits until a running job has ended or lost its lock. A process
+        without another task calls :meth:`Client.run_forever`.
 
-        :raises Invalid: If the key, the schedule, the function or the URL is wrong. That includes a missing database.
+        :raises Invalid: If the key, the schedule, the function or the URL is wrong, which includes a missing database. Also if
+            the job has ``slack`` or ``wait``, which would have no effect, or if this client already has a loop for the key.
         :raises Unavailable: If the store rejects the login. An outage raises nothing.
         """
-        check_function(function, can_await=False)
+        check_function(function, self._claim.keys[0], can_await=False)
+        claim = self._claim_of_loop()
         self.validate_schedule()
-        with _tolerating_outages():
-            self.last_run()
-        stop = Stop()
-        return ThreadLoop(self._next_run(stop), stop).start(function)
+        return ThreadLoop(claim, NextRun, function).start()
 
     async def start_async(self, function: Callable[[Lease], Awaitable[object]]) -> JobHandle:
         """Like :meth:`start`, but awaits ``function`` in a task of the running event loop. A loss or ``max_hold`` cancels it.
 
         Await :meth:`JobHandle.stop_async` before the event loop ends, which would cancel a running job.
         """
-        check_function(function, can_await=True)
+        check_function(function, self._claim.keys[0], can_await=True)
+        claim = self._claim_of_loop()
         await self._claim.client._call_async(self._validation())
-        with _tolerating_outages():
-            await self.last_run_async()
-        stop = Stop()
-        return TaskLoop(self._next_run(stop), stop).start(function)
+        return await TaskLoop(claim, NextRun, function).start()
+
+    def _claim_of_loop(self) -> Claim:
+        for name, is_set in (("slack", "slack_ms" in self._claim.fields()), ("wait", self._claim.terms.wait is not None)):
+            if is_set:
+                raise Invalid(f"{name} would have no effect, because start() runs the job exactly on schedule; remove it")
+        return self._claim.with_fields(op="next_run")
+
+    def run_now[Result](self, function: Callable[[Lease], Result]) -> Result:
+        """Calls ``function`` with the lease of a new run, even if the job is not due, and returns its result.
+
+        It waits for a run in progress. The run is recorded, and counts for the latest scheduled time that has passed.
+        """
+        check_function(function, self._claim.keys[0], can_await=False)
+        with self._forced_run() as lease:
+            result = function(lease)
+            reject_lazy(result)
+        return result
+
+    async def run_now_async[Result](self, function: Callable[[Lease], Awaitable[Result]]) -> Result:
+        """Like :meth:`run_now`."""
+        check_function(function, self._claim.keys[0], can_await=True)
+        async with self._forced_run() as lease:
+            result = await function(lease)
+            reject_lazy(result)
+        return result
+
+    def _forced_run(self) -> Section[Lease]:
+        return Section(self._claim.with_fields(op="run_now"), self._claim.terms.wait)
 
     def next_run(self, *, stop: threading.Event | asyncio.Event | None = None) -> NextRun:
         """Returns a block that waits until the job is due, and is entered with the run's lease.
@@ -201,13 +192,10 @@ class Once:
         ``slack`` and ``wait`` do not apply. ``catch_up`` defaults to five minutes. Cancelling a task ends its wait. If the lock
         is already known to be lost, it raises :class:`Lost` without entering the block.
 
-        :param stop: Setting this event ends the wait with :class:`Stopped`, but lets a running job finish.
+        :param stop: Setting this event ends the wait with :class:`Stopped`, and sets :attr:`Lease.is_stopping`.
         """
         if stop is not None and not isinstance(stop, (threading.Event, asyncio.Event)):
             raise _arguments.wrong_type("stop", "a threading.Event or an asyncio.Event", stop)
-        return self._next_run(stop)
-
-    def _next_run(self, stop: threading.Event | asyncio.Event | Stop | None) -> NextRun:
         return NextRun(self._claim.with_fields(op="next_run"), stop)
 
     def validate_schedule(self) -> None:
@@ -216,6 +204,17 @@ class Once:
 
     def _validation(self) -> dict[str, Any]:
         return {**self._claim.fields(), "op": "validate_schedule", "key": self._claim.keys[0]}
+
+    def status(self) -> JobStatus | None:
+        """Returns what ``tenure jobs`` shows about the job, or ``None`` if it has no run record."""
+        return job_status_of(self._claim.client._call(self._status_request())["status"])
+
+    async def status_async(self) -> JobStatus | None:
+        """Like :meth:`status`."""
+        return job_status_of((await self._claim.client._call_async(self._status_request()))["status"])
+
+    def _status_request(self) -> dict[str, Any]:
+        return {"op": "job_status", "key": self._claim.keys[0]}
 
     def last_run(self) -> LastRun | None:
         """Returns the last run, or ``None`` if the job has never run."""

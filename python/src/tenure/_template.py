@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import annotationlib
 import collections
 import dataclasses
 import gc
@@ -43,7 +44,8 @@ def _has_parameter(function: Callable[..., Any], name: str) -> bool:
 
 
 def _signature(function: Callable[..., Any]) -> inspect.Signature:
-    return inspect.signature(getattr(function, "__func__", function))
+    # An annotation may name what is not defined yet.
+    return inspect.signature(getattr(function, "__func__", function), annotation_format=annotationlib.Format.FORWARDREF)
 
 
 def key_of_call(template: str, function: Callable[..., Any]) -> Callable[[tuple[Any, ...], dict[str, Any]], str]:

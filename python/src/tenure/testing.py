@@ -15,7 +15,7 @@ import subprocess
 import threading
 from typing import TYPE_CHECKING
 
-from . import _arguments, _jobs, _supervision
+from . import _arguments, _loop, _supervision
 from ._client import Client
 from ._connection import Connection, encode_fields
 from ._hold import Hold
@@ -94,8 +94,8 @@ class Store:
         return sum(name in hold.claim.keys and hold.loss is None and not hold.is_released for hold in granted)
 
     def close(self) -> None:
-        """Discards the store's content. Locks that are still held are lost, and the loops of its jobs end."""
-        _jobs.stop_loops_of(self)
+        """Discards the store's content. Locks that are still held are lost, and the loops of its jobs and leaders end."""
+        _loop.stop_loops_of(self)
         connection, self._connection = self._connection, None
         if connection is not None and connection.pid == os.getpid():
             _supervision.excuse(connection)

@@ -7,7 +7,7 @@ import os
 import re
 from pathlib import Path
 
-from fastapi import FastAPI
+from fastapi import FastAPI, HTTPException
 
 import tenure
 
@@ -25,9 +25,21 @@ async def work(lease: tenure.Lease) -> None:
     log("ended")
 
 
+async def lead(leadership: tenure.Leadership) -> None:
+    await leadership.wait_for_stop_async()
+    Path("resigned").touch()
+
+
 source = next(block for block in re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL) if "start_async" in block)
 source = re.sub(r"daily_at=.*\)", "every=2, ttl=3, max_hold=600)", source)
-source = re.sub(r"print\(.*", "await work(lease)", source)
-names = {"asyncio": asyncio, "FastAPI": FastAPI, "locks": tenure.Client(), "work": work}
+names = {"asyncio": asyncio, "app": FastAPI(), "HTTPException": HTTPException, "tenure": tenure, "locks": tenure.Client()}
 exec(source, names)
+names.update(write_report=work, send_messages=lead)
 api = names["app"]
+
+
+@api.get("/slow")
+async def slow() -> None:
+    Path("slow").touch()
+    while Path("slow").exists():
+        await asyncio.sleep(0.02)

@@ -1,4 +1,4 @@
-"""Replicas of the guide's FastAPI and Flask services share one job. They have a Redis server of their own."""
+"""Replicas of the guide's services share one job and one leader. They have a Redis server of their own."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import itertools
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -20,20 +21,35 @@ import tenure
 HANG = 120
 GUIDE = Path(__file__).parents[3] / "docs/guides/python.md"
 
+#: This replaces the work of the guide's ``worker.py``, and adds a Flask application.
 FLASK_WORK = """
-import os, time
+import os, pathlib, time
 from concurrent.futures import ThreadPoolExecutor
+from flask import Flask
 
 def log(event, lease):
     with open("runs", "a") as runs:
         runs.write(f"{event} {os.getpid()} {lease.token}\\n")
 
-def work(lease):
+def write_report(lease):
     log("began", lease)
     while os.path.exists("busy"):
         time.sleep(0.02)
     with ThreadPoolExecutor() as pool:
         pool.submit(log, "ended", lease).result()
+
+def send_messages(leadership):
+    leadership.wait_for_stop()
+    pathlib.Path("resigned").touch()
+
+app = Flask(__name__)
+
+@app.get("/slow")
+def slow():
+    pathlib.Path("slow").touch()
+    while os.path.exists("slow"):
+        time.sleep(0.02)
+    return ""
 """
 
 
@@ -117,16 +133,59 @@ class Replicas(unittest.TestCase):
         ]
         self.assertEqual([int(replica) for _, replica, _ in unfinished], [crashed.pid])
 
-    def assert_gunicorn_finishes_its_run(self, *options: str) -> None:
+    def write_files_of_guide(self, work: str) -> None:
         for name, source in re.findall(r"```python\n# (\S+\.py)\n(.*?)```", GUIDE.read_text(), re.DOTALL):
             source = re.sub(r"daily_at=.*, max_hold", "every=0.5, max_hold", source).replace("redis://localhost", self.url)
-            source = re.sub(r"print\(.*", "if page == 0: work(lease)" + FLASK_WORK.replace("\\", "\\\\"), source)
-            (self.folder / name).write_text(source)
-        self.start_store()
-        server = self.start([sys.executable, "-m", "gunicorn", "--workers", "2", "--bind", "unix:web.sock", *options, "app:app"])
+            (self.folder / name).write_text(source + (work if name == "worker.py" else ""))
+
+    def start_gunicorn(self, *options: str) -> subprocess.Popen[bytes]:
+        self.write_files_of_guide(FLASK_WORK)
+        server = self.start([sys.executable, "-m", "gunicorn", "--bind", "unix:web.sock", *options, "worker:app"])
         # Killing only the master would leave its workers.
         self.addCleanup(server.wait, HANG)
         self.addCleanup(server.terminate)
+        return server
+
+    def test_the_worker_runs_until_sigterm(self) -> None:
+        self.write_files_of_guide("")
+        self.start_store()
+        worker = self.start([sys.executable, "worker.py"])
+        with tenure.Client(self.url) as locks:
+            until(lambda: (self.folder / "redis.sock").exists() and locks.election("outbox").leader())
+            until(lambda: (status := locks.once("reports/nightly", every=1).status()) and status.succeeded_at)
+            worker.terminate()
+            self.assertEqual((worker.wait(HANG), locks.election("outbox").leader()), (0, None))
+
+    def assert_loops_stop_before_the_last_request(self, server: subprocess.Popen[bytes]) -> None:
+        self.start_store()
+        self.await_runs(1)
+        slow = self.folder / "slow"
+        self.addCleanup(slow.unlink, missing_ok=True)
+        with tenure.Client(self.url) as locks, socket.socket(socket.AF_UNIX) as request:
+            until(locks.election("outbox").leader)
+            request.connect(str(self.folder / "web.sock"))
+            request.sendall(b"GET /slow HTTP/1.0\r\n\r\n")
+            until(slow.exists)
+            server.terminate()
+            until(lambda: (self.folder / "resigned").exists() and not locks.held_keys())
+            before = self.runs()
+            time.sleep(3)
+            slow.unlink()
+            self.assertIn(b" 200 ", request.recv(100))
+        server.wait(HANG)
+        self.assertEqual(self.runs(), before)
+
+    def test_uvicorn_stops_its_loops_before_the_last_request(self) -> None:
+        self.assert_loops_stop_before_the_last_request(
+            self.start([sys.executable, "-m", "uvicorn", "--uds", "web.sock", "reports:api"])
+        )
+
+    def test_gunicorn_stops_its_loops_before_the_last_request(self) -> None:
+        self.assert_loops_stop_before_the_last_request(self.start_gunicorn())
+
+    def assert_gunicorn_finishes_its_run(self, *options: str) -> None:
+        self.start_store()
+        server = self.start_gunicorn("--workers", "2", *options)
         self.addCleanup((self.folder / "busy").unlink, missing_ok=True)
         self.await_runs(2)
         worker = self.await_long_run()

@@ -266,9 +266,14 @@ fn failed_tick(failed: &StoredRun) -> Error {
     let host = failed.last_run().host;
     let what =
         format!("the run of tick {} by {} has failed{how}", quoted(failed.tick()), host.escape_debug());
-    Error::new(ErrorKind::RunFailed, what).advice(
-        "to run it again, pass --force to `tenure run`, or allow more retries with --retries (retries in a program)",
-    )
+    // A limit on retries applies only to a run whose attempts were counted from the first.
+    let advice = if failed.details().attempt.is_some() {
+        "to run it again, pass --force to `tenure run`, or allow more retries with --retries (retries in a program)"
+    } else {
+        "to run it again, pass --force to `tenure run`, or allow retries with --retry-failed (retry_failed in a \
+         program)"
+    };
+    Error::new(ErrorKind::RunFailed, what).advice(advice)
 }
 
 /// Returns whether the recorded tick or time stays in the record, and has succeeded before.
